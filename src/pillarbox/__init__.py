@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from .application import Pillarbox
     from .commit_hook import after_commit
     from .consume import Consumer, Received
     from .errors import PillarboxError, PillarboxWarning
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from .store.connections.engines import sqlite_engine, use_explicit_begin
     from .store.migrations.ddl import include_object
     from .store.migrations.install import install
+    from .store.migrations.metadata import tables
     from .wiring import relay_for
 
 __version__ = "0.1.0"
@@ -38,6 +40,7 @@ _WHERE = {
     "Exchange": "event.destination",
     "Inbox": "inbox",
     "Outbox": "outbox",
+    "Pillarbox": "application",
     "PillarboxError": "errors",
     "PillarboxWarning": "errors",
     "Queued": "outbox",
@@ -52,6 +55,7 @@ _WHERE = {
     "install": "store.migrations.install",
     "relay_for": "wiring",
     "sqlite_engine": "store.connections.engines",
+    "tables": "store.migrations.metadata",
     "upcaster": "event.upcasting",
     "use_explicit_begin": "store.connections.engines",
 }
@@ -65,6 +69,7 @@ __all__ = [
     "Exchange",
     "Inbox",
     "Outbox",
+    "Pillarbox",
     "PillarboxError",
     "PillarboxWarning",
     "Queued",
@@ -79,6 +84,7 @@ __all__ = [
     "install",
     "relay_for",
     "sqlite_engine",
+    "tables",
     "upcaster",
     "use_explicit_begin",
 ]

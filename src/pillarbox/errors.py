@@ -322,6 +322,12 @@ class NotImportable(PillarboxError, code="PB-051"):
     fix = "Name it as package.module:attribute and run the command where that module can be imported."
 
 
+class ReadOnlyModel(PillarboxError, code="PB-054"):
+    """A Django model of Pillarbox's tables was to be saved, changed or deleted."""
+
+    fix = "Use outbox.add(), `manage.py pillarbox dead | held | prune`, or in tests clear_tables()."
+
+
 class DemoFailed(PillarboxError, code="PB-060"):
     """The demo's own processes did not do their work in time."""
 

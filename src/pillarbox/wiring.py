@@ -95,7 +95,7 @@ def build_relay(config: Config, relay_id: str | None = None, *, patient: bool = 
     ``patient``: also what is wrong with the database or its tables now.
     """
     settings = relay_settings(config.relay)
-    publisher = _publisher(broker_of(config), settings)
+    publisher = publisher_for(broker_of(config), settings)
     with open_engine(config) if patient else open_checked_engine(config) as engine:
         # What is archived goes by the pruner, which hands it over first.
         at_once = config.retention.by_relay and config.retention.keep == 0 and config.retention.archive is None
@@ -125,11 +125,13 @@ def relay_for(
     from .relay import RelaySettings
 
     settings = settings or RelaySettings()
-    publisher = _publisher(broker, settings, options)
+    publisher = publisher_for(broker, settings, options)
     return _relay(relay_engine(database, table_prefix=table_prefix), publisher, settings, keep_sent=keep_sent)
 
 
-def _publisher(broker: str | Publisher, settings: RelaySettings, options: Mapping[str, Any] | None = None) -> Publisher:
+def publisher_for(
+    broker: str | Publisher, settings: RelaySettings, options: Mapping[str, Any] | None = None
+) -> Publisher:
     """Not opened. ConfigError (PB-001) for something that is neither a URL nor a publisher, or for other options."""
     if not isinstance(broker, str):
         if why := _unfit(broker) or (options and "takes no options here"):

@@ -12,7 +12,7 @@ import pillarbox
 MODULES = [
     found.name
     for found in pkgutil.walk_packages(pillarbox.__path__, "pillarbox.")
-    if not found.name.endswith("__main__") and ".migrations" not in found.name
+    if not found.name.endswith(("__main__", "django.models", "django.admin")) and ".migrations" not in found.name
 ]
 
 

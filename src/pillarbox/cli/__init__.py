@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from .command import Application
 
 __all__ = ["main"]
 
 
-def main() -> None:
+def main(
+    arguments: Sequence[str] | None = None, application: Application | None = None, name: str | None = None
+) -> None:
     """Entry point of ``pillarbox``. Every PillarboxError ends as one sentence with code and fix, without traceback."""
     from ..errors import PillarboxError
     from .exit_codes import ExitCode, report
     from .output import check_streams, forget_output, is_about_output
 
+    arguments = list(sys.argv[1:] if arguments is None else arguments)
     check_streams()
     try:
         from .app import make_app
 
         try:
-            make_app(next(iter(sys.argv[1:]), None))()
+            make_app(next(iter(arguments), None))(arguments, prog_name=name, obj=application)
         finally:
             sys.stdout.flush()  # what Python still has of the result, while a failure can be told
     except BrokenPipeError:  # the reader had enough, as in `| head`
@@ -31,6 +39,6 @@ def main() -> None:
         print(f"error: the output cannot be written: {error.strerror}", file=sys.stderr)
         sys.exit(ExitCode.FAILED)
     except PillarboxError as error:
-        sys.exit(report(error, as_json="--json" in sys.argv))
+        sys.exit(report(error, as_json="--json" in arguments))
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)

@@ -49,8 +49,22 @@ def _print_version(wanted: bool) -> None:
 
 
 def main(
+    context: typer.Context,
+    app: Annotated[
+        str | None,
+        typer.Option(
+            "--app",
+            metavar="MODULE:PILLARBOX",
+            envvar="PILLARBOX_APP",
+            help="Take database, broker and consumers from your application's Pillarbox object.",
+        ),
+    ] = None,
     version: Annotated[
         bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
     """A transactional outbox: bring committed events to a broker, apply them once, and see how it goes."""
+    if app:
+        from .loading import load_application
+
+        context.obj = load_application(app)

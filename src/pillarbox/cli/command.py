@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from ..config import Config, Loaded
+    from ..consume import Consumer
     from ..store.connections.transactions import Transactions
 
 P = ParamSpec("P")
@@ -71,10 +72,18 @@ class Result(NamedTuple):
     note: str = ""
 
 
+class Application(NamedTuple):
+    """What an application tells the commands: ``settings`` like those of the file, and its consumers by name."""
+
+    settings: Mapping[str, Any]
+    consumers: Callable[[], Mapping[str, Consumer]]
+
+
 class Given:
     """What the shared options of a command say."""
 
-    def __init__(self, said: Mapping[str, Any]) -> None:
+    def __init__(self, said: Mapping[str, Any], application: Application | None = None) -> None:
+        self.application = application
         self._said = said
         self.json: bool = said["json"]
         self.database: str | None = said.get("database")
@@ -89,8 +98,9 @@ class Given:
             raise typer.BadParameter("not together with --database or --table-prefix", param_hint="--outbox")
         no_settings = ("outbox", "config", "json")
         flags = {name.replace("__", "."): value for name, value in self._said.items() if name not in no_settings}
-        loaded = load(flags, os.environ, file=self._said["config"])
-        logs.configure(loaded.config.log)
+        own = self.application.settings if self.application else None
+        loaded = load(flags, os.environ, file=self._said["config"], application=own)
+        logs.configure(loaded.config.log, keep_handlers=self.application is not None)
         for warning in loaded.warnings:
             logging.getLogger("pillarbox.config").warning(warning)
         return loaded
@@ -142,11 +152,12 @@ def command(*shared: str) -> Callable[[Callable[Concatenate[Given, P], Result | 
             for name in names
         ]
         common[-1] = common[-1].replace(default=False)
-        parameters = [*(one.replace(kind=inspect.Parameter.KEYWORD_ONLY) for one in own), *common]
+        context = inspect.Parameter("_context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
+        parameters = [context, *(one.replace(kind=inspect.Parameter.KEYWORD_ONLY) for one in own), *common]
 
         @functools.wraps(function)
         def run(**values: Any) -> None:
-            given = Given({name: values.pop(name) for name in names})
+            given = Given({name: values.pop(name) for name in names}, values.pop("_context").obj)
             result = function(given, **values)  # type: ignore[call-arg]
             if result is not None:
                 _finish(result, json=given.json)

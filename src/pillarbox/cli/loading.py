@@ -5,17 +5,42 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import typer
+
 from ..config.named import load_named
 from ..errors import NotImportable
+from .command import Application
 
 if TYPE_CHECKING:
     from ..consume import Consumer
 
 
-def load_consumer(name: str) -> Consumer:
-    """The Consumer at ``name``. Raises what :func:`.load_named` raises."""
+def load_application(name: str) -> Application:
+    """What the Pillarbox at ``name`` knows. Raises what :func:`.load_named` raises."""
+    from ..application import Pillarbox
+
+    found = load_named(name)
+    if not isinstance(found, Pillarbox):
+        raise NotImportable(f"{name} is a {type(found).__name__}, not a Pillarbox.")
+    return Application(found.command_settings(name), lambda: found.consumers)
+
+
+def load_consumer(name: str | None, application: Application | None = None) -> Consumer:
+    """The Consumer at ``name``, or the application's of that name, or its only one. NotImportable (PB-051)."""
     from ..consume import Consumer
 
+    if application is not None and ":" not in (name or ""):
+        known = application.consumers()
+        if name in known or (name is None and len(known) == 1):
+            return known[name or next(iter(known))]
+        raise NotImportable(
+            f"The application has no consumer {name!r}." if name else f"The application has {len(known)} consumers.",
+            fix=f"Name one: {', '.join(sorted(known))}."
+            if known
+            else "Make one in a module that is imported with it (Django: an app's consumers.py).",
+        )
+    if name is None:
+        raise typer.BadParameter("say which consumer", param_hint="MODULE:CONSUMER")
     found = load_named(name)
     if not isinstance(found, Consumer):
         raise NotImportable(f"{name} is a {type(found).__name__}, not a Consumer.")

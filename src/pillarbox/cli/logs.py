@@ -14,13 +14,17 @@ from ..masking import mask_url
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
-def configure(settings: LogConfig) -> None:
-    """Send everything from ``pillarbox.*`` at the chosen level, and other loggers' warnings, to stderr."""
+def configure(settings: LogConfig, *, keep_handlers: bool = False) -> None:
+    """Send everything from ``pillarbox.*`` at the chosen level, and other loggers' warnings, to stderr.
+
+    ``keep_handlers``: where an application has set up logging, to its handlers instead, unless JSON is asked for.
+    """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines() if settings.json_lines else Text())
     root = logging.getLogger()
-    root.handlers[:] = [handler]
-    root.setLevel(logging.WARNING)
+    if settings.json_lines or not (keep_handlers and root.handlers):
+        root.handlers[:] = [handler]
+        root.setLevel(logging.WARNING)
     logging.getLogger("pillarbox").setLevel(settings.level.upper())
     # pika tells of every failed reconnect with tracebacks; our own publisher and consumer say it once, in a sentence.
     logging.getLogger("pika").setLevel(logging.CRITICAL)

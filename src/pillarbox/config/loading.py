@@ -10,7 +10,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 from pydantic_settings import EnvSettingsSource
@@ -18,6 +18,8 @@ from pydantic_settings import EnvSettingsSource
 from ..errors import ConfigError
 from ..masking import mask_url, mask_whole_url
 from .models import FILE_NAME, FILE_VARIABLE, FLAGS, NOT_SETTINGS, PREFIX, REMOVED, Config, OutboxConfig, variable
+
+_APPLICATION: Final = "the application's settings"
 
 
 class Setting(NamedTuple):
@@ -47,19 +49,27 @@ class Loaded:
 
 
 def load(
-    flags: Mapping[str, object], environ: Mapping[str, str], *, file: Path | None = None, folder: Path | None = None
+    flags: Mapping[str, object],
+    environ: Mapping[str, str],
+    *,
+    file: Path | None = None,
+    folder: Path | None = None,
+    application: Mapping[str, Any] | None = None,
 ) -> Loaded:
     """Merge file < environment < flags into one checked tree.
 
     ``flags`` has dotted keys (``relay.batch``); a None is a flag that was not given. The file is ``file``, else
     the one that ``PILLARBOX_CONFIG`` names, else ``pillarbox.toml`` in ``folder`` (default: the working directory).
+    ``application`` is a tree like the file's, from the application that runs the command; only flags win over it.
     Raises ConfigError (PB-001) for unknown keys and unusable values, DeadlineTooLong (PB-030).
     """
     path = _find_file(file, environ, folder or Path())
     given = {key: value for key, value in flags.items() if value is not None}
-    layers = [
+    _check_keys(application or {}, Config, _APPLICATION)
+    layers: list[tuple[str, Mapping[str, Any]]] = [
         (f"file {path}", _read_file(path) if path else {}),
         ("environment", _read_environment(environ)),
+        (_APPLICATION, application or {}),
         ("flag", _nested(given)),
     ]
     merged: dict[str, Any] = {}
@@ -171,7 +181,7 @@ def _flat(tree: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]
             yield above + name, value
 
 
-def _check_keys(found: Mapping[str, Any], model: type[BaseModel], path: Path, above: str = "") -> None:
+def _check_keys(found: Mapping[str, Any], model: type[BaseModel], path: Path | str, above: str = "") -> None:
     own = [above + name for name in model.model_fields]
     for name, value in found.items():
         key = above + name
@@ -189,7 +199,7 @@ def _check_keys(found: Mapping[str, Any], model: type[BaseModel], path: Path, ab
             _check_keys(value, section, path, key + ".")
 
 
-def _check_outboxes(found: Mapping[str, Any], path: Path) -> None:
+def _check_outboxes(found: Mapping[str, Any], path: Path | str) -> None:
     for name, value in found.items():
         if not isinstance(value, Mapping):
             raise ConfigError(

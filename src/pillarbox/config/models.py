@@ -15,7 +15,13 @@ from ..errors import DeadlineTooLong
 PREFIX: Final = "PILLARBOX_"
 FILE_NAME: Final = "pillarbox.toml"
 FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
-NOT_SETTINGS: Final = (FILE_VARIABLE, "PILLARBOX_TEST_", "PILLARBOX_REQUIRE_SERVICES")
+NOT_SETTINGS: Final = (
+    FILE_VARIABLE,
+    "PILLARBOX_APP",
+    "PILLARBOX_RUN_RELAY",
+    "PILLARBOX_TEST_",
+    "PILLARBOX_REQUIRE_SERVICES",
+)
 """Names (or beginnings) that other parts own: no warning about them."""
 
 OUTBOX_NAME: Final = r"^[a-z0-9][a-z0-9_-]{0,19}$"

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -21,11 +21,13 @@ from ..errors import BadConsumer, BadHandler, PillarboxError
 from ..event.limits import check_name
 from ..policy.retry import RetryPolicy
 from ..policy.waiting import Waiting, may_pass
+from ..store.connections.logins import Database
 from .async_workers import AsyncWorkers
 from .brokers import Broker, check_scheme, make_source, may_reach
 from .engine import consumer_async_engine, consumer_engine, is_async_url
 from .handler_signature import HandlerKind
 from .handlers import HandlerRegistry, make_handler
+from .inbox_connection import InboxConnection
 from .lifecycle import PauseFlag, Running, StopFlag, draining_signals
 from .poll_loop import POLL_SECONDS, PollLoop
 from .settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
@@ -48,7 +50,8 @@ class Consumer:
     dead-letter destinations carry it. A consumer under a new name applies every event again.
 
     ``database`` is an engine, an AsyncEngine or a URL, with the inbox table in it (``pillarbox init --part
-    inbox``). ``broker`` is a URL (``kafka://``, ``amqp://``, ``amqps://``, ``embedded:///path``) or a :class:`Broker`.
+    inbox``), or a function that returns one when it is needed.
+    ``broker`` is a URL (``kafka://``, ``amqp://``, ``amqps://``, ``embedded:///path``) or a :class:`Broker`.
     ``sources`` are topics or queues. Nothing is connected, and no broker client imported, before it runs.
 
     ``retry`` says how often a failing handler is tried before the event is set aside in ``<source>.<name>.dead``. While
@@ -77,11 +80,13 @@ class Consumer:
     ...     print(event.payload)
     """
 
+    _inbox_connection: ClassVar = InboxConnection
+
     def __init__(
         self,
         name: str,
         *,
-        database: Engine | AsyncEngine | URL | str,
+        database: Database | Callable[[], Database],
         broker: str | Broker,
         sources: Sequence[str],
         retry: RetryPolicy = DEFAULT_RETRY,
@@ -119,7 +124,7 @@ class Consumer:
             handler_timeout=handler_timeout,
             drain=drain,
         )
-        self._database = database.render_as_string(hide_password=False) if isinstance(database, URL) else database
+        self._database = database
         self._broker = broker
         self._options = dict(options or {})
         self._clock = clock or SystemClock()
@@ -219,20 +224,24 @@ class Consumer:
     @property
     def asynchronous(self) -> bool:
         """True when the database is an AsyncEngine or the URL of an async driver: handlers are ``async def`` then."""
-        if isinstance(self._database, str):
-            return is_async_url(self._database)
-        return isinstance(self._database, AsyncEngine)
+        database = self._database_now()
+        return is_async_url(database) if isinstance(database, str) else isinstance(database, AsyncEngine)
+
+    def _database_now(self) -> Engine | AsyncEngine | str:
+        found = self._database() if callable(self._database) else self._database
+        return found.render_as_string(hide_password=False) if isinstance(found, URL) else found
 
     def open_workers(self) -> Workers:
         """The consumer's workers and database, for one run; to be closed."""
-        engine, own = self._database, isinstance(self._database, str)
+        engine = self._database_now()
+        own = isinstance(engine, str)
         if isinstance(engine, str):
             make = consumer_async_engine if self.asynchronous else consumer_engine
             engine = make(engine, connections=self._settings.workers)
         if isinstance(engine, AsyncEngine):
             return AsyncWorkers(engine, self._settings, self.name)
         kind = PollingThreadWorker if self._settings.workers == 1 else ThreadWorkers
-        return kind(engine, self._settings, self.name, own=own)
+        return kind(engine, self._settings, self.name, own=own, connect=self._inbox_connection)
 
     def reads(self, destination: str) -> bool:
         """False when events sent to ``destination`` surely do not reach this consumer's sources.

@@ -50,7 +50,7 @@ def read_signature(
     positional: set[str] = set()
     payload: Any = None
     session: type[Any] | None = None
-    for parameter in _parameters(function, name):
+    for parameter in _parameters(function, name, kind):
         annotation = _resolve(function, parameter, name, local_names, kind)
         fill = _fill(annotation, parameter, name, kind)
         if fill is None:
@@ -89,12 +89,15 @@ def _check_colour(function: Callable[..., object], name: str, kind: HandlerKind)
         raise BadHandler(f"The handler {name!r} is a generator: its body would never run.", fix="Remove the `yield`.")
 
 
-def _parameters(function: Callable[..., object], name: str) -> list[inspect.Parameter]:
+def _parameters(function: Callable[..., object], name: str, kind: HandlerKind) -> list[inspect.Parameter]:
     try:
         found = inspect.signature(function).parameters.values()
     except (TypeError, ValueError) as error:
         raise BadHandler(f"The handler {name!r} has no readable signature: {error}.", fix="Use a function.") from error
-    return [p for p in found if not (p.annotation is p.empty and p.default is not p.empty)]
+    wanted = [p for p in found if not (p.annotation is p.empty and p.default is not p.empty)]
+    if len(wanted) == 1 and wanted[0].annotation is wanted[0].empty:  # the only one can only be the event
+        return [wanted[0].replace(annotation=list[Received] if kind.many else Received)]  # type: ignore[type-arg]
+    return wanted
 
 
 _SHOWN: Final = {

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from ..errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
 from ..store.connections.drivers import driver_of
 from ..store.connections.engines import BEGIN_OPTION, check_schema
-from ..store.connections.failures import connect_error
+from ..store.connections.failures import connect_error, takes_no_writes
 from ..store.connections.pooler import prepare_nothing
 from .handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
 from .handlers import Handler
@@ -62,6 +62,10 @@ class InboxConnection:
     def lost(self) -> bool:
         """True when the connection in use broke."""
         return self._connection is not None and self._connection.invalidated
+
+    def is_outage(self, error: BaseException) -> bool:
+        """Whether a handler's error is the database's fault, and would be the same for any event."""
+        return self.lost or takes_no_writes(error)
 
     def check(self) -> None:
         """Raise TablesMissing (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
@@ -234,6 +238,13 @@ class TransactionGuard:
         finally:
             event.remove(session, "before_commit", self._on_session_commit)
             self._watching = False
+
+    @contextmanager
+    def statement(self, sql: str) -> Iterator[None]:
+        """Around a statement that goes over the same connection, and not through SQLAlchemy."""
+        self._before_statement()
+        yield
+        self._on_statement(self._connection, None, sql)
 
     @property
     def in_statement(self) -> bool:

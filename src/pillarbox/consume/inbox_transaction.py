@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from .. import faultpoints
 from ..errors import HandlerEndedTransaction, HandlerTimedOut
-from ..store.connections.failures import Fault, fault_of, takes_no_writes
+from ..store.connections.failures import Fault, fault_of
 from ..store.connections.lock_holders import silent_holder
 from ..store.consumer.at_once import mark_at_once
 from ..store.consumer.inbox import is_marked, unmark
@@ -114,8 +114,8 @@ def _in_transaction(
                 _check_mark(session, consumer, events[fresh[0]].event_id)
     except Exception as error:  # noqa: BLE001 - whatever the user's code raises is the events' failure
         if inbox.guard.ended_on_server:
-            return _half_done(inbox, consumer, events, results, steps, done, error)
-        if (inbox.lost or takes_no_writes(error)) and not isinstance(error, HandlerTimedOut):
+            return _half_done(inbox, session, consumer, events, results, steps, done, error)
+        if inbox.is_outage(error) and not isinstance(error, HandlerTimedOut):
             return _away(inbox, error)._replace(in_handler=True)
         return Failed(error)
     faultpoints.reach("consumer.after-handler")
@@ -195,7 +195,7 @@ def _check_mark(session: Session, consumer: str, event_id: str) -> None:
     """A handler swallowed the error of a statement: does the transaction still stand? Else raise (PB-043)."""
     undone = HandlerEndedTransaction(
         "A statement of a handler failed, and the database undid the whole transaction.",
-        fix="Let the error pass, or run what may fail inside session.begin_nested().",
+        fix="Let the error pass, or run what may fail in a savepoint (session.begin_nested(), Django's atomic()).",
     )
     try:
         stands = is_marked(session.connection(), consumer, event_id)
@@ -225,6 +225,7 @@ def _holder(session: Session, error: SQLAlchemyError) -> str:
 
 def _half_done(
     inbox: InboxConnection,
+    session: Session,
     consumer: str,
     events: Sequence[Prepared],
     results: Results,
@@ -238,6 +239,7 @@ def _half_done(
     back, or they would count as applied.
     """
     try:
+        session.close()
         with inbox.engine.begin() as connection:
             for step in steps[done:]:
                 for place in step:

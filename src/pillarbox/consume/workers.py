@@ -67,15 +67,18 @@ class Workers(ABC):
 class _WithEngine(Workers):
     """A synchronous engine; one that is the consumer's ``own`` is disposed of at the end."""
 
-    def __init__(self, engine: Engine, settings: ConsumerSettings, name: str, *, own: bool) -> None:
+    def __init__(
+        self, engine: Engine, settings: ConsumerSettings, name: str, *, own: bool, connect: type[InboxConnection]
+    ) -> None:
         check_pool(engine, settings.workers)
         self._engine = engine
         self._settings = settings
         self._name = name
         self._own = own
+        self._connect = connect
 
     def use(self, work: Callable[[InboxConnection], T]) -> T:
-        with closing(InboxConnection(self._engine)) as inbox:
+        with closing(self._connect(self._engine)) as inbox:
             return work(inbox)
 
     def close(self) -> None:
@@ -91,7 +94,7 @@ class PollingThreadWorker(_WithEngine):
     def start(self, queue: WorkQueue, processor: Processor, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
         self._processor = processor
-        self._inbox = InboxConnection(self._engine, watchdog if self._settings.handler_timeout else None)
+        self._inbox = self._connect(self._engine, watchdog if self._settings.handler_timeout else None)
 
     def turn(self, between: Callable[[], bool]) -> None:
         """Do what can be done now."""
@@ -135,7 +138,7 @@ class ThreadWorkers(_WithEngine):
                 _log.error("%s is left behind: its handler does not end", thread.name)
 
     def _main(self) -> None:
-        inbox = InboxConnection(self._engine, self._watchdog)
+        inbox = self._connect(self._engine, self._watchdog)
         try:
             while not self._queue.closed:
                 if jobs := self._queue.take(WAIT_SECONDS):

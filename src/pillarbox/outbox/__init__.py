@@ -1,5 +1,6 @@
 """``add`` in the caller's transaction: :class:`Outbox` and :class:`AsyncOutbox`."""
 
-from .outbox import AsyncOutbox, Outbox, Queued, Routes
+from .drafts import Routes
+from .outbox import AsyncOutbox, Outbox, Queued
 
 __all__ = ["AsyncOutbox", "Outbox", "Queued", "Routes"]

@@ -16,12 +16,13 @@ from ..errors import (
     SavepointTrap,
     SchemaMismatch,
     TablesMissing,
+    TransactionTooLarge,
 )
 from ..policy.partitions import HASH_NAME
 from ..store.connections.drivers import Driver, begins_by_itself, driver_of, is_autocommit
 from ..store.connections.engines import check_schema
 from ..store.connections.failures import Fault, connect_error, fault_of
-from ..store.insert.insert import OverCore, Row, insert_with, is_past
+from ..store.insert.insert import Executor, OverCore, Row, insert_with, is_past
 from ..store.tables.naming import Naming
 from .transaction_notes import Ledger, ledger_of
 
@@ -34,6 +35,22 @@ class Limits(NamedTuple):
     max_payload_bytes: int
     max_events: int
     max_bytes: int
+
+    def check(self, events: int, size: int) -> None:
+        """Refuse a transaction with so many events and bytes of them: TransactionTooLarge (PB-025)."""
+        if events > self.max_events:
+            raise TransactionTooLarge(
+                f"This transaction would hold {events:,} events, the limit is {self.max_events:,}."
+            )
+        if size > self.max_bytes:
+            raise TransactionTooLarge(
+                f"The events of this transaction would have {size:,} bytes, the limit is {self.max_bytes:,}."
+            )
+
+
+def size_of(rows: Sequence[Row]) -> int:
+    """The bytes that count towards the limit."""
+    return sum(len(row.message.payload) + len((row.message.headers or "").encode()) for row in rows)
 
 
 class TableFacts(NamedTuple):
@@ -76,17 +93,17 @@ def write(
     ``perhaps_past``: rows that are to go later may be due already, which the database's clock decides.
     """
     if tables.narrow_text:
-        _check_narrow(rows)
+        check_narrow(rows)
     if not connection.in_transaction():
         connection.begin()  # what the first statement would do: the ledger opens with the transaction
     ledger, driver = ledger_of(connection), driver_of(connection)
     _check_transaction(connection, driver, ledger)
-    size = sum(len(row.message.payload) + len((row.message.headers or "").encode()) for row in rows)
-    ledger.make_room(len(rows), size, max_events=limits.max_events, max_bytes=limits.max_bytes)
+    size = size_of(rows)
+    limits.check(len(ledger.events) + len(rows), ledger.size + size)
     execute, begun = OverCore(connection, tables.naming), driver.in_transaction(connection)
     try:
         if perhaps_past:
-            rows = _due_or_later(execute, connection.dialect.name, rows)
+            rows = due_or_later(execute, connection.dialect.name, rows)
         insert_with(execute, connection.dialect.name, rows)
     except BaseException as error:
         lost = bool(begun) and not connection.invalidated and not driver.in_transaction(connection)
@@ -98,7 +115,8 @@ def write(
     ledger.record([row.message.event_id for row in rows], size, tables.naming)
 
 
-def _due_or_later(execute: OverCore, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:
+def due_or_later(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:
+    """Rows whose time has passed by the database's clock go at once."""
     due = next((row.later.due for row in rows if row.later is not None), None)
     if due is None or not is_past(execute, dialect_name, due):
         return rows
@@ -131,7 +149,8 @@ def _is_broken(connection: Connection, execute: OverCore) -> bool:
     return connection.dialect.name == "postgresql" or execute.statements > 0
 
 
-def _check_narrow(rows: Sequence[Row]) -> None:
+def check_narrow(rows: Sequence[Row]) -> None:
+    """InvalidEvent (PB-010) for text that three-byte utf8 cannot carry."""
     for row in rows:
         for text_of in (*row.message, row.more_destinations):
             if isinstance(text_of, str) and text_of and max(text_of) > "\uffff":
@@ -141,7 +160,7 @@ def _check_narrow(rows: Sequence[Row]) -> None:
 def _unspeakable(what: str) -> InvalidEvent:
     return InvalidEvent(
         f"The database connection's character set cannot carry a name, key or header of this event: {what}.",
-        fix="Add ?charset=utf8mb4 to the engine's URL.",
+        fix="Add ?charset=utf8mb4 to the engine's URL (Django: \"charset\" in the database's OPTIONS).",
     )
 
 

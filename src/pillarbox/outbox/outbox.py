@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import warnings
-from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -16,21 +15,18 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from ..clock import Clock, SystemClock
-from ..errors import InvalidEvent, NoDestination, PillarboxWarning
-from ..event.destination import Destination, To, destinations
-from ..event.event import Event, to_message, type_of, utc_moment
-from ..event.ids import EventIds
+from ..errors import PillarboxWarning
+from ..event.destination import To
+from ..event.event import Event, utc_moment
 from ..event.limits import DEFAULT_MAX_PAYLOAD_BYTES
-from ..event.message import Message
-from ..event.types import declared_type
 from ..store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
 from ..store.connections.drivers import DRIVERS
 from ..store.connections.pending import Pending, waiting_on
 from ..store.connections.session_parts import follow_sessions
 from ..store.connections.wakeup import channel
-from ..store.insert.insert import row_of
 from ..store.tables.naming import Naming
 from . import guards
+from .drafts import Drafter, Routes
 from .transaction_notes import check_process, ledger_of
 from .watch import watch
 
@@ -41,7 +37,6 @@ _SYNC: Final = Face("Outbox", "AsyncOutbox")
 _ASYNC: Final = Face("AsyncOutbox", "Outbox")
 
 T = TypeVar("T")
-Routes = Mapping[str | type, To]
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,12 +88,13 @@ class Outbox:
     ) -> None:
         self._naming = Naming(table_prefix, schema)
         self._bind = sync_engine(bind)
-        self._routes = _by_name(routes or {})
         self._limits = guards.Limits(max_payload_bytes, max_events, max_bytes)
         self._notify = notify
         self._wake: Callable[[], None] | None = None
+        self.on_engine: Callable[[Engine], None] | None = None
+        """Told at each add through which engine it goes."""
         self._clock = clock or SystemClock()
-        self._ids = EventIds()
+        self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
         # Engines are known by their dialect, which copies made by execution_options() share.
         self._known: WeakKeyDictionary[Dialect, guards.TableFacts] = WeakKeyDictionary()
         self._inherited: list[object] = []
@@ -132,15 +128,13 @@ class Outbox:
     ) -> list[Queued]:
         """Write several events in the order of the list, with a constant number of statements; all of them or none."""
         due = None if available_at is None else utc_moment("available_at", available_at)
-        drafts = [self._draft(event, to) for event in events]
-        _refuse_doubles(drafts)
+        drafts = self._drafter.drafts(events, to)
         connection = connection_of(session, self._bind, _SYNC)
         check_process(connection, self._inherited)
         tables = self._known.get(connection.dialect) or self._meet(connection)
-        rows = [
-            row_of(message, more, ordered=ordered, partitions=tables.partitions, due=due)
-            for _, message, more, ordered in drafts
-        ]
+        if self.on_engine is not None:
+            self.on_engine(connection.engine)
+        rows = [draft.row(tables.partitions, due) for draft in drafts]
         # Only where it may be past by the database's clock, too, is that worth a question.
         guards.write(connection, rows, tables, self._limits, perhaps_past=due is not None and due <= self._clock.now())
         self._arrange_waking(connection)
@@ -177,20 +171,6 @@ class Outbox:
         self._known[connection.dialect] = tables
         return tables
 
-    def _draft(self, event: Event[Any], to: To | None) -> _Draft:
-        first, *more = self._route(event) if to is None else destinations(to)
-        made = self._ids.new()
-        message = to_message(
-            event, first, event_id=made, occurred_at=self._clock.now(), max_payload_bytes=self._limits.max_payload_bytes
-        )
-        return _Draft(event.id or made, message, more, event.ordered)
-
-    def _route(self, event: Event[Any]) -> tuple[Destination, ...]:
-        name = type_of(event).name if isinstance(event, Event) else type(event).__name__
-        if name not in self._routes:
-            raise NoDestination(f"The event {name!r} has no destination: no `to`, and no route for its type.")
-        return self._routes[name]
-
 
 class AsyncOutbox:
     """The same for AsyncSession, async_scoped_session and AsyncConnection: ``await outbox.add(session, event)``.
@@ -214,7 +194,7 @@ class AsyncOutbox:
         schema: str = "",
         clock: Clock | None = None,
     ) -> None:
-        self._sync = Outbox(
+        self.sync = Outbox(
             bind,
             routes=routes,
             max_payload_bytes=max_payload_bytes,
@@ -230,7 +210,7 @@ class AsyncOutbox:
         self, session: AsyncTarget, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
     ) -> Coroutine[Any, Any, Queued]:
         """Write one event in the session's transaction; see :meth:`Outbox.add`. Await it."""
-        return self._later(session, "add()", lambda sync: self._sync.add(sync, event, to, available_at=available_at))
+        return self._later(session, "add()", lambda sync: self.sync.add(sync, event, to, available_at=available_at))
 
     def add_all(
         self,
@@ -242,35 +222,13 @@ class AsyncOutbox:
     ) -> Coroutine[Any, Any, list[Queued]]:
         """Write several events in the order of the list; see :meth:`Outbox.add_all`. Await it."""
         return self._later(
-            session, "add_all()", lambda sync: self._sync.add_all(sync, events, to, available_at=available_at)
+            session, "add_all()", lambda sync: self.sync.add_all(sync, events, to, available_at=available_at)
         )
 
     def nudges(self, wake: Callable[[], None] | None) -> None:
         """Call ``wake`` after each commit that holds an event added here; see :meth:`Outbox.nudges`."""
-        self._sync.nudges(wake)
+        self.sync.nudges(wake)
 
     def _later(self, session: AsyncTarget, what: str, write: Callable[[Target], T]) -> Coroutine[Any, Any, T]:
         side = async_side(session, _ASYNC)
         return Pending(waiting_on(side.sync), what, lambda: side.run(write))
-
-
-class _Draft(NamedTuple):
-    """An event that was checked and encoded; nothing is written yet."""
-
-    id: UUID
-    message: Message
-    more: Sequence[Destination]
-    ordered: bool
-
-
-def _refuse_doubles(drafts: Sequence[_Draft]) -> None:
-    if len({draft.id for draft in drafts}) == len(drafts):
-        return
-    ((twice, _),) = Counter(draft.id for draft in drafts).most_common(1)
-    raise InvalidEvent(f"An event id is twice in the list: {twice}.", fix="Leave the ids out, or make each its own.")
-
-
-def _by_name(routes: Routes) -> dict[str, tuple[Destination, ...]]:
-    return {
-        name if isinstance(name, str) else declared_type(name).name: destinations(to) for name, to in routes.items()
-    }

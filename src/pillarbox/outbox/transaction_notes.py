@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..errors import AddFailed, ImplicitCommit, PillarboxError, TransactionTooLarge, UsedAfterFork
+from ..errors import AddFailed, ImplicitCommit, PillarboxError, UsedAfterFork
 from ..store.insert.insert import OverCore, standing
 from ..store.tables.naming import PLAIN, Naming
 
@@ -48,17 +48,6 @@ class Ledger:
     wakes: set[Callable[[], None]] = field(default_factory=set)
     channels: set[str] = field(default_factory=set)
     _savepoints: list[_Savepoint] = field(default_factory=list)
-
-    def make_room(self, events: int, size: int, *, max_events: int, max_bytes: int) -> None:
-        """Refuse what would make the transaction too large: TransactionTooLarge (PB-025)."""
-        if len(self.events) + events > max_events:
-            raise TransactionTooLarge(
-                f"This transaction would hold {len(self.events) + events:,} events, the limit is {max_events:,}."
-            )
-        if self.size + size > max_bytes:
-            raise TransactionTooLarge(
-                f"The events of this transaction would have {self.size + size:,} bytes, the limit is {max_bytes:,}."
-            )
 
     @property
     def is_open(self) -> bool:

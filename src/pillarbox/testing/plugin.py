@@ -5,8 +5,10 @@ Everything is imported when a fixture is used, not before: pytest loads this mod
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from importlib import import_module
 from typing import TYPE_CHECKING, Protocol
 
 import pytest
@@ -35,7 +37,8 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
     """
     from .recorder import OutboxRecorder
 
-    recorder = OutboxRecorder()
+    in_django = "pillarbox.django.models" in sys.modules
+    recorder = import_module("pillarbox.django.testing").DjangoRecorder() if in_django else OutboxRecorder()
     with recorder.listening():
         yield recorder
 

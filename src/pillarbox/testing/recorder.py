@@ -22,7 +22,7 @@ from ..event.message import Message
 from ..outbox.transaction_notes import find
 from ..store.connections import pending
 from ..store.tables.schema import outbox_event
-from .committed import CommittedEvents, Stored, as_committed
+from .committed import CommittedEvent, CommittedEvents, Stored, as_committed
 
 P = TypeVar("P")
 
@@ -54,12 +54,15 @@ class OutboxRecorder:
 
     def committed(self, event_type: type[P] | str | None = None) -> CommittedEvents[Any]:
         """The committed events of a type, payloads decoded into the class; plain JSON types for a name, or for all."""
-        with self._lock:
-            stored = list(self._stored)
+        stored = self._events()
         name = None if event_type is None else event_type_name(event_type)
         into = event_type if isinstance(event_type, type) else Any
         found = [as_committed(one, into) for one in stored if name is None or one.type == name]
         return CommittedEvents(found, [one.type for one in stored])
+
+    def one(self, event_type: type[P] | str | None = None) -> CommittedEvent[P]:
+        """The only committed event of this type; else an AssertionError that tells what there is."""
+        return self.committed(event_type).one()
 
     def deliver_to(self, consumer: Consumer, *, again: bool = False) -> ConsumerStats:
         """Hand the consumer every committed event that it has not had from here, in order, through its real inbox.
@@ -68,8 +71,7 @@ class OutboxRecorder:
         Events for topics that are not among the consumer's ``sources`` stay out, except on RabbitMQ, where only the
         broker knows the bindings. Raises what a handler raises. Returns how many were applied, known or unhandled.
         """
-        with self._lock:
-            messages = [message for one in self._stored for message in one.messages]
+        messages = [message for one in self._events() for message in one.messages]
         had = self._delivered.setdefault(consumer.name, set())
         stats = ConsumerStats()
         for message in messages:
@@ -91,6 +93,10 @@ class OutboxRecorder:
             event.remove(Session, "after_commit", self._on_session_commit)
             for name, listener in listeners:
                 event.remove(Engine, name, listener)
+
+    def _events(self) -> list[Stored]:
+        with self._lock:
+            return list(self._stored)
 
     def _on_begin(self, connection: Connection) -> None:
         connection.info.pop(_UNCERTAIN, None)  # whatever was committed before this is certain now
@@ -130,10 +136,11 @@ class OutboxRecorder:
 def _read(connection: Connection, event_ids: Sequence[str]) -> list[Stored]:
     columns = [outbox_event.c[name] for name in (*_COLUMNS, "more_destinations")]
     query = select(*columns).where(outbox_event.c.event_id.in_(event_ids)).order_by(outbox_event.c.id)
-    return [_stored(*row) for row in connection.execute(query)]
+    return [stored_of(*row) for row in connection.execute(query)]
 
 
-def _stored(*row: Any) -> Stored:
+def stored_of(*row: Any) -> Stored:
+    """From the fields of a message, followed by its further destinations as the table has them."""
     *fields, more = row
     message = Message._make(fields)
     message = message._replace(payload=bytes(message.payload), occurred_at=_aware(message.occurred_at))

@@ -28,8 +28,12 @@ _WAIT_FOR_THREADS: Final = 5.0
 def consume(
     given: Given,
     consumer: Annotated[
-        str, typer.Argument(metavar="MODULE:CONSUMER", help="Where the Consumer is, as package.module:attribute.")
-    ],
+        str | None,
+        typer.Argument(
+            metavar="MODULE:CONSUMER",
+            help="Where the Consumer is, as package.module:attribute; under --app or manage.py, its name.",
+        ),
+    ] = None,
 ) -> None:
     """Apply events once. Database, broker, sources and drain time are the Consumer's own arguments, in your code.
 
@@ -39,7 +43,7 @@ def consume(
     from ..loading import load_consumer
 
     given.load()
-    found = load_consumer(consumer)
+    found = load_consumer(consumer, given.application)
     log.info("consumer %s: reading %s", found.name, ", ".join(found.sources))
     interrupted = False
     before = set(threading.enumerate())

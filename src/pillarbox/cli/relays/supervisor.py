@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import signal
 import subprocess
 import sys
@@ -144,6 +145,10 @@ def run_processes(task: RelayTask, http: ListenAddress | None) -> RelaysEnded:
 
 def _spawn() -> subprocess.Popen[bytes]:
     """A new interpreter, not a fork: the supervisor may have threads, and broker clients do not survive one."""
+    found_here = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}  # the folder of a manage.py, for one
     return subprocess.Popen(
-        [sys.executable, "-m", "pillarbox.cli.relays.worker"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-m", "pillarbox.cli.relays.worker"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=found_here,
     )

@@ -1,0 +1,12 @@
+import os
+
+SECRET_KEY = "an example"
+ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
+ROOT_URLCONF = "shop.views"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+}
+
+INSTALLED_APPS = ["shop", "pillarbox.django"]
+PILLARBOX = {"BROKER": os.environ.get("BROKER", "embedded:log.db"), "ROUTES": {"order.placed": "orders"}}

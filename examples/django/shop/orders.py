@@ -1,0 +1,22 @@
+from dataclasses import dataclass
+from decimal import Decimal
+
+from django.db import transaction
+
+from pillarbox import Event, event_type
+from pillarbox.django import outbox
+
+from .models import Order
+
+
+@event_type("order.placed")
+@dataclass
+class OrderPlaced:
+    total: Decimal
+
+
+def place_order(total):
+    with transaction.atomic():
+        order = Order.objects.create(total=total)
+        outbox.add(Event(OrderPlaced(order.total), aggregate=("order", order.pk)))
+    return order

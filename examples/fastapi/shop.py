@@ -1,0 +1,52 @@
+import os
+from dataclasses import dataclass
+from typing import Annotated
+
+from fastapi import Depends, FastAPI
+from sqlmodel import Field, Session, SQLModel, create_engine
+
+from pillarbox import Event, Pillarbox, Received, event_type
+
+
+class Item(SQLModel, table=True):
+    id: int | None = Field(default=None, primary_key=True)
+    name: str
+    indexed: bool = False
+
+
+@event_type("item.created")
+@dataclass
+class ItemCreated:
+    id: int
+
+
+engine = create_engine(os.getenv("DATABASE_URL", "sqlite:///shop.db"))
+pillarbox = Pillarbox(engine, broker=os.getenv("BROKER_URL", "embedded:log.db"), routes={ItemCreated: "items"})
+pillarbox.tables(SQLModel.metadata)  # create_all and Alembic make its tables with yours
+app = FastAPI(lifespan=pillarbox.lifespan)  # each worker runs a relay
+
+
+def get_session():
+    with Session(engine) as session:
+        yield session
+
+
+@app.post("/items")
+def create(name: str, session: Annotated[Session, Depends(get_session)]):
+    session.add(item := Item(name=name))
+    session.flush()
+    pillarbox.add(session, Event(ItemCreated(item.id), aggregate=("item", item.id)))
+    session.commit()
+    return {"id": item.id}
+
+
+search = pillarbox.consumer("search", sources=["items"])
+
+
+@search.on(ItemCreated)
+def index(event: Received[ItemCreated], session: Session):
+    session.get(Item, event.payload.id).indexed = True
+
+
+if __name__ == "__main__":
+    SQLModel.metadata.create_all(engine)

@@ -1,0 +1,54 @@
+import os
+from dataclasses import dataclass
+
+from advanced_alchemy.base import BigIntBase
+from advanced_alchemy.extensions.litestar import SQLAlchemyAsyncConfig, SQLAlchemyPlugin
+from advanced_alchemy.repository import SQLAlchemyAsyncRepository
+from litestar import Litestar, post
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Mapped, mapped_column
+
+from pillarbox import Event, Pillarbox, Received, event_type
+from pillarbox.litestar import PillarboxPlugin
+
+
+class Item(BigIntBase):
+    name: Mapped[str]
+    indexed: Mapped[bool] = mapped_column(default=False)
+
+
+class Items(SQLAlchemyAsyncRepository[Item]):
+    model_type = Item
+
+
+@event_type("item.created")
+@dataclass
+class ItemCreated:
+    id: int
+
+
+alchemy = SQLAlchemyAsyncConfig(
+    connection_string=os.getenv("DATABASE_URL", "sqlite+aiosqlite:///shop.db"),
+    before_send_handler="autocommit",  # commits row and event when the answer is a success
+    create_all=True,
+)
+broker = os.getenv("BROKER_URL", "embedded:log.db")
+pillarbox = Pillarbox(alchemy.get_engine, broker=broker, routes={ItemCreated: "items"})
+pillarbox.tables(BigIntBase.metadata)
+
+
+@post("/items")
+async def create(data: dict[str, str], db_session: AsyncSession, pillarbox: Pillarbox) -> dict[str, int]:
+    item = await Items(session=db_session).add(Item(name=data["name"]))
+    await pillarbox.add(db_session, Event(ItemCreated(item.id), aggregate=("item", item.id)))
+    return {"id": item.id}
+
+
+app = Litestar([create], plugins=[SQLAlchemyPlugin(alchemy), PillarboxPlugin(pillarbox)])
+search = pillarbox.consumer("search", sources=["items"])
+
+
+@search.on(ItemCreated)
+async def index(event: Received[ItemCreated], session: AsyncSession):
+    item = await Items(session=session).get(event.payload.id)
+    item.indexed = True

@@ -1,0 +1,141 @@
+"""The admin: events, dead letters with replay, held keys."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import Any, Final
+
+from django.contrib import admin
+from django.core.paginator import Paginator
+from django.db import transaction
+from django.db.models import OuterRef, Subquery
+from django.http import HttpRequest, QueryDict
+
+from ..ports import EVERY_KEY
+from ..store.operator.replay import replay
+from ..store.operator.states import states_of
+from . import conf
+from .models import DeadLetter, HeldKey, OutboxEvent
+from .shared_connection import joined
+
+NEWEST: Final = 10_000
+SHOWN_BYTES: Final = 2_048
+
+
+class _Newest(Paginator):
+    @cached_property
+    def count(self) -> int:
+        """To count millions of rows would take seconds."""
+        return self.object_list.values("pk")[:NEWEST].count()
+
+
+class _Database(admin.SimpleListFilter):
+    title = parameter_name = "database"
+
+    def lookups(self, *_: Any) -> list[tuple[str, str]]:
+        aliases = conf.current().databases
+        return [(alias, alias) for alias in aliases if len(aliases) > 1]
+
+    def value(self) -> str:
+        return super().value() or conf.current().databases[0]
+
+    def choices(self, changelist: Any) -> Any:
+        return list(super().choices(changelist))[1:]  # without "All"
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> Any:
+        return queryset  # get_queryset has chosen, for the page of one event as well
+
+
+class _ReadOnlyAdmin(admin.ModelAdmin):
+    list_filter = (_Database,)
+    ordering = ("-id",)
+    sortable_by = ()
+    paginator = _Newest
+    show_full_result_count = False
+
+    def get_queryset(self, request: HttpRequest) -> Any:
+        aliases = conf.current().databases
+        asked = (QueryDict(request.GET.get("_changelist_filters")) or request.GET).get("database")
+        return self.model.objects.using(asked if asked in aliases else aliases[0])
+
+    def _never(self, request: HttpRequest, obj: object = None) -> bool:
+        return False
+
+    has_add_permission = has_change_permission = has_delete_permission = _never
+
+
+@admin.register(OutboxEvent)
+class EventAdmin(_ReadOnlyAdmin):
+    list_display = ("event_id", "event_type", "event_key", "destination", "status", "occurred_at")
+    fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "headers", "body")
+    search_fields = ("event_id__exact",)
+    search_help_text = f"The newest {NEWEST:,} are listed; any event is found by its id."
+
+    def get_queryset(self, request: HttpRequest) -> Any:
+        return super().get_queryset(request).defer("payload")
+
+    def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
+        # MySQL refuses to compare ids, which are ASCII, with other text.
+        return super().get_search_results(request, queryset, search_term if search_term.isascii() else "?")
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        page = super().get_changelist_instance(request)
+        _add_states(page.result_list, page.queryset.db)
+        return page
+
+    def status(self, event: Any) -> str:
+        if not hasattr(event, "states"):
+            _add_states([event], event._state.db)
+        return ", ".join(event.states)
+
+    def body(self, event: OutboxEvent) -> str:
+        payload = bytes(event.payload)
+        return payload[:SHOWN_BYTES].decode(errors="replace") + (" …" if len(payload) > SHOWN_BYTES else "")
+
+
+def _add_states(events: Any, alias: str) -> None:
+    with joined(alias) as connection:
+        found = states_of(connection, [event.id for event in events])
+    for event in events:
+        event.states = found[event.id]
+
+
+class _WithEvent(_ReadOnlyAdmin):
+    """Lists of rows that point to an event, which somebody may have deleted."""
+
+    list_display_links = None
+
+    def get_queryset(self, request: HttpRequest) -> Any:
+        event = OutboxEvent.objects.filter(id=OuterRef("id"))
+        columns = {name: Subquery(event.values(name)) for name in ("event_id", "event_type", "event_key")}
+        return super().get_queryset(request).annotate(**columns)
+
+    def event(self, row: Any) -> str:
+        return f"{row.event_type} {row.event_id}" if row.event_id else f"row:{row.id}"
+
+    def key(self, row: Any) -> str | None:
+        return "(every key)" if getattr(row, "key_hash", None) == EVERY_KEY else row.event_key
+
+
+@admin.register(DeadLetter)
+class DeadLetterAdmin(_WithEvent):
+    list_display = ("event", "key", "attempts", "error", "error_at")
+    search_fields = ("error",)
+    actions = ("replay",)
+
+    def has_replay_permission(self, request: Any) -> bool:
+        return bool(request.user.has_perm("pillarbox.replay_deadletter"))
+
+    @admin.action(description="Replay: send again, under the same event id", permissions=["replay"])
+    def replay(self, request: HttpRequest, queryset: Any) -> None:
+        chosen = list(queryset.values_list("event_id", flat=True)[:NEWEST])
+        with transaction.atomic(queryset.db), joined(queryset.db) as connection:
+            count = replay(
+                connection, sorted(set(chosen) - {None}), by=request.user.get_username(), reason="Django admin"
+            )
+        self.message_user(request, f"{count} of {len(chosen)} will be sent again.")
+
+
+@admin.register(HeldKey)
+class HeldKeyAdmin(_WithEvent):
+    list_display = ("key", "destination", "mode", "event", "since", "due_at", "reason")

@@ -1,0 +1,159 @@
+"""Consumers whose handlers use the ORM: its writes and the inbox mark are one ``atomic`` block."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from django.apps import apps
+from django.db import Error, connections, reset_queries
+from django.utils.module_loading import module_has_submodule
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from .. import consume
+from ..consume.consumer import H
+from ..consume.handlers import Handler
+from ..consume.inbox_connection import InboxConnection
+from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction
+from . import conf
+from .shared_connection import atomic_engine
+
+log = logging.getLogger("pillarbox.consume")
+
+
+class _DjangoConnection(InboxConnection):
+    """A worker's connection is the one that Django has for its thread."""
+
+    @property
+    def _django(self) -> Any:
+        return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
+
+    def is_outage(self, error: BaseException) -> bool:
+        if isinstance(error, Error) and isinstance(cause := error.__cause__, self._django.Database.Error):
+            if self._connection and self.engine.dialect.is_disconnect(cause, self._django.connection, None):
+                self._connection.invalidate(cause)
+            error = DBAPIError(None, None, cause)
+        return super().is_outage(error)
+
+    def close(self) -> None:
+        was_open = self._connection is not None
+        super().close()
+        if was_open and not self._django.in_atomic_block:
+            self._django.close()
+
+    def _connect(self) -> Connection:
+        """Between two events, what Django does between two requests; but CONN_MAX_AGE 0 is no reason to log in anew."""
+        django = self._django
+        if not django.in_atomic_block:
+            reset_queries()
+            for other in connections.all(initialized_only=True):
+                if other is not django and not other.in_atomic_block:
+                    other.close_if_unusable_or_obsolete()
+        if self._connection is not None and not (self._connection.closed or self.lost):
+            old = django.settings_dict["CONN_MAX_AGE"] and time.monotonic() >= (django.close_at or 0)
+            if old or self._connection.connection.dbapi_connection is not django.connection:
+                self.close()
+        return super()._connect()
+
+    def _call(self, handler: Handler, events: Sequence[consume.Received[Any]], session: Session) -> None:
+        django = self._django
+        depth, hooks = len(django.atomic_blocks), len(django.run_on_commit)
+        try:
+            with django.execute_wrapper(self._guarded):
+                super()._call(handler, events, session)
+        finally:
+            if django.closed_in_transaction:
+                raise HandlerEndedTransaction(
+                    f"The handler {handler.name!r} closed the database connection.",
+                    fix="Leave out close() and close_old_connections(): the consumer looks after connections.",
+                )
+        if django.needs_rollback or len(django.atomic_blocks) != depth:
+            raise HandlerEndedTransaction(
+                f"The handler {handler.name!r} left its transaction broken, or an atomic() block open.",
+                fix="Catch database errors around an inner `with transaction.atomic():`, not inside it.",
+            )
+        if depth == 1:  # else a test runs them, and wants to see them fail
+            django.run_on_commit[hooks:] = [
+                (savepoints, partial(_after_commit, function, handler.at(events)), False)
+                for savepoints, function, _ in django.run_on_commit[hooks:]
+            ]
+
+    def _guarded(self, execute: Callable[..., Any], sql: object, *rest: Any) -> Any:
+        with self.guard.statement(str(sql)):
+            return execute(sql, *rest)
+
+
+def _after_commit(function: Callable[[], object], whose: str) -> None:
+    try:
+        function()
+    except Exception:  # the event is applied, and the others of its batch have functions, too
+        log.exception("an on_commit function of the handler %s failed", whose)
+
+
+class Consumer(consume.Consumer):
+    """A :class:`pillarbox.Consumer` on a database of ``DATABASES`` and the broker of ``PILLARBOX``.
+
+    Make it in an app's ``consumers.py``. Each handler runs inside ``transaction.atomic(using)``, with the inbox mark;
+    ``using`` is an alias or a model, by default the routers' choice. All other arguments are those of the base class.
+    """
+
+    _inbox_connection = _DjangoConnection
+
+    def __init__(self, name: str, *, sources: Sequence[str], using: conf.Using = None, **settings: Any) -> None:
+        self.using = using
+        broker = settings.pop("broker", None) or conf.current().broker
+        super().__init__(
+            name, sources=sources, broker=broker, database=lambda: atomic_engine(conf.alias_of(using)), **settings
+        )
+
+    @property
+    def asynchronous(self) -> bool:
+        """Never: Django's transactions are not."""
+        return False
+
+    def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, many: bool) -> Callable[[H], H]:
+        register: Callable[[H], H] = super()._register(event_type, local_names, many=many)
+
+        def checked(function: H) -> H:
+            if inspect.iscoroutinefunction(function):
+                raise BadHandler(
+                    f"The handler {function.__qualname__!r} is async; Django's transactions are not.",
+                    fix="Write `def`, and call async code through async_to_sync.",
+                )
+            return register(function)
+
+        return checked
+
+    def _consume(self, ready: Callable[[], None]) -> None:
+        django = connections[conf.alias_of(self.using)]
+        if django.in_atomic_block or not django.settings_dict["AUTOCOMMIT"]:
+            raise BadConsumer(
+                f"The consumer {self.name!r} would acknowledge events that nobody commits.",
+                fix="Run it outside atomic(), with AUTOCOMMIT on; in a TestCase use events.deliver_to(consumer).",
+            )
+        super()._consume(ready)
+
+
+def discover() -> dict[str, consume.Consumer]:
+    """The consumers in ``consumers.py`` of all apps, by name. BadConsumer (PB-041) when two share a name."""
+    found: dict[str, tuple[consume.Consumer, str]] = {}
+    for app in apps.get_app_configs():
+        if not module_has_submodule(app.module, "consumers"):
+            continue
+        for value in vars(import_module(f"{app.name}.consumers")).values():
+            if issubclass(type(value), consume.Consumer):  # isinstance would evaluate lazy objects
+                first, where = found.setdefault(value.name, (value, app.name))
+                if first is not value:
+                    raise BadConsumer(
+                        f"{where} and {app.name} each have a consumer {value.name!r}: they would share one inbox, and "
+                        "each miss the events that the other took.",
+                        fix="Rename one, or import the first and add the handlers to it.",
+                    )
+    return {name: consumer for name, (consumer, _) in found.items()}

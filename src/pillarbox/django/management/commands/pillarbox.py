@@ -1,0 +1,52 @@
+"""``manage.py pillarbox …``: every command, with databases, broker and consumers from the project."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import connections
+
+from ....cli import main
+from ....cli.command import Application
+from ... import engines
+from ...consumer import discover
+
+
+class Command(BaseCommand):
+    help = "Run the relay or a consumer, look at the outbox, replay dead letters. Without arguments: all commands."
+    requires_system_checks = ("pillarbox",)
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("args", metavar="relay | consume | status | dead …", nargs=argparse.REMAINDER)
+
+    def handle(self, *arguments: str, **options: Any) -> None:
+        application = Application(engines.command_settings(), discover)
+        try:
+            with (
+                redirect_stdout(options.get("stdout") or sys.stdout),
+                redirect_stderr(options.get("stderr") or sys.stderr),
+            ):
+                main(list(_translated(arguments)), application, "manage.py pillarbox")
+        except SystemExit as end:
+            if end.code and self._called_from_command_line:  # type: ignore[attr-defined]
+                raise
+            if end.code:
+                raise CommandError(f"pillarbox ended with exit code {end.code}.", returncode=int(end.code)) from None
+
+
+def _translated(arguments: Sequence[str]) -> Iterator[str]:
+    """``--database`` takes an alias, as in Django's commands; ``--settings`` and ``--pythonpath`` were read already."""
+    rest = iter(arguments)
+    for argument in rest:
+        option, _, value = argument.partition("=")
+        if option not in ("--database", "--settings", "--pythonpath"):
+            yield argument
+            continue
+        value = value or next(rest, "")
+        if option == "--database":
+            yield f"{option}={engines.name_of(value) if value in connections else value}"

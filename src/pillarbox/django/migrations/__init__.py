@@ -1,0 +1,1 @@
+"""Django's migrations: each runs our own, up to those of this release."""

@@ -1,0 +1,135 @@
+"""``outbox.add(event)``: the event into the caller's ``atomic`` block, over Django's own cursor."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any, Final
+
+from django.db import transaction
+from django.dispatch import Signal
+
+from .. import faultpoints
+from ..errors import AggregateIdMissing, ConfigError, NoDestination, SchemaMismatch, TablesMissing, TransactionTooLarge
+from ..event.destination import To
+from ..event.event import Event, utc_moment
+from ..outbox import Queued, guards
+from ..store.insert.insert import Row, insert_with, said
+from ..store.tables.naming import PLAIN
+from . import conf, relays
+from .shared_connection import joined
+from .transactions import in_atomic
+
+written: Final = Signal()
+"""Sent with ``rows`` by the alias that they were written to; they are not committed yet."""
+
+_FIXES: Final = {
+    AggregateIdMissing: "Call save() first: it gives the row its primary key.",
+    NoDestination: 'Pass to="topic", or name the event type in PILLARBOX["ROUTES"].',
+    TransactionTooLarge: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
+    TablesMissing: "Run `manage.py migrate` for this database.",
+    SchemaMismatch: "Run `manage.py migrate` with the newest release in use.",
+}
+
+
+def add(
+    event: Event[Any], to: To | None = None, *, using: conf.Using = None, available_at: datetime | None = None
+) -> Queued:
+    """Write one event in the open ``atomic`` block; it is sent if, and after, the outermost one commits.
+
+    ``using`` is an alias, or a model or instance whose database the routers know. Else as :meth:`.Outbox.add`.
+    Raises NoTransaction (PB-020) outside ``atomic``, AddFailed (PB-029) in a broken one, ConfigError (PB-001) for a
+    database without relay. Errors of the database are Django's, and break the block as those of ``save()`` do.
+    """
+    return add_all((event,), to, using=using, available_at=available_at)[0]
+
+
+def add_all(
+    events: Iterable[Event[Any]],
+    to: To | None = None,
+    *,
+    using: conf.Using = None,
+    available_at: datetime | None = None,
+) -> list[Queued]:
+    """Write several events in the order of the list, with a constant number of statements."""
+    settings, django = conf.current(), in_atomic(using, "outbox.add()")
+    if django.alias not in (served := settings.databases):
+        raise ConfigError(
+            f"No relay reads the database {django.alias!r}: the event would never be sent.",
+            fix=f'Set PILLARBOX["DATABASES"] = {[*served, django.alias]}.',
+        )
+    due = None if available_at is None else utc_moment("available_at", available_at)
+    try:
+        drafts = settings.drafter.drafts(events, to)
+        tables = _tables(django.alias, django.settings_dict["NAME"])
+        rows: Sequence[Row] = [draft.row(tables.partitions, due) for draft in drafts]
+        added = _Added.so_far(django, rows)
+        settings.limits.check(added.events, added.size)
+    except tuple(_FIXES) as error:
+        error.how_to_fix = _FIXES[type(error)]
+        raise
+    if tables.narrow_text:
+        guards.check_narrow(rows)
+    with transaction.mark_for_rollback_on_error(django.alias), django.cursor() as cursor:
+        if due is not None and due <= datetime.now(UTC):
+            rows = guards.due_or_later(OverCursor(cursor), django.vendor, rows)
+        insert_with(OverCursor(cursor), django.vendor, rows)
+    django.on_commit(added)
+    written.send(django.alias, rows=rows)
+    faultpoints.reach("outbox.before-commit")
+    return [Queued(draft.id) for draft in drafts]
+
+
+@cache
+def _tables(alias: str, _name: object) -> guards.TableFacts:
+    """Once for each database, and past Django's cursor: ``assertNumQueries`` counts the same in every test."""
+    with joined(alias) as connection:
+        return guards.read_tables(connection, PLAIN)
+
+
+@dataclass(frozen=True, slots=True)
+class _Added:
+    """What a transaction holds after an add. It waits among the ``on_commit`` functions, where Django forgets it with
+    a savepoint that is rolled back; the first one wakes the relay."""
+
+    alias: str
+    test_savepoint: str | None
+    events: int
+    size: int
+    first: bool
+
+    @classmethod
+    def so_far(cls, django: Any, rows: Sequence[Row]) -> _Added:
+        # Within a TestCase, what would be a transaction is the first savepoint that is not the test's own.
+        of_test = sum(block._from_testcase for block in django.atomic_blocks)
+        savepoint = django.savepoint_ids[of_test - 1] if of_test else None
+        last = next((one for _, one, _ in reversed(django.run_on_commit) if isinstance(one, cls)), None)
+        events, size = (last.events, last.size) if last and last.test_savepoint == savepoint else (0, 0)
+        return cls(django.alias, savepoint, events + len(rows), size + guards.size_of(rows), first=not events)
+
+    def __call__(self) -> None:
+        if self.first:
+            faultpoints.reach("outbox.after-commit")
+            relays.wake(self.alias)
+
+
+class OverCursor:
+    """Django's cursor as an :class:`.Executor`."""
+
+    bytes_as_hex = False
+
+    def __init__(self, cursor: Any) -> None:
+        self._cursor = cursor
+
+    def inserted(self, sql: str, parameters: Sequence[object]) -> int:
+        self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        return int(self._cursor.lastrowid or 0)
+
+    def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
+        self._cursor.executemany(said(sql, "format", PLAIN), [tuple(one) for one in parameters])
+
+    def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        return list(self._cursor.fetchall())

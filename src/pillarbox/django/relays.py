@@ -1,0 +1,89 @@
+"""Waking relays after a commit, and those that a web worker runs itself (``RUN_RELAY``)."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from typing import Any, Final, NamedTuple
+
+from django.db import Error, connections
+
+from ..application import under_tests, wants_relay
+from ..errors import PillarboxError
+from ..relay import Relay
+from ..store.connections.wakeup import CHANNEL
+from ..wiring import build_relay
+from . import conf, engines
+
+log = logging.getLogger("pillarbox.django")
+
+Asgi = Callable[[Any, Any, Any], Awaitable[None]]
+
+
+class _Worker(NamedTuple):
+    relays: dict[str, Relay]
+    running: ExitStack
+
+
+_by_process: Final[dict[int, _Worker]] = {}
+
+
+def wake(alias: str) -> None:
+    """Events were committed: tell this process's relay, and on PostgreSQL those that listen. Others poll."""
+    worker = _by_process.get(os.getpid())
+    if worker is not None and alias in worker.relays:
+        worker.relays[alias].nudge()
+    if conf.current().values["RELAY"].get("listen") and connections[alias].vendor == "postgresql":
+        try:
+            with connections[alias].cursor() as cursor:
+                cursor.execute(f"NOTIFY {CHANNEL}")
+        except Error as error:  # the commit stands
+            log.warning("the relay was not woken, and finds the events by polling: %s", error)
+
+
+def start(**_: Any) -> None:
+    """At the first request: that is after any fork, and never in ``migrate`` or a shell."""
+    worker = _Worker({}, ExitStack())
+    if _by_process.setdefault(os.getpid(), worker) is not worker:
+        return
+    if not wants_relay(None, default=conf.current().values["RUN_RELAY"] and not under_tests()):
+        return
+    from ..config import load
+
+    atexit.register(stop)
+    for alias in conf.current().databases:
+        config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
+        relay = worker.running.enter_context(build_relay(config))
+        worker.relays[alias] = worker.running.enter_context(relay.started())
+
+
+def stop() -> None:
+    """Let the relays of this process hand their partitions over."""
+    if worker := _by_process.pop(os.getpid(), None):
+        worker.running.close()
+
+
+def with_lifespan(application: Asgi) -> Asgi:
+    """For ``RUN_RELAY`` under ASGI: ``application = with_lifespan(get_asgi_application())``.
+
+    Django has no lifespan, and uvicorn ends without ``atexit``: the relay's partitions would wait for their lease.
+    """
+
+    async def serve(scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "lifespan":
+            await application(scope, receive, send)
+            return
+        for step in (start, stop):
+            asked = await receive()
+            try:
+                await asyncio.to_thread(step)
+            except PillarboxError as error:  # raised, it would only mean that there is no lifespan
+                await send({"type": f"{asked['type']}.failed", "message": str(error)})
+                return
+            await send({"type": f"{asked['type']}.complete"})
+
+    return serve

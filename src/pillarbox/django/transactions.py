@@ -1,0 +1,58 @@
+"""The caller's ``atomic`` block, or the reason why nothing may be written."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db import connections
+from django.db.transaction import TransactionManagementError
+
+from ..errors import AddFailed, ForeignEngine, NoTransaction, SessionClosed
+from . import conf
+
+
+class OutsideAtomic(NoTransaction, TransactionManagementError):
+    """There is no ``atomic`` block on this database."""
+
+
+class BrokenTransaction(AddFailed, TransactionManagementError):
+    """The ``atomic`` block is going to be rolled back."""
+
+
+def in_atomic(using: conf.Using, call: str) -> Any:
+    """Django's connection. Raises PB-001, PB-020, PB-021, PB-022 or PB-029, which name ``call``."""
+    ours = conf.current().values["DATABASES"]
+    django = connections[conf.alias_of(using)]
+    if not _is_atomic(django):
+        raise _outside(django, call)
+    if using is None and len(several := [one for one in ours if _is_atomic(connections[conf.alias_of(one)])]) > 1:
+        raise ForeignEngine(
+            f"{call} is inside transactions on {' and '.join(several)}, which commit apart.",
+            fix="Say which one has the rows: using=order, or using=its alias.",
+        )
+    if django.closed_in_transaction:
+        raise SessionClosed(
+            f"The connection to {django.alias!r} was closed inside atomic().", fix="Close it after the block."
+        )
+    if django.needs_rollback:
+        raise BrokenTransaction(
+            f"{call} is inside an atomic() block that an earlier error has broken; it will be rolled back.",
+            fix="Catch database errors around an inner transaction.atomic(), not inside it.",
+        )
+    return django
+
+
+def _is_atomic(django: Any) -> bool:
+    """The block around a TestCase does not count, as for ``durable=True``: production will not have it."""
+    return bool(django.atomic_blocks) and not django.atomic_blocks[-1]._from_testcase
+
+
+def _outside(django: Any, call: str) -> OutsideAtomic:
+    fix = "Put it and the writes into one `with transaction.atomic():` (in async code, within sync_to_async)."
+    if others := [one.alias for one in connections.all(initialized_only=True) if _is_atomic(one)]:
+        fix = f"The open transaction is on {others[0]!r}: if the rows are there, pass using={others[0]!r}."
+    tested = " (that of the TestCase does not count)" if django.in_atomic_block else ""
+    return OutsideAtomic(
+        f"{call} is outside transaction.atomic() on {django.alias!r}{tested}: it would commit apart from your rows.",
+        fix=fix,
+    )

@@ -1,0 +1,26 @@
+"""Litestar: ``Litestar(plugins=[PillarboxPlugin(pillarbox)])``."""
+
+from __future__ import annotations
+
+from .application import Pillarbox
+from .errors import MissingDriver
+
+try:
+    from litestar.config.app import AppConfig
+    from litestar.di import Provide
+    from litestar.plugins import InitPluginProtocol
+except ModuleNotFoundError as error:
+    raise MissingDriver("pillarbox.litestar needs Litestar.", fix="pip install litestar") from error
+
+
+class PillarboxPlugin(InitPluginProtocol):
+    """Runs the relay while the application lives, and gives handlers the dependency ``pillarbox``."""
+
+    def __init__(self, pillarbox: Pillarbox) -> None:
+        self._pillarbox = pillarbox
+
+    def on_app_init(self, app_config: AppConfig) -> AppConfig:
+        app_config.lifespan.append(self._pillarbox.lifespan)
+        app_config.dependencies.setdefault("pillarbox", Provide(lambda: self._pillarbox, sync_to_thread=False))
+        app_config.signature_namespace["Pillarbox"] = Pillarbox
+        return app_config

@@ -1,0 +1,76 @@
+"""The part of ``add`` that needs no database: events are routed, checked, encoded and given their ids."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from ..clock import Clock
+from ..errors import InvalidEvent, NoDestination
+from ..event.destination import Destination, To, destinations
+from ..event.event import Event, to_message, type_of
+from ..event.ids import EventIds
+from ..event.message import Message
+from ..event.types import declared_type
+from ..store.insert.insert import Row, row_of
+
+Routes = Mapping[str | type, To]
+
+
+class Draft(NamedTuple):
+    """An event that was checked and encoded; nothing is written yet."""
+
+    id: UUID
+    message: Message
+    more: Sequence[Destination]
+    ordered: bool
+
+    def row(self, partitions: int, due: datetime | None) -> Row:
+        """As it is written to an outbox with so many partitions."""
+        return row_of(self.message, self.more, ordered=self.ordered, partitions=partitions, due=due)
+
+
+class Drafter:
+    """Makes the drafts of one outbox."""
+
+    def __init__(self, routes: Routes, max_payload_bytes: int, clock: Clock) -> None:
+        self._routes = _by_name(routes)
+        self._max_payload_bytes = max_payload_bytes
+        self._clock = clock
+        self._ids = EventIds()
+
+    def drafts(self, events: Iterable[Event[Any]], to: To | None) -> list[Draft]:
+        """One for each event, or the first error (PB-010 to PB-015)."""
+        drafts = [self._draft(event, to) for event in events]
+        _refuse_doubles(drafts)
+        return drafts
+
+    def _draft(self, event: Event[Any], to: To | None) -> Draft:
+        first, *more = self._route(event) if to is None else destinations(to)
+        made = self._ids.new()
+        message = to_message(
+            event, first, event_id=made, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
+        )
+        return Draft(event.id or made, message, more, event.ordered)
+
+    def _route(self, event: Event[Any]) -> tuple[Destination, ...]:
+        name = type_of(event).name if isinstance(event, Event) else type(event).__name__
+        if name not in self._routes:
+            raise NoDestination(f"The event {name!r} has no destination: no `to`, and no route for its type.")
+        return self._routes[name]
+
+
+def _refuse_doubles(drafts: Sequence[Draft]) -> None:
+    if len({draft.id for draft in drafts}) == len(drafts):
+        return
+    ((twice, _),) = Counter(draft.id for draft in drafts).most_common(1)
+    raise InvalidEvent(f"An event id is twice in the list: {twice}.", fix="Leave the ids out, or make each its own.")
+
+
+def _by_name(routes: Routes) -> dict[str, tuple[Destination, ...]]:
+    return {
+        name if isinstance(name, str) else declared_type(name).name: destinations(to) for name, to in routes.items()
+    }

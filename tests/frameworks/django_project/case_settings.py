@@ -1,0 +1,42 @@
+"""The example's settings, with the admin, and with what a test says in CASE (JSON)."""
+
+import json
+import os
+import sys
+
+from settings import *  # noqa: F403
+
+_case = json.loads(os.environ["CASE"])
+if _case["driver"] == "psycopg2":
+    sys.modules["psycopg"] = None  # not installed
+if _case["driver"] == "pymysql":
+    import pymysql
+
+    pymysql.install_as_MySQLdb()
+
+INSTALLED_APPS = [
+    "shop",
+    "pillarbox.django",
+    *(f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes", "sessions", "messages")),
+]
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+_processors = [
+    "django.template.context_processors.request",
+    "django.contrib.auth.context_processors.auth",
+    "django.contrib.messages.context_processors.messages",
+]
+TEMPLATES = [
+    {
+        "BACKEND": "django.template.backends.django.DjangoTemplates",
+        "APP_DIRS": True,
+        "OPTIONS": {"context_processors": _processors},
+    }
+]
+MIGRATION_MODULES = dict.fromkeys(("admin", "auth", "contenttypes", "sessions"))
+STATIC_URL = "/static/"
+USE_TZ = True
+globals().update(_case["settings"])

@@ -1,0 +1,200 @@
+"""``outbox.add`` and ``inbox.once`` in Django's transactions."""
+
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from io import StringIO
+from unittest import mock
+from uuid import uuid4
+
+import pytest
+from django.conf import settings
+from django.core.management import call_command
+from django.db import IntegrityError, connection, transaction
+from django.db.transaction import TransactionManagementError, atomic
+from django.test import TestCase, TransactionTestCase, override_settings
+from shop.models import Order
+from shop.orders import OrderPlaced, place_order
+
+from pillarbox import Event, PillarboxError
+from pillarbox.django import captured_events, clear_tables, inbox, outbox
+from pillarbox.django.models import OutboxEvent
+
+
+def placed(total=1, **more):
+    return Event(OrderPlaced(total), **more)
+
+
+def with_settings(**more):
+    return override_settings(PILLARBOX=settings.PILLARBOX | more)
+
+
+def refused(text):
+    return pytest.raises(PillarboxError, match=text)
+
+
+def column(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return [row[0] for row in cursor.fetchall()]
+
+
+class InAnyTestCase:
+    def test_a_rollback_takes_row_and_event_along(self):
+        with captured_events() as events, suppress(KeyError), atomic():
+            place_order(1)
+            raise KeyError
+        assert (Order.objects.count(), OutboxEvent.objects.count(), len(events.committed())) == (0, 0, 0)
+
+    def test_a_savepoint_that_is_rolled_back_takes_its_events_and_their_share_of_the_limit(self):
+        with with_settings(MAX_EVENTS=2), captured_events() as events:
+            with atomic():
+                outbox.add(placed(1))
+                with suppress(KeyError), atomic():
+                    outbox.add(placed(2))
+                    raise KeyError
+                outbox.add(placed(3))
+                with refused("PB-025.*MAX_EVENTS"):
+                    outbox.add(placed(4))
+            place_order(5)
+        assert [one.payload.total for one in events.committed(OrderPlaced)] == [1, 3, 5]
+
+    def test_outside_atomic_nothing_is_written(self):
+        with refused(r"PB-020.*outside transaction.atomic"):
+            outbox.add(placed())
+        with refused("PB-020"):
+            inbox.once("mailer", "e-1")
+        assert not OutboxEvent.objects.exists()
+
+    def test_an_add_that_failed_unseen_breaks_the_block(self):
+        same = uuid4()
+        with atomic():
+            Order.objects.create(total=1)
+            outbox.add(placed(id=same))
+            with suppress(IntegrityError):
+                outbox.add(placed(id=same))
+            with pytest.raises(TransactionManagementError, match="PB-029"):
+                outbox.add(placed())
+        assert (Order.objects.count(), OutboxEvent.objects.count()) == (0, 0)
+
+    def test_a_mark_counts_once_and_goes_with_a_rollback(self):
+        with atomic():
+            assert inbox.once("mailer", "e-1")
+            transaction.set_rollback(True)
+        with atomic():
+            assert [inbox.once("mailer", "e-1"), inbox.once("mailer", "e-1")] == [True, False]
+
+
+class InTransactionTestCase(InAnyTestCase, TransactionTestCase):
+    available_apps = ("shop", "pillarbox.django")
+
+    def setUp(self):
+        self.addCleanup(clear_tables)
+
+    def test_the_relay_is_woken_once_after_the_commit(self):
+        with mock.patch("pillarbox.django.relays.wake") as wake, atomic():
+            with suppress(KeyError), atomic():
+                place_order(1)
+                raise KeyError
+            place_order(2)
+            place_order(3)
+            assert not wake.called
+        wake.assert_called_once_with("default")
+
+    def test_flush_leaves_our_tables_and_the_helper_leaves_what_must_stay(self):
+        place_order(1)
+        call_command("flush", interactive=False, inhibit_post_migrate=True)
+        assert OutboxEvent.objects.count() == 1
+        clear_tables()
+        counts = [column(f"SELECT COUNT(*) FROM outbox_{name}") for name in ("event", "ready", "meta", "partition")]
+        assert counts == [[0], [0], [1], [16]]
+
+
+class InTestCase(InAnyTestCase, TestCase):
+    def test_bytes_names_and_times_arrive_as_they_were(self):
+        body, moment = bytes(range(256)), datetime(2026, 7, 1, 12, 0, 0, 123000, UTC)
+        event = Event(body, type="raw", content_type="image/png", key="100% 📮?", occurred_at=moment)
+        with atomic():
+            outbox.add(event, to=["a", "b"])
+            outbox.add_all([event, event], to="a")
+        assert [(bytes(one.payload), one.event_key, one.occurred_at) for one in OutboxEvent.objects.all()] == [
+            (body, "100% 📮?", moment)
+        ] * 3
+
+    def test_events_wait_for_their_time(self):
+        with atomic():
+            for hours in (-1, 1):
+                due = datetime.now(UTC) + timedelta(hours=hours)
+                outbox.add(placed(), available_at=due)
+                outbox.add_all([placed(), placed()], available_at=due)
+        assert column("SELECT status FROM outbox_status ORDER BY id") == ["PENDING"] * 3 + ["SCHEDULED"] * 3
+
+    def test_the_first_add_counts_as_many_queries_as_any(self):
+        outbox._tables.cache_clear()
+        with atomic(), self.assertNumQueries(1 if connection.vendor == "postgresql" else 2):
+            outbox.add(placed())
+
+    def test_fixes_speak_of_django(self):
+        with atomic():
+            with refused(r"PB-013.*save\(\)"):
+                outbox.add(placed(aggregate=("order", Order().pk)))
+            with refused("PB-014.*ROUTES"):
+                outbox.add(Event({}, type="unrouted"))
+
+    async def test_an_async_view_adds_through_sync_to_async(self):
+        assert (await self.async_client.post("/orders", {"total": "5"})).status_code == 200
+        assert await OutboxEvent.objects.acount() == 1
+        with refused("PB-020.*sync_to_async"):
+            outbox.add(placed())
+
+    def test_the_models_are_only_read_and_not_dumped(self):
+        place_order(1)
+        event = OutboxEvent.objects.get()
+        for change in (event.save, event.delete, OutboxEvent.objects.all().delete, OutboxEvent.objects.create):
+            with refused("PB-054"):
+                change()
+        call_command("dumpdata", "pillarbox", stdout=(dump := StringIO()))
+        assert dump.getvalue() == "[]"
+
+
+class ToOther:
+    def __init__(self, *apps):
+        self.apps = apps
+
+    def db_for_write(self, model, **hints):
+        return "other" if model._meta.app_label in self.apps else None
+
+
+class OnTwoDatabases(TestCase):
+    databases = "__all__"
+
+    def counts(self):
+        return [OutboxEvent.objects.using(alias).count() for alias in ("default", "other")]
+
+    @with_settings(DATABASES=["default", "other"])
+    @override_settings(DATABASE_ROUTERS=[ToOther("shop")])
+    def test_using_is_an_alias_or_where_the_routers_write_a_model(self):
+        with atomic("other"):
+            for using in ("other", Order, Order.objects.create(total=1)):
+                outbox.add(placed(), using=using)
+        assert self.counts() == [0, 3]
+
+    @override_settings(DATABASE_ROUTERS=[ToOther("pillarbox")])
+    def test_a_router_may_choose_for_all_events(self):
+        with atomic("other"):
+            outbox.add(placed())
+        assert self.counts() == [0, 1]
+
+    def test_the_wrong_database_is_refused_with_the_right_one(self):
+        with atomic("other"):
+            with refused("PB-020.*using='other'"):
+                outbox.add(placed())
+            with refused("PB-001.*default, other"):
+                outbox.add(placed(), using="othr")
+            with refused("PB-001.*No relay reads"):
+                outbox.add(placed(), using="other")
+            with with_settings(DATABASES=["default", "other"]), atomic(), refused("PB-021"):
+                outbox.add(placed())
+        assert self.counts() == [0, 0]
+
+    def test_no_migration_is_missing(self):
+        call_command("makemigrations", "pillarbox", check=True, dry_run=True, verbosity=0)

@@ -1,0 +1,50 @@
+"""The admin, over a dead letter that a real relay has made."""
+
+from django.contrib import admin
+from django.contrib.auth.models import Permission, User
+from django.db.transaction import atomic
+from django.test import TransactionTestCase, override_settings
+from django.urls import path
+
+from pillarbox import Event, relay_for
+from pillarbox.django import clear_tables, engines, outbox
+from pillarbox.django.models import DeadLetter
+from pillarbox.ports import Rejected, Withheld
+from pillarbox.testing import MemoryPublisher
+
+from .case_adding import column
+
+urlpatterns = [path("", admin.site.urls)]
+
+
+class Refusing(MemoryPublisher):
+    def publish(self, messages, unordered=()):
+        return [Rejected("far too large", permanent=True), *[Withheld("behind it")] * (len(messages) - 1)]
+
+
+@override_settings(ROOT_URLCONF=__name__)
+class Admin(TransactionTestCase):
+    def test_a_dead_letter_is_seen_and_replayed_by_those_who_may(self):
+        self.addCleanup(clear_tables)
+        with atomic():
+            first, _ = outbox.add_all([Event({"note": "<b>"}, type="order.placed", key="order-7")] * 2)
+        relay_for(engines.login_of("default"), Refusing()).run(until_empty=True)
+        dead, user = DeadLetter.objects.get(), User.objects.create(username="ada", is_staff=True)
+        user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
+        self.client.force_login(user)
+
+        self.assertContains(self.client.get("/pillarbox/outboxevent/"), "HELD")
+        self.assertNotContains(self.client.get(f"/pillarbox/outboxevent/?q={first.id}"), "HELD")
+        self.assertNotContains(self.client.get("/pillarbox/outboxevent/?q=📮"), "HELD")
+        self.assertContains(self.client.get(f"/pillarbox/outboxevent/{dead.pk}/change/"), "&lt;b&gt;")
+        self.assertContains(self.client.get("/pillarbox/deadletter/"), "far too large")
+        self.assertContains(self.client.get("/pillarbox/heldkey/"), "order-7")
+
+        replay = {"action": "replay", "_selected_action": dead.pk}
+        self.client.post("/pillarbox/deadletter/", replay)
+        assert DeadLetter.objects.exists()
+        user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
+        self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
+        relay_for(engines.login_of("default"), "memory:").run(until_empty=True)
+        assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
+        assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]

@@ -1,0 +1,145 @@
+"""A running consumer whose handlers use the ORM, and misuse it."""
+
+import logging
+import tempfile
+import time
+from contextlib import closing, suppress
+from io import StringIO
+from unittest import mock, skipUnless
+
+from django.core.management import call_command
+from django.db import DatabaseError, close_old_connections, connection, connections, transaction
+from django.test import TransactionTestCase
+from shop.models import Reservation
+from shop.orders import OrderPlaced, place_order
+
+from pillarbox import RetryPolicy
+from pillarbox.django import Consumer, clear_tables
+
+from .case_adding import column, refused, with_settings
+
+on_a_server = skipUnless(connection.vendor != "sqlite", "needs a server")
+
+
+def end_the_session():
+    """As a restart of the server does."""
+    postgresql = connection.vendor == "postgresql"
+    (own,) = column("SELECT pg_backend_pid()" if postgresql else "SELECT CONNECTION_ID()")
+    with closing(connections.create_connection("default")) as other, other.cursor() as cursor:
+        cursor.execute(f"SELECT pg_terminate_backend({own}, 5000)" if postgresql else f"KILL {own}")
+
+
+class Consuming(TransactionTestCase):
+    available_apps = ("shop", "pillarbox.django")
+
+    def setUp(self):
+        self.addCleanup(clear_tables)
+        self.enterContext(with_settings(BROKER=f"embedded:{self.enterContext(tempfile.TemporaryDirectory())}/log.db"))
+
+    def consume(self, *mischief, orders=2, attempts=5, **settings):
+        """The first calls of the handler each do one mischief after their write; every order is reserved once."""
+        placed, left = [place_order(1).pk for _ in range(orders)], list(mischief)
+        call_command("pillarbox", "relay", "--until-empty", stderr=StringIO())
+        consumer = Consumer("stock", sources=["orders"], retry=RetryPolicy(0.01, 0.01, attempts), **settings)
+
+        @consumer.on(OrderPlaced)
+        def reserve(event):
+            Reservation.objects.create(order_id=event.aggregate[1])
+            if left:
+                left.pop(0)()
+
+        with self.assertLogs("pillarbox", "DEBUG") as logs, consumer.start() as running:
+            logging.getLogger("pillarbox").info("started")
+            running.wait_until(lambda: running.stats.applied == orders, 30)
+        assert not left
+        assert sorted(Reservation.objects.values_list("order_id", flat=True)) == placed
+        assert column("SELECT COUNT(*) FROM inbox_event") == [orders]
+        return "\n".join(logs.output)
+
+    def test_writes_of_failed_attempts_are_gone(self):
+        self.consume(lambda: 1 / 0, lambda: 1 / 0)
+
+    def test_workers_and_batches_each_have_their_transaction(self):
+        self.consume(lambda: None, lambda: 1 / 0, orders=30, workers=3, batch=4)
+
+    def test_on_commit_runs_after_the_commit_and_only_then_whatever_its_neighbour_raises(self):
+        seen = []
+
+        def look():
+            with closing(connections.create_connection("default")) as other, other.cursor() as cursor:
+                cursor.execute("SELECT COUNT(*) FROM inbox_event")
+                seen.append(cursor.fetchone()[0])
+
+        said = self.consume(
+            lambda: (transaction.on_commit(look), 1 / 0),
+            lambda: (transaction.on_commit(lambda: {}["x"]), transaction.on_commit(look)),
+            orders=1,
+        )
+        assert seen == [1]
+        assert "on_commit function" in said
+
+    def test_a_handler_that_closes_the_connection_is_told(self):
+        assert "PB-043" in self.consume(close_old_connections, lambda: (connection.close(), column("SELECT 1")))
+
+    def test_a_connection_that_is_closed_between_events_is_replaced(self):
+        self.consume(lambda: transaction.on_commit(connection.close), attempts=1)
+
+    def test_a_broken_block_is_not_taken_for_applied(self):
+        def swallow():
+            with suppress(DatabaseError):
+                Reservation.objects.create(order_id=None)
+
+        assert "PB-043" in self.consume(swallow, lambda: transaction.set_rollback(True))
+
+    def test_a_swallowed_error_of_raw_sql_loses_nothing(self):
+        def swallow():
+            with suppress(DatabaseError):
+                column("SELECT nothing_of_the_kind")
+
+        self.consume(swallow)
+
+    def test_an_error_caught_around_an_inner_block_is_no_failure(self):
+        def catch():
+            with suppress(DatabaseError), transaction.atomic():
+                Reservation.objects.create(order_id=None)
+
+        self.consume(catch, attempts=1)
+
+    def test_a_block_that_is_left_open_does_not_swallow_later_commits(self):
+        assert "PB-043" in self.consume(lambda: transaction.atomic().__enter__())
+
+    @on_a_server
+    def test_a_lost_connection_costs_no_attempt(self):
+        self.consume(
+            lambda: (end_the_session(), column("SELECT 1")),
+            end_the_session,
+            lambda: transaction.on_commit(end_the_session),
+            attempts=1,
+        )
+
+    @on_a_server
+    def test_a_statement_that_hangs_is_ended(self):
+        sleep = "pg_sleep" if connection.vendor == "postgresql" else "SLEEP"
+        assert "PB-049" in self.consume(lambda: column(f"SELECT {sleep}(60)"), handler_timeout=1)
+
+    def test_connections_are_renewed_at_conn_max_age(self):
+        used = []
+
+        def note():
+            used.append(connection.connection)
+            connection.close_at = time.monotonic()
+
+        with mock.patch.dict(connection.settings_dict, CONN_MAX_AGE=60):
+            self.consume(note, note)
+        assert used[0] is not used[1]
+
+    def test_what_could_not_commit_is_refused(self):
+        consumer = Consumer("stock", sources=["orders"])
+
+        async def reserve(event): ...
+
+        with refused("PB-040.*async_to_sync"):
+            consumer.on(OrderPlaced)(reserve)
+        consumer.on(OrderPlaced)(lambda event: None)
+        with transaction.atomic(), refused("PB-041"):
+            consumer.run()

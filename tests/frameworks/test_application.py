@@ -1,0 +1,158 @@
+"""The application's one object: when a relay runs, and on which database."""
+
+import asyncio
+import json
+import socket
+import subprocess
+import sys
+import time
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+from fastapi import FastAPI
+from sqlalchemy import Engine, NullPool
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlmodel.ext.asyncio.session import AsyncSession
+from starlette.applications import Starlette
+from starlette.testclient import TestClient
+
+from pillarbox import Event, Outbox, Pillarbox, PillarboxError, application, install, sqlite_engine
+
+from .serving import count, until
+
+EVENT = Event({}, type="item.created")
+
+
+def installed(url: str) -> Engine:
+    install(engine := sqlite_engine(url))
+    return engine
+
+
+def add(outbox: Pillarbox | Outbox, engine: Engine) -> None:
+    with engine.begin() as connection:
+        outbox.add(connection, EVENT, "items")
+
+
+@pytest.mark.parametrize(
+    ("argument", "variable", "runs"), [(None, "", False), (True, "", True), (None, "1", True), (False, "1", False)]
+)
+def test_under_tests_a_relay_runs_only_when_asked_for(
+    argument: bool | None, variable: str, runs: bool, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PILLARBOX_RUN_RELAY", variable)
+    pillarbox = Pillarbox(installed(sqlite_url), broker="memory:", run_relay=argument)
+    with TestClient(FastAPI(lifespan=pillarbox.lifespan)):
+        assert (pillarbox.relay is not None) == runs
+    assert pillarbox.relay is None
+
+
+def test_unittest_counts_as_a_test_but_its_import_does_not() -> None:
+    code = """if True:
+        import unittest
+        from pillarbox.application import under_tests
+        assert not under_tests()
+        class Case(unittest.TestCase):
+            def test(self): assert under_tests()
+        unittest.main()
+    """
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("overrides", ["before the start", "later"])
+def test_the_relay_follows_a_tests_engine_and_leaves_the_developers_events_alone(
+    overrides: str, sqlite_url: str
+) -> None:
+    own, of_test = installed(sqlite_url), installed(f"{sqlite_url}2")
+    pillarbox = Pillarbox(own, broker="memory:", run_relay=True)
+    app = FastAPI(lifespan=pillarbox.lifespan)
+    if overrides == "before the start":
+        add(Outbox(), own)
+        app.dependency_overrides[add] = add
+    with TestClient(app):
+        assert (pillarbox.relay is None) == (overrides == "before the start")
+        add(pillarbox, of_test)
+        until(lambda: count(f"{sqlite_url}2", "outbox_receipt") == 1)
+    assert count(sqlite_url, "outbox_receipt") == 0
+
+
+def test_in_production_another_database_is_warned_of_and_not_followed(
+    sqlite_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(application, "under_tests", lambda: False)
+    pillarbox = Pillarbox(sqlite_url, broker="memory:")
+    add(pillarbox, installed(sqlite_url))
+    assert "relay of their own" not in caplog.text
+    add(pillarbox, installed(f"{sqlite_url}2"))
+    assert "relay of their own" in caplog.text
+    assert pillarbox.database == sqlite_url
+
+
+def test_mounted_it_runs_inside_the_applications_own_lifespan_and_may_start_again(sqlite_url: str) -> None:
+    made: list[Engine] = []
+
+    @asynccontextmanager
+    async def own(_app: Starlette):
+        made.append(installed(sqlite_url))
+        yield {"mine": 1}
+
+    pillarbox = Pillarbox(lambda: made[-1], broker="memory:", run_relay=True)
+    pillarbox.mount(app := Starlette(lifespan=own))
+    for _ in range(2):
+        with TestClient(app) as client:
+            assert client.app_state == {"mine": 1}
+            add(pillarbox, made[-1])
+            until(lambda: count(sqlite_url, "outbox_receipt") == len(made))
+
+
+def test_async_sessions_are_awaited_and_a_forgotten_await_is_refused(postgres_url: str) -> None:
+    engine = create_async_engine(postgres_url.replace("psycopg", "asyncpg"), poolclass=NullPool)
+    pillarbox = Pillarbox(engine, broker="memory:", routes={"item.created": "items"}, run_relay=True)
+    pillarbox.install()
+
+    async def serve() -> None:
+        async with pillarbox.lifespan(), AsyncSession(engine) as session:
+            await pillarbox.add_all(session, [EVENT, EVENT])
+            await session.commit()
+            until(lambda: count(postgres_url, "outbox_receipt") == 2)
+            pillarbox.add(session, EVENT)
+            with pytest.raises(PillarboxError, match="PB-026"):
+                await session.commit()
+
+    asyncio.run(serve())
+
+
+@pytest.mark.parametrize("scheme", ["kafka", "amqp"])
+def test_a_broker_that_never_answers_is_not_waited_for(scheme: str, sqlite_url: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        engine = installed(sqlite_url)
+        pillarbox = Pillarbox(engine, broker=f"{scheme}://127.0.0.1:{silent.getsockname()[1]}", run_relay=True)
+        with TestClient(FastAPI(lifespan=pillarbox.lifespan)):
+            add(pillarbox, engine)
+            leaving = time.monotonic()
+        assert time.monotonic() - leaving < 3, "the client's own time-out is 5 s at least"
+    assert count(sqlite_url, "outbox_ready") == 1
+
+
+def test_commands_take_everything_from_the_object(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "from pillarbox import *\n"
+        "from pillarbox.testing import MemoryPublisher\n"
+        "settings = RelaySettings(retry=RetryPolicy(max_attempts=3))\n"
+        "box = Pillarbox('sqlite:///a.db', broker=MemoryPublisher(), table_prefix='a_', relay_settings=settings)\n"
+    )
+    install(engine := sqlite_engine(f"sqlite:///{tmp_path}/a.db"), table_prefix="a_")
+    add(Outbox(table_prefix="a_"), engine)
+    command = [sys.executable, "-m", "pillarbox", "--app", "shop:box", "relay", "--until-empty", "--json"]
+    assert json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=60))["sent"] == 1
+
+
+def test_mistakes_are_told_when_it_is_made() -> None:
+    with pytest.raises(PillarboxError, match=r"PB-001.*No broker"):
+        Pillarbox("sqlite://", broker=None)
+    with pytest.raises(PillarboxError, match=r"PB-001.*got int"):
+        Pillarbox(5, broker="memory:")
+    pillarbox = Pillarbox("sqlite://", broker="embedded:log.db")
+    pillarbox.consumer("stock", sources=["a"])
+    with pytest.raises(PillarboxError, match="PB-041"):
+        pillarbox.consumer("stock", sources=["b"])
