@@ -153,7 +153,7 @@ class InTestCase(InAnyTestCase, TestCase):
             with refused("PB-054"):
                 change()
         call_command("dumpdata", "pillarbox", stdout=(dump := StringIO()))
-        assert dump.getvalue() == "[]"
+        assert dump.getvalue().strip() == "[]"
 
 
 class ToOther:
