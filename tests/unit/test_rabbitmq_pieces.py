@@ -15,6 +15,7 @@ from pika.adapters.utils.connection_workflow import (
 )
 from pika.exceptions import AMQPConnectionError, ShortStringTooLong
 
+from pillarbox.event.amqp import PROPERTIES, AmqpProperties
 from pillarbox.event.destination import Topic
 from pillarbox.event.message import KEY, from_wire, to_headers
 from pillarbox.ports import Confirmed, Unknown
@@ -94,6 +95,29 @@ def test_what_the_properties_carry_is_the_message_again() -> None:
     assert (read.message_id, read.type, read.delivery_mode) == (one.event_id, one.event_type, 2)
     assert datetime.fromtimestamp(read.timestamp, UTC) == one.occurred_at.replace(microsecond=0)
     assert from_wire(read.headers, one.payload, source="queue", key=None) == one
+
+
+def test_an_event_can_bring_properties_and_headers_that_are_no_text() -> None:
+    typed = {"id": "other", "retries": -(2**40), "limits": [None, 2.0], "stamps": {"ü": True}}
+    own = AmqpProperties("binary", 0, "answers", typed).as_header() | {"correlation_id": "c"}
+    one, read = message(Topic("queue"), headers=json.dumps(own)), BasicProperties()
+    read.decode(encoded(one))
+    assert (read.content_encoding, read.priority, read.reply_to, read.correlation_id) == ("binary", 0, "answers", "c")
+    assert (read.message_id, read.type, read.delivery_mode) == (one.event_id, one.event_type, 2)
+    assert read.headers.items() >= typed.items()
+    assert PROPERTIES not in read.headers
+
+
+def test_a_correlation_id_that_is_too_long_for_its_property_is_still_a_header() -> None:
+    read = BasicProperties()
+    read.decode(encoded(message(Topic("queue"), headers=json.dumps({"correlation_id": "ü" * 128}))))
+    assert (read.correlation_id, read.headers["correlation_id"]) == (None, "ü" * 128)
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"priority":256}', '{"colour":1}'])
+def test_unusable_properties_are_refused_before_anything_is_written(text: str) -> None:
+    with pytest.raises(ValueError, match=PROPERTIES):
+        encoded(message(Topic("queue"), headers=json.dumps({PROPERTIES: text})))
 
 
 def test_the_first_outcome_of_a_message_stands() -> None:

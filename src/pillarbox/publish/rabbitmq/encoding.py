@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from functools import lru_cache
 from struct import pack
-from typing import Final
+from typing import Any, Final
 
 from pika import BasicProperties
 from pika.exceptions import ShortStringTooLong
 
+from ...event.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
 from ...event.message import AGGREGATE_TYPE, CONTENT_TYPE, KEY, TYPE, VERSION, Message, to_headers
 
 _METHOD, _HEADER, _BODY = 1, 2, 3
@@ -70,10 +71,12 @@ def encoded(message: Message) -> bytes:
     headers = to_headers(message)
     if message.key is not None:
         headers.append((KEY, message.key))
-    fields = [_same_field(*header) if header[0] in _REPEATED else _field(*header) for header in headers]
-    table = b"".join(fields)
     # AMQP has no time before 1970 and no fractions; the header is exact.
     seconds = max(0, int(message.occurred_at.timestamp()))
+    if message.headers is not None and (PROPERTIES in message.headers or CORRELATION_ID in message.headers):
+        return _with_own_properties(message, dict(headers), seconds)
+    fields = [_same_field(*header) if header[0] in _REPEATED else _field(*header) for header in headers]
+    table = b"".join(fields)
     return b"".join(
         (
             _FLAGS,
@@ -86,6 +89,50 @@ def encoded(message: Message) -> bytes:
             _same_short(message.event_type),
         )
     )
+
+
+def _with_own_properties(message: Message, headers: dict[str, str], seconds: int) -> bytes:
+    own = AmqpProperties.read(headers.pop(PROPERTIES, "{}"))
+    correlation = headers.get(CORRELATION_ID, "")
+    values = {  # in the order of the wire
+        BasicProperties.FLAG_CONTENT_TYPE: short(message.content_type),
+        BasicProperties.FLAG_CONTENT_ENCODING: short(own.content_encoding) if own.content_encoding else b"",
+        BasicProperties.FLAG_HEADERS: _table(headers | own.headers),
+        BasicProperties.FLAG_DELIVERY_MODE: _PERSISTENT,
+        BasicProperties.FLAG_PRIORITY: b"" if own.priority is None else pack("B", own.priority),
+        BasicProperties.FLAG_CORRELATION_ID: short(correlation) if 0 < len(correlation.encode()) <= 255 else b"",
+        BasicProperties.FLAG_REPLY_TO: short(own.reply_to) if own.reply_to else b"",
+        BasicProperties.FLAG_MESSAGE_ID: short(message.event_id),
+        BasicProperties.FLAG_TIMESTAMP: pack(">Q", seconds),
+        BasicProperties.FLAG_TYPE: short(message.event_type),
+    }
+    return pack(">H", sum(flag for flag, value in values.items() if value)) + b"".join(values.values())
+
+
+def _table(fields: dict[str, Any]) -> bytes:
+    return _long(b"".join(short(name) + _value(value) for name, value in fields.items()))
+
+
+def _value(value: object) -> bytes:
+    """A value of JSON as a field of RabbitMQ's tables. pika 1.3 writes no floats."""
+    match value:
+        case bool():
+            return pack(">c?", b"t", value)
+        case int():
+            return pack(">cq", b"l", value)
+        case float():
+            return pack(">cd", b"d", value)
+        case str():
+            return b"S" + _long(value.encode())
+        case list():
+            return b"A" + _long(b"".join(map(_value, value)))
+        case dict():
+            return b"F" + _table(value)
+    return b"V"
+
+
+def _long(written: bytes) -> bytes:
+    return pack(">I", len(written)) + written
 
 
 def routing_key_of(message: Message) -> str:
