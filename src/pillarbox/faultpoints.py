@@ -1,6 +1,6 @@
 """Named points at which a test or a lab may crash or stall the process. Without an attached hook they do nothing.
 
-Each name is ``<part>.<moment>`` and stands once in the code; :data:`POINTS` lists them for tools.
+Each name is ``<part>.<moment>``; :data:`POINTS` lists them for tools.
 """
 
 from __future__ import annotations

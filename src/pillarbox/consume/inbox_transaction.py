@@ -111,7 +111,7 @@ def _in_transaction(
                 _run(inbox, session, [events[place] for place in step])
                 done += 1
             if inbox.guard.doubtful:
-                _check_mark(session, consumer, events[fresh[0]].event_id)
+                check_mark(session, consumer, events[fresh[0]].event_id)
     except Exception as error:  # noqa: BLE001 - whatever the user's code raises is the events' failure
         if inbox.guard.ended_on_server:
             return _half_done(inbox, session, consumer, events, results, steps, done, error)
@@ -191,7 +191,7 @@ def _call(inbox: InboxConnection, session: Session, handler: Handler, events: Se
 # When something went wrong --------------------------------------------------------------------------------------------
 
 
-def _check_mark(session: Session, consumer: str, event_id: str) -> None:
+def check_mark(session: Session, consumer: str, event_id: str) -> None:
     """A handler swallowed the error of a statement: does the transaction still stand? Else raise (PB-043)."""
     undone = HandlerEndedTransaction(
         "A statement of a handler failed, and the database undid the whole transaction.",

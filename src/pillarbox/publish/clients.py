@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib import import_module
 from types import MappingProxyType
 from typing import Any, Final
@@ -49,3 +50,17 @@ def load(scheme: str, known: Mapping[str, str], package: str | None) -> Any:
             fix=f"pip install 'pillarbox[{extra}]'",
         ) from error
     return getattr(module, class_name)
+
+
+@contextmanager
+def importing(framework: str) -> Iterator[None]:
+    """Around the imports of an integration: MissingDriver (PB-003) when its framework is not there."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if (error.name or "").split(".")[0] != framework:
+            raise
+        raise MissingDriver(
+            f"pillarbox.{framework} needs the module {error.name!r}, which is not installed.",
+            fix=f"pip install 'pillarbox[{framework}]'",
+        ) from error
