@@ -101,4 +101,5 @@ def _event(message: object) -> Event[Any]:
 def _as_queues(to: To) -> To:
     if isinstance(to, Destination) or not isinstance(to, Sequence):
         return to
-    return [Exchange("", one) if isinstance(one, str) else one for one in ([to] if isinstance(to, str) else to)]
+    each: Sequence[Any] = [to] if isinstance(to, str) else to
+    return [Exchange("", one) if isinstance(one, str) else one for one in each]

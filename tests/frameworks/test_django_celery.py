@@ -1,0 +1,22 @@
+"""Django's tasks in a real worker. What needs none is in ``django_project/cases/case_celery.py``."""
+
+import pytest
+
+from .serving import count, until
+from .test_django import MANAGE, Project
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("publisher", ["", "case_tasks:publisher"])
+def test_a_chain_goes_on_after_a_kill_behind_the_commit(postgres_url, rabbitmq_url, tmp_path, publisher):
+    project = Project(tmp_path, postgres_url, BROKER=publisher or rabbitmq_url)
+    project.settings["CELERY_BROKER_URL"] = rabbitmq_url
+    project.migrate()
+    project.manage("shell", "-c", "import case_tasks; case_tasks.place()")
+    command = ("-m", "celery", "-A", "case_tasks", "worker", "-c", "1", "--logfile=worker.log")
+    with project.running(*command) as worker, project.running(MANAGE, "pillarbox", "relay"):
+        until(lambda: count(postgres_url, "shop_reservation WHERE order_id = 2") == 1)
+        worker.terminate()
+        worker.wait(30)
+    assert count(postgres_url, "shop_reservation") == 2
+    assert "SIGKILL" in (tmp_path / "worker.log").read_text()
