@@ -237,12 +237,21 @@ def database_of(config: Config) -> Database:
 
 
 def broker_of(config: Config) -> Any:
-    """The configured broker: its URL, or what ``module:attribute`` names: a URL, a publisher, or for dead letters an
-    object that keeps them (:class:`.consume.brokers.KeepsDeadLetters`)."""
+    """The configured broker: its URL, or what ``module:attribute`` names: a URL or a publisher."""
+    return _broker(broker_url(config))
+
+
+def broker_to_read(text: str) -> Any:
+    """The same for consumers and their dead letters (:class:`.consume.brokers.KeepsDeadLetters`). A publisher of tasks
+    stands for the URL in its ``events``."""
+    found = _broker(text)
+    return url if isinstance(url := getattr(found, "events", None), str) else found
+
+
+def _broker(text: str) -> Any:
     from .config.named import is_name
     from .publish.registry import PUBLISHERS
 
-    text = broker_url(config)
     if not is_name(text) or text.partition(":")[0].lower() in PUBLISHERS:  # embedded:log
         return text
     return _named(text, "a publisher or URL", _is_broker)

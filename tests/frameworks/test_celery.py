@@ -259,3 +259,20 @@ def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(eng
 def test_the_publisher_names_a_broker_that_is_away(app):
     with pytest.raises(errors.BrokerUnavailable, match=r"127\.0\.0\.1:1"):
         CeleryPublisher(app).open()
+
+
+@pytest.mark.parametrize("away", ["double", "order.placed"])
+def test_tasks_and_events_share_an_outbox_and_not_an_outage(engine, tmp_path, away):
+    tasks, events = (AWAY, f"embedded://{tmp_path}/log.db") if away == "double" else ("memory://", AWAY)
+
+    def sent():
+        with engine.connect() as connection:
+            return connection.scalars(text("SELECT event_type FROM outbox_status WHERE status = 'SENT'")).all()
+
+    with application(engine, tasks) as app, relay_for(engine, CeleryPublisher(app, events=events)).started():
+        for n in (1, 2, 3):
+            with Session(engine) as session, session.begin():
+                Outbox().add(session, Event({}, type="order.placed"), "orders")
+                delay(session, app.tasks["double"], n)
+            wait_until(lambda n=n: len(sent()) >= n, 30)
+    assert away not in sent()

@@ -3,7 +3,7 @@
 import pytest
 
 from .serving import count, until
-from .test_django import MANAGE, Project
+from .test_django import MANAGE, PLACE_THREE, Project
 
 
 @pytest.mark.long
@@ -20,3 +20,13 @@ def test_a_chain_goes_on_after_a_kill_behind_the_commit(postgres_url, rabbitmq_u
         worker.wait(30)
     assert count(postgres_url, "shop_reservation") == 2
     assert "SIGKILL" in (tmp_path / "worker.log").read_text()
+
+
+@pytest.mark.long
+def test_consumers_read_where_the_publisher_of_tasks_sends_events(postgres_url, tmp_path):
+    project = Project(tmp_path, postgres_url, BROKER="case_tasks:publisher")
+    project.migrate()
+    project.manage(*PLACE_THREE)
+    project.manage("pillarbox", "relay", "--until-empty")
+    with project.running(MANAGE, "pillarbox", "consume"):
+        until(lambda: count(postgres_url, "shop_reservation") == 3)

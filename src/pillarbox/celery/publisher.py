@@ -11,16 +11,17 @@ from celery import Celery
 from ..errors import BrokerUnavailable
 from ..event.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
 from ..event.message import Message
-from ..ports import Confirmed, Outcome, PublisherCapabilities, Rejected
+from ..ports import Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
 from ..publish.one_by_one import one_by_one
+from ..publish.registry import make_publisher
 from .recording import QUEUE
 
 
 class CeleryPublisher:
     """The broker of a relay: ``relay_for(engine, CeleryPublisher(app))``. It declares queues as Celery does.
 
-    It sends tasks and refuses other events. Keep ``timeout`` (seconds for one answer) at a quarter of the relay's
-    ``broker_deadline`` or less.
+    What is no task goes to the broker at the URL ``events``, or is refused. Keep ``timeout`` (seconds for one answer)
+    at a quarter of the relay's ``broker_deadline`` or less. One publisher serves one relay.
 
     >>> CeleryPublisher(Celery(broker="memory://", set_as_current=False)).capabilities.scheme
     'celery'
@@ -28,13 +29,55 @@ class CeleryPublisher:
 
     capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight=True)
 
-    def __init__(self, app: Celery, *, timeout: float = 5.0) -> None:
+    def __init__(self, app: Celery, *, events: str | None = None, timeout: float = 5.0) -> None:
         self._app = app
         self._timeout = timeout
         self._connection: Any = None
+        self.events = events
+        self._other = make_publisher(events, deadline=2 * timeout) if events else None
+        self._other_is_open = False
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailable (PB-005)."""
+        """Connect, or raise BrokerUnavailable (PB-005). Of two brokers, each is connected when it is needed."""
+        if self._other is None:
+            self._connect()
+
+    def close(self) -> None:
+        """Close, without waiting for Celery's broker."""
+        self._disconnect()
+        if self._other is not None and self._other_is_open:
+            self._other_is_open = False
+            self._other.close()
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        """Send tasks one after the other; confirmed is what the transport has taken without an error."""
+        if self._other is None:
+            return self._tasks(messages, unordered)
+        found: dict[int, Outcome] = {}
+        for tasks, send in ((True, self._tasks), (False, self._events)):
+            if places := [place for place, one in enumerate(messages) if _is_task(one) is tasks]:
+                free = [index for index, place in enumerate(places) if place in unordered]
+                found.update(zip(places, send([messages[place] for place in places], free), strict=True))
+        # The outage of one broker is that of its destinations only: the relay goes on with the other's.
+        return [
+            one._replace(broker_answers=True) if isinstance(one, (Unavailable, Unknown)) else one
+            for _, one in sorted(found.items())
+        ]
+
+    def _tasks(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
+        return one_by_one(messages, unordered, self._send, self._timeout)
+
+    def _events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
+        assert self._other is not None
+        if not self._other_is_open:
+            try:
+                self._other.open()
+            except BrokerUnavailable as error:
+                return [Unavailable(error.message)] * len(messages)
+            self._other_is_open = True
+        return self._other.publish(messages, unordered)
+
+    def _connect(self) -> None:
         if self._connection is not None:
             return
         waits = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # Redis's, and AMQP's
@@ -46,28 +89,21 @@ class CeleryPublisher:
             connection.collect()
             raise BrokerUnavailable(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
 
-    def close(self) -> None:
-        """Drop the connection, without waiting for the broker."""
+    def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.collect()
 
-    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Send one after the other; confirmed is what the transport has taken without an error."""
-        return one_by_one(messages, unordered, self._send, self._timeout)
-
     def _send(self, message: Message) -> Outcome:
+        if not _is_task(message):
+            return Rejected("it is no task: name a broker for it, CeleryPublisher(app, events=URL)", permanent=True)
         headers = json.loads(message.headers or "{}")
+        own = AmqpProperties.read(headers[PROPERTIES])
         try:
-            own = AmqpProperties.read(headers.get(PROPERTIES, "{}"))
             declare = [self._app.amqp.queues[headers[QUEUE]]] if QUEUE in headers else []
-        except ValueError as error:
-            return Rejected(str(error), permanent=True)
         except KeyError as error:
             return Rejected(f"task_queues has no queue {error}", permanent=False, of_route=True)
-        if "task" not in own.headers:
-            return Rejected("it is no task of Celery's: other events need an outbox of their own", permanent=True)
-        self.open()
+        self._connect()
         lost = (OSError, *self._connection.connection_errors)
         try:
             self._app.amqp.Producer(self._connection, auto_declare=False).publish(
@@ -85,8 +121,15 @@ class CeleryPublisher:
                 timeout=self._timeout,
             )
         except Exception as error:
-            self.close()
+            self._disconnect()
             if isinstance(error, lost):
                 raise
             return Rejected(f"{type(error).__name__}: {error}", permanent=False, of_route=True)  # full, or read-only
         return Confirmed()
+
+
+def _is_task(message: Message) -> bool:
+    try:
+        return "task" in AmqpProperties.read(json.loads(message.headers or "{}")[PROPERTIES]).headers
+    except (KeyError, ValueError):
+        return False

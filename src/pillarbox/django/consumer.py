@@ -22,6 +22,7 @@ from ..consume.consumer import H
 from ..consume.handlers import Handler
 from ..consume.inbox_connection import InboxConnection
 from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction
+from ..wiring import broker_to_read
 from . import conf
 from .shared_connection import atomic_engine
 
@@ -108,7 +109,7 @@ class Consumer(consume.Consumer):
 
     def __init__(self, name: str, *, sources: Sequence[str], using: conf.Using = None, **settings: Any) -> None:
         self.using = using
-        broker = settings.pop("broker", None) or conf.current().broker
+        broker = settings.pop("broker", None) or broker_to_read(conf.current().broker)
         super().__init__(
             name, sources=sources, broker=broker, database=lambda: atomic_engine(conf.alias_of(using)), **settings
         )

@@ -14,7 +14,10 @@ from pillarbox.django.celery import delay, once
 app = Celery()
 app.config_from_object(settings, namespace="CELERY")
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_lost_wait=0.1)
-publisher = CeleryPublisher(app)
+
+
+def publisher():
+    return CeleryPublisher(app, events="embedded:log.db")
 
 
 @shared_task

@@ -31,10 +31,10 @@ def list_letters(
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
     from ...consume.brokers import open_dead_letters
     from ...consume.dead_letters import Choice, chosen
-    from ...wiring import broker_of
+    from ...wiring import broker_to_read, broker_url
 
     choice = Choice(event_type=type_, reason=error, limit=limit)
-    with open_dead_letters(broker_of(given.settings()), consumer, source) as queue:
+    with open_dead_letters(broker_to_read(broker_url(given.settings())), consumer, source) as queue:
         letters = [
             {
                 "event_id": one.event_id or None,
@@ -80,10 +80,10 @@ def replay_letters(
     settings = given.settings()
     from ...consume.brokers import open_dead_letters
     from ...consume.dead_letters import Choice, ReplayRequest, replay
-    from ...wiring import broker_of
+    from ...wiring import broker_to_read, broker_url
 
     choice = Choice(frozenset(event_ids or ()), type_, error, limit)
-    with open_dead_letters(broker_of(settings), consumer, source) as queue:
+    with open_dead_letters(broker_to_read(broker_url(settings)), consumer, source) as queue:
         if not (dry_run or yes or event_ids):
             question = f"Replay the dead letters of {consumer} on {source}?"
             confirm(question, "pass --yes to replay them, or --dry-run to count", quiet=given.json)
