@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 
 from ..errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
 from ..store.connections.drivers import driver_of
+from ..store.connections.endings import ends_transaction
 from ..store.connections.engines import BEGIN_OPTION, check_schema
 from ..store.connections.failures import connect_error, takes_no_writes
 from ..store.connections.pooler import prepare_nothing
@@ -203,8 +204,8 @@ class TransactionGuard:
     """Watches one connection. While handlers run, a COMMIT is refused before it reaches the server.
 
     A rollback cannot be refused (a failed flush rolls back, too), so it is noted and reported when the handler returns.
-    A statement that ended the transaction on the server (DDL on MySQL, a COMMIT sent as text) is noticed afterwards,
-    where the driver tells. Savepoints are free to use.
+    A statement that would end the transaction (DDL on MySQL, a COMMIT sent as text) is refused, too; one that hides it
+    is noticed afterwards, where the driver tells. Savepoints are free to use.
 
     A statement that failed may have undone the whole transaction, even where the handler swallowed its error:
     PostgreSQL answers COMMIT by a silent rollback then, MySQL goes on after a deadlock in a new transaction.
@@ -215,7 +216,7 @@ class TransactionGuard:
     """
 
     def __init__(self, connection: Connection) -> None:
-        self._watching = False
+        self._watching = self._was_open = False
         self._ended: str | None = None
         self.left_open = False
         self.ended_on_server = False
@@ -232,6 +233,7 @@ class TransactionGuard:
     def watch(self, session: Session) -> Iterator[None]:
         """While this is open, the transaction belongs to the consumer."""
         self._watching, self._ended, self.ended_on_server, self._unfinished = True, None, False, 0
+        self._was_open = self._is_open()
         event.listen(session, "before_commit", self._on_session_commit)
         try:
             yield
@@ -242,7 +244,7 @@ class TransactionGuard:
     @contextmanager
     def statement(self, sql: str) -> Iterator[None]:
         """Around a statement that goes over the same connection, and not through SQLAlchemy."""
-        self._before_statement()
+        self._before_statement(self._connection, None, sql)
         yield
         self._on_statement(self._connection, None, sql)
 
@@ -258,8 +260,15 @@ class TransactionGuard:
 
     def check(self, handler: str) -> None:
         """Raise HandlerEndedTransaction (PB-043) when the transaction did not survive ``handler``."""
+        if self._ended is None and self._was_open and not self._is_open():
+            self.ended_on_server, self._ended = True, "ended the transaction through the driver's own connection"
         if self._ended is not None:
             raise HandlerEndedTransaction(f"The handler {handler!r} {self._ended}.")
+
+    def _is_open(self) -> bool:
+        """A connection that is lost or closed tells so by itself, at the commit."""
+        gone = self._connection.closed or self._connection.invalidated
+        return gone or self._in_transaction(self._connection) is not False
 
     def _on_session_commit(self, session: Session) -> None:
         if not session.in_nested_transaction():
@@ -274,7 +283,12 @@ class TransactionGuard:
         if self._watching and self._ended is None:
             self._ended = "rolled back or closed the session (or caught a failed flush, which rolls back, too)"
 
-    def _before_statement(self, *_statement: Any) -> None:
+    def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
+        if self._watching and ends_transaction(statement, connection.dialect.name):
+            self._ended = f"was about to end the transaction by {' '.join(statement.split()[:3])!r}"
+            raise HandlerEndedTransaction(
+                f"A handler {self._ended}.", fix="Leave that out, or run it over a connection of its own."
+            )
         self._unfinished += 1
 
     def _on_statement(self, connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:

@@ -232,8 +232,8 @@ def _half_done(
     steps: Sequence[Sequence[int]],
     done: int,
     error: Exception,
-) -> Results | DatabaseAway:
-    """A handler ended the transaction on the server: what was done before it stands, mark and effect.
+) -> Results | Failed | DatabaseAway:
+    """A handler ended the transaction on the server. By a commit: what was done before it stands, mark and effect.
 
     Its own events may be half done, and are not tried again; those behind it were not tried. Their marks are taken
     back, or they would count as applied.
@@ -241,6 +241,8 @@ def _half_done(
     try:
         session.close()
         with inbox.engine.begin() as connection:
+            if not all(is_marked(connection, consumer, events[place].event_id) for step in steps for place in step):
+                return Failed(error)  # it was a rollback, as after a deadlock: nothing stands
             for step in steps[done:]:
                 for place in step:
                     unmark(connection, consumer, events[place].event_id)

@@ -9,6 +9,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from ..errors import (
+    AddFailed,
     InvalidEvent,
     NoTransaction,
     PayloadTooLarge,
@@ -129,6 +130,11 @@ def _check_transaction(connection: Connection, driver: Driver, ledger: Ledger) -
     if connection.dialect.name == "sqlite" and _is_trapped(connection, ledger):
         raise SavepointTrap(
             "The SAVEPOINT of this session is no part of a transaction: its release would commit the event."
+        )
+    if ledger.undone:
+        raise AddFailed(
+            "A deadlock has rolled this transaction back, and its error was swallowed: the event's rows may be gone.",
+            fix="Roll back, and run the whole transaction again.",
         )
     if ledger.is_open and driver.in_transaction(connection) is False:
         ledger.end("A statement since the last add", connection)

@@ -32,6 +32,7 @@ class Ledger:
     the transaction with it (PostgreSQL always, SQLite when the disk is full).
     ``ended_by``: the statement after which the server no longer had a transaction.
     ``shaken``: a statement failed in a way that may have ended the transaction (PostgreSQL: any; MySQL: a deadlock).
+    ``undone``: MySQL has rolled it back, and goes on in a new one.
     ``loose_savepoint``: on SQLite a SAVEPOINT was set before any BEGIN, and its release commits.
     ``namings`` says for each event in which outbox it is. ``wakes`` are called after the commit; on ``channels``
     PostgreSQL tells listeners with it.
@@ -44,6 +45,7 @@ class Ledger:
     torn: bool = False
     ended_by: str | None = None
     shaken: bool = False
+    undone: bool = False
     loose_savepoint: bool = False
     wakes: set[Callable[[], None]] = field(default_factory=set)
     channels: set[str] = field(default_factory=set)

@@ -18,6 +18,7 @@ from .. import faultpoints
 from ..errors import AddFailed, PillarboxError
 from ..store.connections import pending
 from ..store.connections.drivers import DRIVERS, driver_of
+from ..store.connections.endings import undid_transaction
 from ..store.connections.failures import Fault, fault_of
 from ..store.connections.wakeup import notify
 from .transaction_notes import Ledger, close_ledger, find, open_ledger, own
@@ -98,6 +99,7 @@ def _error(context: ExceptionContext) -> None:
     ledger = None if connection is None else find(connection)
     if ledger is None:
         return
+    ledger.undone |= undid_transaction(error)
     sent = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     ledger.shaken |= fault_of(error) is Fault.BUSY or (context.dialect.name == "postgresql" and sent is not None)
 
@@ -151,7 +153,8 @@ def _connect(_dbapi_connection: Any, record: Any) -> None:
 
 
 def _reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
-    _reached_after_commit(record.info)  # a round trip earlier than _checkin
+    if record is not None:  # else it was detached from its pool
+        _reached_after_commit(record.info)  # a round trip earlier than _checkin
 
 
 def _checkin(_dbapi_connection: Any, record: Any) -> None:

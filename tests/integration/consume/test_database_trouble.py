@@ -298,30 +298,48 @@ def test_a_wrong_password_is_a_clear_error(mysql_url: str) -> None:
     assert "s3cr3t" not in str(caught.value)
 
 
-@pytest.mark.parametrize("statement", ["COMMIT", "CREATE TABLE ddl_in_a_handler (id INTEGER)"])
-def test_a_statement_that_ends_the_transaction_on_the_server_is_noticed(
-    direct: Engine, database_name: str, statement: str
+@pytest.mark.parametrize(
+    "statement", ["COMMIT", "CREATE TABLE conformance_effect (id INTEGER)", "the driver's rollback"]
+)
+def test_a_handler_that_would_end_the_transaction_takes_no_neighbour_of_its_batch_along(
+    direct: Engine, statement: str
 ) -> None:
-    """DDL commits implicitly on MySQL. The event is set aside at once, and its mark does not stay behind."""
+    """DDL commits implicitly on MySQL, even when it fails."""
+    world = ConsumerWorld(InMemory(), direct)
+    consumer = world.consumer(batch=3, retry=QUICK)
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        write_effect(session, event.id, str(event.payload.n))
+        if event.payload.n == 1 and "driver" in statement:
+            session.connection().connection.rollback()
+        elif event.payload.n == 1:
+            session.execute(text(statement))
+
+    world.send(*[world.message(n) for n in range(3)])
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.acknowledged == 3)
+    assert (sorted(world.notes()), world.marks(consumer), len(world.dead(consumer))) == (["0", "2"], 2, 1)
+
+
+def test_a_commit_that_could_not_be_refused_is_noticed(direct: Engine) -> None:
+    """The event is set aside at once, and its mark does not stay behind."""
     world = ConsumerWorld(InMemory(), direct)
     consumer = world.consumer()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id, "before")
-        session.execute(text(statement))
+        session.execute(text("/*! COMMIT */" if direct.dialect.name == "mysql" else "SELECT 1; COMMIT"))
         write_effect(session, event.id, "after")
 
     world.send(world.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    if database_name == "postgres" and statement != "COMMIT":
-        assert world.notes() == ["before", "after"]  # DDL is transactional there
-    else:
-        (dead,) = world.dead(consumer)
-        assert "PB-043" in dead.headers["deadLetterReason"]
-        assert "may stand committed" in dead.headers["deadLetterReason"]
-        assert (dead.headers["deadLetterAttempts"], world.notes(), world.marks(consumer)) == ("1", ["before"], 0)
+    (dead,) = world.dead(consumer)
+    assert "PB-043" in dead.headers["deadLetterReason"]
+    assert "may stand committed" in dead.headers["deadLetterReason"]
+    assert (dead.headers["deadLetterAttempts"], world.notes(), world.marks(consumer)) == ("1", ["before"], 0)
 
 
 def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engine, sqlite_url: str) -> None:

@@ -490,6 +490,8 @@ def test_a_swallowed_deadlock_that_rolled_the_events_back_is_found_before_the_co
         waiting.result(30)
         other.rollback()
         insert_order(one, after)
+        with pytest.raises(AddFailed, match="deadlock"):
+            outbox.add(one, order_created(after), to="orders")
         with pytest.raises(AddFailed, match=r"PB-029.*1 event"):
             one.commit()
     assert (orders(engine, after), events(engine, lost)) == (0, 0)
