@@ -384,3 +384,14 @@ def test_an_event_that_kills_its_relay_ends_dead_and_its_neighbours_are_delivere
     assert crashes <= 10
     assert sum(state == "DEAD" for state in outbox.states().values()) == 1
     assert set(outbox.states().values()) <= {"SENT", "DEAD", "HELD"}
+
+
+def test_a_relay_that_fails_at_each_new_start_can_be_stopped() -> None:
+    class Broken(MemoryPublisher):
+        def open(self) -> None:
+            one.stop()
+            raise KeyError("nobody expected it") if one.stats.new_starts < 5 else SystemExit
+
+    one = relay(MemoryOutbox(), Broken())
+    one.run()
+    assert one.stats.new_starts == 1

@@ -78,6 +78,8 @@ class Lifecycle:
                     if until_empty or patience is not None or not may_pass(error):
                         raise
                     self._begin_anew(error, self._clock.monotonic() - began)
+                    if self._stopping:
+                        return
 
     def stop(self) -> None:
         """Ask for the end: what is in flight is finished (at most the broker deadline), nothing new is begun.

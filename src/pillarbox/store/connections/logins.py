@@ -84,7 +84,8 @@ def _arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | None:
     """What SQLAlchemy's own function for new connections closes over; None for another function."""
     creator: Any = engine.pool._creator
     known = getclosurevars(creator).nonlocals if isfunction(creator) else {}
-    return (list(known["cargs_tup"]), dict(known["cparams"])) if "cparams" in known else None
+    positional = known.get("cargs_tup", known.get("cargs", ()))  # renamed within SQLAlchemy 2.0
+    return (list(positional), dict(known["cparams"])) if "cparams" in known else None
 
 
 def _ask(engine: Engine, record: ConnectionPoolEntry) -> Any:
