@@ -41,13 +41,13 @@ class Pillarbox:
 
     ``database`` is an Engine, an AsyncEngine, a URL, or a function that returns one when it is needed. ``broker`` is a
     URL or a publisher of your own, ``options`` are its options as in :func:`.relay_for`. ``routes``, ``table_prefix``
-    and all further arguments are those of :class:`.Outbox`.
+    and all further arguments are those of :class:`.Outbox`, except ``schema``.
 
     ``run_relay``: whether :meth:`lifespan` runs a relay in this process. By default it does, except under pytest and
     unittest; the variable ``PILLARBOX_RUN_RELAY`` (1 or 0) changes that default.
 
-    Under tests, and in an application with ``dependency_overrides``, relay and consumers follow the sessions: they work
-    on the engine through which events are added. Raises ConfigError (PB-001).
+    Under tests, relay and consumers follow the sessions: they work on the engine through which events are added, by
+    ``dependency_overrides`` or otherwise. Raises ConfigError (PB-001).
 
     >>> from pillarbox import sqlite_engine
     >>> engine = sqlite_engine("sqlite:///shop.db")
@@ -73,6 +73,11 @@ class Pillarbox:
             raise ConfigError(
                 "No broker is given.", fix='Pass broker="kafka://…" or "amqp://…"; "embedded:log.db" needs no server.'
             )
+        if "schema" in outbox:
+            raise ConfigError(
+                "Pillarbox takes no schema: relay and consumers find the tables by the engine's search_path.",
+                fix="Put the schema into that: ?options=-csearch_path%3Devents,public.",
+            )
         self.broker = broker
         self.run_relay = run_relay
         self.consumers: dict[str, Consumer] = {}
@@ -80,7 +85,6 @@ class Pillarbox:
         self._relay_settings = relay_settings
         self._options = options
         self._prefix = table_prefix
-        self._schema: str = outbox.get("schema", "")
         self._async = AsyncOutbox(routes=routes, table_prefix=table_prefix, **outbox)
         self.outbox = self._async.sync
         self.outbox.on_engine = self._note_engine
@@ -96,7 +100,7 @@ class Pillarbox:
     @property
     def database(self) -> Database:
         """The one that was given; under tests, the one that the last event was added to."""
-        if self._used is not None and self._follows_sessions():
+        if self._used is not None and under_tests():
             return AsyncEngine(self._used) if self._used.dialect.is_async else self._used
         return self._given()
 
@@ -164,13 +168,13 @@ class Pillarbox:
         """Create or migrate the tables, as :func:`.install`."""
         from .store.migrations.install import install
 
-        return install(self._given(), table_prefix=self._prefix, schema=self._schema)
+        return install(self._given(), table_prefix=self._prefix)
 
     def tables(self, metadata: MetaData) -> None:
         """Put the tables into your metadata, for your Alembic and ``create_all``, as :func:`.tables`."""
         from .store.migrations.metadata import tables
 
-        tables(metadata, table_prefix=self._prefix, schema=self._schema)
+        tables(metadata, table_prefix=self._prefix)
 
     # The relay ---------------------------------------------------------------------------------------------------
 
@@ -258,16 +262,13 @@ class Pillarbox:
         return self._async if isinstance(session, _ASYNC) else self.outbox
 
     def _is_overridden(self) -> bool:
-        return any(getattr(app, "dependency_overrides", None) for app in self._hosts)
-
-    def _follows_sessions(self) -> bool:
-        return self._is_overridden() or under_tests()
+        return under_tests() and any(getattr(app, "dependency_overrides", None) for app in self._hosts)
 
     def _note_engine(self, engine: Engine) -> None:
         if engine is self._used and not (self._hosts and self._served is not engine.url):
             return
         self._used = engine
-        if self._follows_sessions():
+        if under_tests():
             with self._lock:
                 if self._hosts and self._served != engine.url:
                     self._serve(self.database)

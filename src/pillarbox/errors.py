@@ -121,7 +121,7 @@ class AggregateIdMissing(PillarboxError, code="PB-013"):
 class NoDestination(PillarboxError, code="PB-014"):
     """The event has no destination, or an empty one."""
 
-    fix = "Pass to='topic' (or Exchange(name, routing_key)), or give Outbox(routes={event type: destination})."
+    fix = "Pass to='topic' (or Exchange(name, routing_key)), or give routes: {event type: destination}."
 
 
 class NotAnEventType(PillarboxError, code="PB-015"):

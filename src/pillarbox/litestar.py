@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from .application import Pillarbox
-from .errors import MissingDriver
+from .publish.clients import importing
 
-try:
+with importing("litestar"):
     from litestar.config.app import AppConfig
     from litestar.di import Provide
     from litestar.plugins import InitPluginProtocol
-except ModuleNotFoundError as error:
-    raise MissingDriver("pillarbox.litestar needs Litestar.", fix="pip install litestar") from error
 
 
 class PillarboxPlugin(InitPluginProtocol):

@@ -86,6 +86,10 @@ def test_in_production_another_database_is_warned_of_and_not_followed(
     add(pillarbox, installed(f"{sqlite_url}2"))
     assert "relay of their own" in caplog.text
     assert pillarbox.database == sqlite_url
+    app = FastAPI(lifespan=pillarbox.lifespan)
+    app.dependency_overrides[add] = add  # some wire their application so
+    with TestClient(app):
+        until(lambda: count(sqlite_url, "outbox_receipt") == 1)
 
 
 def test_mounted_it_runs_inside_the_applications_own_lifespan_and_may_start_again(sqlite_url: str) -> None:
@@ -152,6 +156,8 @@ def test_mistakes_are_told_when_it_is_made() -> None:
         Pillarbox("sqlite://", broker=None)
     with pytest.raises(PillarboxError, match=r"PB-001.*got int"):
         Pillarbox(5, broker="memory:")
+    with pytest.raises(PillarboxError, match=r"PB-001.*search_path"):
+        Pillarbox("sqlite://", broker="memory:", schema="events")
     pillarbox = Pillarbox("sqlite://", broker="embedded:log.db")
     pillarbox.consumer("stock", sources=["a"])
     with pytest.raises(PillarboxError, match="PB-041"):

@@ -7,7 +7,7 @@ from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Column, Engine, Integer, MetaData, NullPool, Table, create_engine, inspect
 
-from pillarbox import Event, Outbox, relay_for, tables
+from pillarbox import Event, Outbox, PillarboxError, relay_for, tables
 
 pytestmark = pytest.mark.parametrize(
     ("database_name", "prefix"), [("sqlite", ""), ("postgres", "shop_"), ("mariadb", "")], indirect=["database_name"]
@@ -43,6 +43,21 @@ def test_create_all_gives_an_outbox_that_outlives_emptying_and_goes_with_drop_al
     assert sends_one(engine, prefix)
     metadata.drop_all(engine)
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == []
+
+
+def test_a_create_all_that_fails_leaves_no_table_without_its_keys(
+    database_url: str, metadata: MetaData, prefix: str
+) -> None:
+    engine = create_engine(database_url, poolclass=NullPool)
+    wrong = Table("zoo", metadata, Column("id", Integer), sqlalchemy.CheckConstraint("no sense"))
+    with pytest.raises(sqlalchemy.exc.DBAPIError):
+        metadata.create_all(engine)
+    metadata.remove(wrong)
+    assert set(inspect(engine).get_table_names()) <= {"item"}
+    with engine.begin() as connection:  # what a kill at the worst moment leaves
+        connection.execute(sqlalchemy.schema.CreateTable(metadata.tables["inbox_event"]))
+    with pytest.raises(PillarboxError, match="no primary key"):
+        metadata.create_all(engine)
 
 
 def test_autogenerate_writes_one_install_and_then_nothing_until_the_next_release(

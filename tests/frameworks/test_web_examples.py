@@ -81,7 +81,7 @@ def test_the_core_imports_no_framework_and_an_integration_names_the_one_that_is_
         sys.modules |= dict.fromkeys(["django", "litestar", "fastapi", "starlette", "sqlmodel"])
         from pillarbox import *
         for name in ("django", "litestar"):
-            with pytest.raises(PillarboxError, match=f"PB-003.*pip install {name}"):
+            with pytest.raises(PillarboxError, match=f"PB-003.*pip install .*{name}"):
                 importlib.import_module(f"pillarbox.{name}")
     """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

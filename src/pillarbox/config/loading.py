@@ -218,5 +218,5 @@ def _advice(name: str, known: list[str]) -> str:
     removed = {spelled: what for key, what in REMOVED.items() for spelled in (key, variable(key))}
     if name in removed:
         return removed[name]
-    close = difflib.get_close_matches(name, known, n=1)
+    close = difflib.get_close_matches(name if name.startswith(PREFIX) else name.lower(), known, n=1)
     return f"Did you mean {close[0]}?" if close else "Remove it."

@@ -3,16 +3,12 @@
 ``docs/frameworks/django.md`` is the guide. ``outbox`` and ``inbox`` are modules, as Django's ``transaction`` is.
 """
 
-from importlib.util import find_spec
+from ..publish.clients import importing
 
-from ..errors import MissingDriver
-
-if find_spec("django") is None:
-    raise MissingDriver("pillarbox.django needs Django.", fix="pip install django")
-
-from . import inbox, outbox
-from .consumer import Consumer
-from .relays import with_lifespan
-from .testing import captured_events, clear_tables
+with importing("django"):
+    from . import inbox, outbox
+    from .consumer import Consumer
+    from .relays import with_lifespan
+    from .testing import captured_events, clear_tables
 
 __all__ = ["Consumer", "captured_events", "clear_tables", "inbox", "outbox", "with_lifespan"]

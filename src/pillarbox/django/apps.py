@@ -8,10 +8,11 @@ from django.apps import AppConfig
 from django.core import checks
 from django.core.signals import request_started, setting_changed
 from django.db import connections, router
+from django.db.backends.signals import connection_created
 from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import post_migrate
 
-from . import conf, relays
+from . import conf, outbox, relays
 from .checks import check_databases, check_settings
 from .shared_connection import atomic_engine, joined
 
@@ -24,6 +25,9 @@ class PillarboxConfig(AppConfig):
     def ready(self) -> None:
         checks.register(check_settings, "pillarbox")
         checks.register(check_databases, "pillarbox", checks.Tags.database)
+        connection_created.connect(outbox.watch)
+        for early in connections.all(initialized_only=True):
+            outbox.watch(early)
         request_started.connect(relays.start)
         setting_changed.connect(_read_settings_again)
         post_migrate.connect(_without_migrations, sender=self)

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, Final
 
+import django.conf
 from django.apps import apps
-from django.conf import settings
 from django.db import connections, router
 from django.db.models import Model
 
@@ -53,7 +53,7 @@ class Settings:
     @property
     def databases(self) -> list[str]:
         """The aliases that have an outbox, and so a relay."""
-        return [alias_of(one) for one in self.values["DATABASES"] or [None]]
+        return list(dict.fromkeys(alias_of(one) for one in self.values["DATABASES"] or [None]))
 
 
 @cache
@@ -61,7 +61,7 @@ def current() -> Settings:
     """Read once, and again after ``override_settings``."""
     if not apps.is_installed("pillarbox.django"):
         raise ConfigError("Pillarbox is not an installed app.", fix='Add "pillarbox.django" to INSTALLED_APPS.')
-    return Settings(getattr(settings, "PILLARBOX", {}))
+    return Settings(getattr(django.conf.settings, "PILLARBOX", {}))
 
 
 def alias_of(using: Using) -> str:
@@ -69,7 +69,7 @@ def alias_of(using: Using) -> str:
     if using is None:
         using = apps.get_model("pillarbox", "OutboxEvent")
     if isinstance(using, Model):
-        return router.db_for_write(type(using), instance=using)
+        return router.db_for_write(using._meta.model, instance=using)
     if isinstance(using, type):
         return router.db_for_write(using)
     if using not in connections:
@@ -88,4 +88,6 @@ def _checked(given: object) -> dict[str, Any]:
         kind = type(DEFAULTS[name])
         if value is not None and not isinstance(value, (list, tuple) if kind is list else kind):
             raise ConfigError(f"PILLARBOX[{name!r}] is a {type(value).__name__}.", fix=f"Make it a {kind.__name__}.")
+        if kind is int and isinstance(value, int) and value < 1:
+            raise ConfigError(f"PILLARBOX[{name!r}] is {value}.", fix="Make it 1 or more.")
     return {name: value for name, value in given.items() if value is not None}

@@ -32,22 +32,29 @@ log = logging.getLogger("pillarbox.consume")
 class _DjangoConnection(InboxConnection):
     """A worker's connection is the one that Django has for its thread."""
 
+    _failure: BaseException | None = None
+
     @property
     def _django(self) -> Any:
         return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
 
     def is_outage(self, error: BaseException) -> bool:
-        if isinstance(error, Error) and isinstance(cause := error.__cause__, self._django.Database.Error):
+        """By the last statement's own error, whatever the handler has made of it."""
+        failure, self._failure = self._failure, None
+        cause = error.__cause__ if isinstance(error, Error) and failure is None else failure
+        if isinstance(cause, self._django.Database.Error):
             if self._connection and self.engine.dialect.is_disconnect(cause, self._django.connection, None):
                 self._connection.invalidate(cause)
             error = DBAPIError(None, None, cause)
         return super().is_outage(error)
 
     def close(self) -> None:
-        was_open = self._connection is not None
+        was_open, distrusted, django = self._connection is not None, self._distrusted, self._django
         super().close()
-        if was_open and not self._django.in_atomic_block:
-            self._django.close()
+        if was_open and not django.in_atomic_block:
+            if distrusted and django.connection is not None and getattr(django, "pool", None):
+                django.connection.close()  # or Django's pool hands it out again, after a failover for ever
+            django.close()
 
     def _connect(self) -> Connection:
         """Between two events, what Django does between two requests; but CONN_MAX_AGE 0 is no reason to log in anew."""
@@ -59,12 +66,14 @@ class _DjangoConnection(InboxConnection):
                     other.close_if_unusable_or_obsolete()
         if self._connection is not None and not (self._connection.closed or self.lost):
             old = django.settings_dict["CONN_MAX_AGE"] and time.monotonic() >= (django.close_at or 0)
-            if old or self._connection.connection.dbapi_connection is not django.connection:
+            replaced = self._connection.connection.dbapi_connection is not django.connection
+            if old or replaced or not (django.in_atomic_block or django.get_autocommit()):
                 self.close()
         return super()._connect()
 
     def _call(self, handler: Handler, events: Sequence[consume.Received[Any]], session: Session) -> None:
         django = self._django
+        self._failure = None
         depth, hooks = len(django.atomic_blocks), len(django.run_on_commit)
         try:
             with django.execute_wrapper(self._guarded):
@@ -87,8 +96,12 @@ class _DjangoConnection(InboxConnection):
             ]
 
     def _guarded(self, execute: Callable[..., Any], sql: object, *rest: Any) -> Any:
-        with self.guard.statement(str(sql)):
-            return execute(sql, *rest)
+        try:
+            with self.guard.statement(str(sql)):
+                return execute(sql, *rest)
+        except Error as error:
+            self._failure = error.__cause__
+            raise
 
 
 def _after_commit(function: Callable[[], object], whose: str) -> None:

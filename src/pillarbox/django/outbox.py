@@ -8,19 +8,28 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
 
-from django.db import transaction
+from django.db import DatabaseError, transaction
 from django.dispatch import Signal
 
 from .. import faultpoints
-from ..errors import AggregateIdMissing, ConfigError, NoDestination, SchemaMismatch, TablesMissing, TransactionTooLarge
+from ..errors import (
+    AggregateIdMissing,
+    ConfigError,
+    ImplicitCommit,
+    NoDestination,
+    SchemaMismatch,
+    TablesMissing,
+    TransactionTooLarge,
+)
 from ..event.destination import To
 from ..event.event import Event, utc_moment
 from ..outbox import Queued, guards
+from ..store.connections.endings import ends_transaction, undid_transaction
 from ..store.insert.insert import Row, insert_with, said
 from ..store.tables.naming import PLAIN
 from . import conf, relays
 from .shared_connection import joined
-from .transactions import in_atomic
+from .transactions import BrokenTransaction, in_atomic, is_atomic
 
 written: Final = Signal()
 """Sent with ``rows`` by the alias that they were written to; they are not committed yet."""
@@ -59,6 +68,11 @@ def add_all(
         raise ConfigError(
             f"No relay reads the database {django.alias!r}: the event would never be sent.",
             fix=f'Set PILLARBOX["DATABASES"] = {[*served, django.alias]}.',
+        )
+    if django.vendor == "mysql" and any(one is _undone for _, one, _ in django.run_on_commit):
+        raise BrokenTransaction(
+            "A deadlock has rolled this atomic() block back, and its error was swallowed: the rows may be gone.",
+            fix="Catch it around the outermost block, and run all of that again.",
         )
     due = None if available_at is None else utc_moment("available_at", available_at)
     try:
@@ -113,6 +127,33 @@ class _Added:
         if self.first:
             faultpoints.reach("outbox.after-commit")
             relays.wake(self.alias)
+
+
+def watch(connection: Any, **_: Any) -> None:
+    """For each new connection: MySQL ends transactions without Django's knowledge, and goes on in a new one."""
+    if connection.vendor == "mysql" and _watched not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _watched)  # others pop theirs from the end
+
+
+def _watched(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    django = context["connection"]
+    if is_atomic(django) and ends_transaction(str(sql), "mysql") and _has_events(django):
+        raise ImplicitCommit(f"{' '.join(str(sql).split()[:2])} would commit the events of this atomic() block early.")
+    try:
+        return execute(sql, parameters, many, context)
+    except DatabaseError as error:
+        if django.in_atomic_block and undid_transaction(error):
+            django.on_commit(_undone)
+            django.needs_rollback |= _has_events(django)  # later rows must not commit without them
+        raise
+
+
+def _has_events(django: Any) -> bool:
+    return any(isinstance(one, _Added) for _, one, _ in django.run_on_commit)
+
+
+def _undone() -> None:
+    """Among the ``on_commit`` functions, it marks a transaction that the server has rolled back."""
 
 
 class OverCursor:

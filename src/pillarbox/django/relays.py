@@ -15,7 +15,7 @@ from django.db import Error, connections
 from ..application import under_tests, wants_relay
 from ..errors import PillarboxError
 from ..relay import Relay
-from ..store.connections.wakeup import CHANNEL
+from ..store.connections.wakeup import CHANNEL, listening
 from ..wiring import build_relay
 from . import conf, engines
 
@@ -50,15 +50,26 @@ def start(**_: Any) -> None:
     worker = _Worker({}, ExitStack())
     if _by_process.setdefault(os.getpid(), worker) is not worker:
         return
-    if not wants_relay(None, default=conf.current().values["RUN_RELAY"] and not under_tests()):
-        return
+    try:
+        if wants_relay(None, default=conf.current().values["RUN_RELAY"] and not under_tests()):
+            for alias in conf.current().databases:
+                worker.relays[alias] = _start(alias, worker.running)
+            atexit.register(stop)
+    except Exception:  # wrong settings: each request says so, rather than the first one alone
+        stop()
+        raise
+
+
+def _start(alias: str, running: ExitStack) -> Relay:
+    from ..cli.relays.pruning import PrunedCount, pruning
     from ..config import load
 
-    atexit.register(stop)
-    for alias in conf.current().databases:
-        config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
-        relay = worker.running.enter_context(build_relay(config))
-        worker.relays[alias] = worker.running.enter_context(relay.started())
+    config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
+    relay = running.enter_context(build_relay(config))
+    if config.relay.listen and connections[alias].vendor == "postgresql":
+        running.enter_context(listening(engines.login_of(alias), relay.nudge))
+    running.enter_context(pruning(config, PrunedCount()))
+    return running.enter_context(relay.started())
 
 
 def stop() -> None:

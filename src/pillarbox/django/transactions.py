@@ -21,11 +21,11 @@ class BrokenTransaction(AddFailed, TransactionManagementError):
 
 def in_atomic(using: conf.Using, call: str) -> Any:
     """Django's connection. Raises PB-001, PB-020, PB-021, PB-022 or PB-029, which name ``call``."""
-    ours = conf.current().values["DATABASES"]
+    ours = conf.current().databases
     django = connections[conf.alias_of(using)]
-    if not _is_atomic(django):
+    if not is_atomic(django):
         raise _outside(django, call)
-    if using is None and len(several := [one for one in ours if _is_atomic(connections[conf.alias_of(one)])]) > 1:
+    if using is None and len(several := [one for one in ours if is_atomic(connections[one])]) > 1:
         raise ForeignEngine(
             f"{call} is inside transactions on {' and '.join(several)}, which commit apart.",
             fix="Say which one has the rows: using=order, or using=its alias.",
@@ -42,14 +42,14 @@ def in_atomic(using: conf.Using, call: str) -> Any:
     return django
 
 
-def _is_atomic(django: Any) -> bool:
+def is_atomic(django: Any) -> bool:
     """The block around a TestCase does not count, as for ``durable=True``: production will not have it."""
     return bool(django.atomic_blocks) and not django.atomic_blocks[-1]._from_testcase
 
 
 def _outside(django: Any, call: str) -> OutsideAtomic:
     fix = "Put it and the writes into one `with transaction.atomic():` (in async code, within sync_to_async)."
-    if others := [one.alias for one in connections.all(initialized_only=True) if _is_atomic(one)]:
+    if others := [one.alias for one in connections.all(initialized_only=True) if is_atomic(one)]:
         fix = f"The open transaction is on {others[0]!r}: if the rows are there, pass using={others[0]!r}."
     tested = " (that of the TestCase does not count)" if django.in_atomic_block else ""
     return OutsideAtomic(

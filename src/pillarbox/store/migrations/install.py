@@ -8,7 +8,7 @@ from alembic.operations import Operations
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
 from alembic.util import CommandError
-from sqlalchemy import ColumnElement, Connection, Engine, select, text
+from sqlalchemy import ColumnElement, Connection, Engine, inspect, select, text
 
 from ...errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
 from ..connections import clock
@@ -171,6 +171,11 @@ def _check_names_free(connection: Connection, part: Part) -> None:
             continue
         expected = {column.name for column in table.c if SINCE not in column.info}
         lacking = expected - columns(connection, table.name)
+        if (
+            not lacking
+            and not inspect(connection).get_pk_constraint(naming_of(connection).name(table.name))["constrained_columns"]
+        ):
+            lacking = {"primary key"}
         if lacking:
             raise SchemaMismatch(
                 f"There is a table {naming_of(connection).name(table.name)} already that is not Pillarbox's: "

@@ -45,9 +45,10 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
         if table not in (outbox_meta, outbox_partition):
             columns = (Column(one.name, one.type, nullable=one.nullable) for one in table.c)
             where = schema or BLANK_SCHEMA
-            Table(
-                step.naming.name(table.name), metadata, *columns, schema=where, info={_MARK: step}, keep_existing=True
-            )
+            # Made from its columns alone, it goes again at once: also when create_all fails at a later table.
+            gone = [("after_create", lambda made, connection, **_: made.drop(connection))]
+            name, mark = step.naming.name(table.name), {_MARK: step}
+            Table(name, metadata, *columns, schema=where, info=mark, listeners=gone, keep_existing=True)
     event.listen(metadata, "after_create", step.after_create)
     event.listen(metadata, "before_drop", step.before_drop)
     _extend_alembic()
@@ -63,11 +64,8 @@ class Install(MigrateOperation):
         self.arguments: dict[str, Any] = {name: value for name, value in given.items() if value}
 
     def after_create(self, _metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
-        """``tables`` were made just now, from their columns alone, and are empty."""
-        made = self._own(tables)
-        for table in made:
-            table.drop(connection)
-        if made:
+        """``tables`` are those that were missing."""
+        if self._own(tables):
             install(connection, **self.arguments)
 
     def before_drop(self, metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:

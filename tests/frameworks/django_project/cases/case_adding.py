@@ -1,15 +1,16 @@
 """``outbox.add`` and ``inbox.once`` in Django's transactions."""
 
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from io import StringIO
-from unittest import mock
+from unittest import mock, skipUnless
 from uuid import uuid4
 
 import pytest
 from django.conf import settings
 from django.core.management import call_command
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 from django.db.transaction import TransactionManagementError, atomic
 from django.test import TestCase, TransactionTestCase, override_settings
 from shop.models import Order
@@ -36,6 +37,22 @@ def column(sql):
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return [row[0] for row in cursor.fetchall()]
+
+
+def lose_a_deadlock():
+    """And swallow it. The victim is the transaction that has written less."""
+    lock = "SELECT 1 FROM outbox_partition WHERE partition_no = {} FOR UPDATE".format
+    with (
+        closing(connection.get_new_connection(connection.get_connection_params())) as other,
+        ThreadPoolExecutor() as beside,
+    ):
+        cursor = other.cursor()
+        cursor.execute("INSERT INTO shop_reservation (order_id) VALUES (0)" + ", (0)" * 50)
+        cursor.execute(lock(1))
+        column(lock(2))
+        beside.submit(cursor.execute, lock(2))
+        with pytest.raises(OperationalError, match="1213"):
+            column(lock(1))
 
 
 class InAnyTestCase:
@@ -99,6 +116,27 @@ class InTransactionTestCase(InAnyTestCase, TransactionTestCase):
             place_order(3)
             assert not wake.called
         wake.assert_called_once_with("default")
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL goes on in a new transaction")
+    def test_a_swallowed_deadlock_parts_no_event_from_its_row(self):
+        with atomic():
+            Order.objects.create(total=1)
+            lose_a_deadlock()
+            with refused("PB-029.*deadlock"):
+                outbox.add(placed())
+        with atomic():
+            outbox.add(placed())
+            lose_a_deadlock()
+            with pytest.raises(TransactionManagementError):
+                Order.objects.create(total=1)
+        assert (Order.objects.count(), OutboxEvent.objects.count()) == (0, 0)
+
+    @skipUnless(connection.vendor == "mysql", "only MySQL commits DDL by itself")
+    def test_a_statement_that_would_commit_an_event_early_is_refused(self):
+        with refused("PB-023"), atomic():
+            outbox.add(placed())
+            column("TRUNCATE shop_reservation")
+        assert not OutboxEvent.objects.exists()
 
     def test_flush_leaves_our_tables_and_the_helper_leaves_what_must_stay(self):
         place_order(1)

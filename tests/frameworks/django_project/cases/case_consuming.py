@@ -84,6 +84,12 @@ class Consuming(TransactionTestCase):
     def test_a_connection_that_is_closed_between_events_is_replaced(self):
         self.consume(lambda: transaction.on_commit(connection.close), attempts=1)
 
+    def test_autocommit_that_was_left_off_swallows_no_later_commit(self):
+        self.consume(lambda: transaction.on_commit(lambda: transaction.set_autocommit(False)))
+
+    def test_a_statement_that_would_end_the_transaction_is_refused(self):
+        assert "PB-043" in self.consume(lambda: column("COMMIT"), lambda: column("ROLLBACK"), batch=2)
+
     def test_a_broken_block_is_not_taken_for_applied(self):
         def swallow():
             with suppress(DatabaseError):
@@ -110,8 +116,15 @@ class Consuming(TransactionTestCase):
 
     @on_a_server
     def test_a_lost_connection_costs_no_attempt(self):
+        def wrapped():
+            end_the_session()
+            try:
+                column("SELECT 1")
+            except DatabaseError as error:
+                raise LookupError from error
+
         self.consume(
-            lambda: (end_the_session(), column("SELECT 1")),
+            wrapped,
             end_the_session,
             lambda: transaction.on_commit(end_the_session),
             attempts=1,

@@ -13,6 +13,7 @@ from django.db import connections
 
 from ....cli import main
 from ....cli.command import Application
+from ....cli.exit_codes import ExitCode
 from ... import engines
 from ...consumer import discover
 
@@ -33,6 +34,8 @@ class Command(BaseCommand):
             ):
                 main(list(_translated(arguments)), application, "manage.py pillarbox")
         except SystemExit as end:
+            if end.code == ExitCode.TABLES and "--json" not in arguments:
+                self.stderr.write("  in Django: manage.py migrate")
             if end.code and self._called_from_command_line:  # type: ignore[attr-defined]
                 raise
             if end.code:
@@ -49,4 +52,8 @@ def _translated(arguments: Sequence[str]) -> Iterator[str]:
             continue
         value = value or next(rest, "")
         if option == "--database":
+            if value not in connections and ":" not in value:
+                raise CommandError(
+                    f"[PB-001] There is no database {value!r}. Fix: Use one of {', '.join(connections)}."
+                )
             yield f"{option}={engines.name_of(value) if value in connections else value}"
