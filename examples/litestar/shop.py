@@ -5,6 +5,8 @@ from advanced_alchemy.base import BigIntBase
 from advanced_alchemy.extensions.litestar import SQLAlchemyAsyncConfig, SQLAlchemyPlugin
 from advanced_alchemy.repository import SQLAlchemyAsyncRepository
 from litestar import Litestar, post
+from litestar.di import NamedDependency
+from litestar.params import FromQuery
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column
 
@@ -38,8 +40,8 @@ pillarbox.tables(BigIntBase.metadata)
 
 
 @post("/items")
-async def create(data: dict[str, str], db_session: AsyncSession, pillarbox: Pillarbox) -> dict[str, int]:
-    item = await Items(session=db_session).add(Item(name=data["name"]))
+async def create(name: FromQuery[str], db_session: NamedDependency[AsyncSession]) -> dict[str, int]:
+    item = await Items(session=db_session).add(Item(name=name))
     await pillarbox.add(db_session, Event(ItemCreated(item.id), aggregate=("item", item.id)))
     return {"id": item.id}
 

@@ -1,10 +1,13 @@
 from litestar.testing import TestClient
-from shop import ItemCreated, app, search
+from shop import ItemCreated, alchemy, app, search
+from sqlalchemy.ext.asyncio import create_async_engine
 
 
-def test_a_new_item_is_indexed(pillarbox_outbox):
+def test_a_new_item_is_indexed(pillarbox_outbox, tmp_path):
+    alchemy.engine_instance = create_async_engine(f"sqlite+aiosqlite:///{tmp_path}/test.db")
+    alchemy.session_maker = None
     with TestClient(app) as client:
-        answer = client.post("/items", json={"name": "lamp"})
+        answer = client.post("/items?name=lamp")
 
     assert pillarbox_outbox.one(ItemCreated).payload.id == answer.json()["id"]
     assert pillarbox_outbox.deliver_to(search).applied == 1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
+
 from .application import Pillarbox
 from .publish.clients import importing
 
@@ -18,7 +20,13 @@ class PillarboxPlugin(InitPluginProtocol):
         self._pillarbox = pillarbox
 
     def on_app_init(self, app_config: AppConfig) -> AppConfig:
-        app_config.lifespan.append(self._pillarbox.lifespan)
+        running = AsyncExitStack()
+
+        async def start() -> None:
+            await running.enter_async_context(self._pillarbox.lifespan())
+
+        app_config.on_startup.append(start)  # after all lifespans: one of them may make the tables
+        app_config.on_shutdown.insert(0, running.aclose)
         app_config.dependencies.setdefault("pillarbox", Provide(lambda: self._pillarbox, sync_to_thread=False))
         app_config.signature_namespace["Pillarbox"] = Pillarbox
         return app_config

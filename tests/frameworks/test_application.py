@@ -109,6 +109,22 @@ def test_mounted_it_runs_inside_the_applications_own_lifespan_and_may_start_agai
             until(lambda: count(sqlite_url, "outbox_receipt") == len(made))
 
 
+def test_litestars_plugin_runs_the_relay_and_gives_handlers_the_object(sqlite_url: str) -> None:
+    from litestar import Litestar, get, testing
+    from litestar.di import NamedDependency
+
+    from pillarbox.litestar import PillarboxPlugin
+
+    @get()
+    async def runs(pillarbox: NamedDependency[Pillarbox]) -> bool:
+        return pillarbox.relay is not None
+
+    pillarbox = Pillarbox(installed(sqlite_url), broker="memory:", run_relay=True)
+    with testing.TestClient(Litestar([runs], plugins=[PillarboxPlugin(pillarbox)], logging_config=None)) as client:
+        assert client.get("/").json() is True
+    assert pillarbox.relay is None
+
+
 def test_async_sessions_are_awaited_and_a_forgotten_await_is_refused(postgres_url: str) -> None:
     engine = create_async_engine(postgres_url.replace("psycopg", "asyncpg"), poolclass=NullPool)
     pillarbox = Pillarbox(engine, broker="memory:", routes={"item.created": "items"}, run_relay=True)

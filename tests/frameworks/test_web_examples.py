@@ -36,7 +36,7 @@ def test_the_guides_show_the_examples_as_they_are(file: str) -> None:
 def test_an_example_passes_its_own_test_and_that_publishes_nothing(example: str, tmp_path: Path) -> None:
     (tmp_path / "test_shop.py").write_text((ROOT / "examples" / example / "test_shop.py").read_text())
     subprocess.run(python("pytest -q"), check=True, timeout=100, **beside(example, tmp_path))
-    assert not (tmp_path / "log.db").exists()
+    assert not list(tmp_path.glob("*.db"))
 
 
 @pytest.mark.timeout(240)
@@ -66,7 +66,7 @@ def test_each_worker_runs_a_relay_and_hands_over_at_its_end(
         httpx.Client(timeout=90, trust_env=False, headers={"Connection": "close"}) as client,
     ):
         for _ in range(20):
-            client.post(f"{address}/items?name=lamp", json={"name": "lamp"}).raise_for_status()
+            client.post(f"{address}/items?name=lamp").raise_for_status()
         until(lambda: (count(postgres_url, "outbox_relay"), count(postgres_url, "outbox_receipt")) == (workers, 20))
         with process(python("pillarbox --app shop:pillarbox consume search"), **where):
             until(lambda: count(postgres_url, "item WHERE indexed") == 20)

@@ -112,17 +112,29 @@ def _extend_alembic() -> None:
     # After Alembic's own comparison: by priority from 1.18 on, before that by the order of registration.
     priority = getattr(alembic.util, "DispatchPriority", None)
     comparators.dispatch_for("schema", **{"priority": priority.LAST} if priority else {})(_compare)
+    if priority:
+        comparators.dispatch_for("schema", priority=priority.FIRST)(_hide)
     renderers.dispatch_for(Install)(_render)
     renderers.dispatch_for(_Keep)(lambda *_: "pass  # Pillarbox's tables stay: they may hold events that are not sent")
 
 
+def _steps_of(context: AutogenContext) -> list[Install]:
+    given = [context.metadata] if isinstance(context.metadata, MetaData) else context.metadata or ()
+    return [step for metadata in given for step in _steps(metadata)]
+
+
+def _hide(context: AutogenContext, *_: object) -> Any:
+    """Else Alembic logs "Detected removed table" of tables that stay."""
+    ours = {name for step in _steps_of(context) for name in step.names}
+    getattr(context, "_object_filters", []).append(lambda _, name, kind, *__: kind != "table" or name not in ours)
+
+
 def _compare(context: AutogenContext, found: UpgradeOps, _schemas: object) -> Any:
     assert context.connection is not None
-    for metadata in [context.metadata] if isinstance(context.metadata, MetaData) else context.metadata or ():
-        for step in _steps(metadata):
-            found.ops[:] = [one for one in found.ops if getattr(one, "table_name", None) not in step.names]
-            if step.is_needed(context.connection):
-                found.ops.append(step)
+    for step in _steps_of(context):
+        found.ops[:] = [one for one in found.ops if getattr(one, "table_name", None) not in step.names]
+        if step.is_needed(context.connection):
+            found.ops.append(step)
 
 
 def _render(_context: AutogenContext, step: Install) -> list[str]:
