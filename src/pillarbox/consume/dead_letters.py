@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from .. import faultpoints
 from ..event.cloudevents import to_plain
 from ..event.codec import as_utc_text
-from ..event.message import ID, TYPE
+from ..event.message import ID, RESERVED_HEADERS, TYPE
 from ..ports import Incoming
 from . import retries
 
@@ -38,6 +38,8 @@ REPLAY_REASON: Final = "deadLetterReplayReason"
 
 _MAX_NAMES: Final = 500
 """Characters of the names in LEFT_OUT."""
+_MAX_OF_EVENT: Final = 1_000
+"""Characters. A longer header was not written by an outbox, whatever it is called."""
 
 
 def dead_name(source: str, consumer: str) -> str:
@@ -70,22 +72,22 @@ def fitting_headers(
     """The headers of a copy, for brokers that bound their size: refused for it, a message would never leave.
 
     Until it ``fits``, first the reason of a retry and then the largest of the original ones are left out and named in
-    ``deadLetterLeftOut``.
+    ``deadLetterLeftOut``. Those that make it an event go last, after our own remarks: it could not be replayed without.
     """
-    kept, more = dict(headers), dict(added)
+    found = {**headers, **added}
+    by_size = sorted((name for name in headers if name not in added), key=lambda name: -len(_text(headers[name])))
+    of_event = [name for name in by_size if name in RESERVED_HEADERS and len(_text(headers[name])) <= _MAX_OF_EVENT]
+    others = [name for name in by_size if name not in of_event]
+    remarks = [CONSUMER, SOURCE, POSITION, retries.POSITION, REASON, ATTEMPTS, AT, LEFT_OUT]
     left_out: list[str] = []
-    while True:
-        named = {LEFT_OUT: ", ".join(left_out)[:_MAX_NAMES]} if left_out else {}
-        found = {**kept, **more, **named}
+    for name in [retries.REASON, *others, *remarks, *sorted(of_event, key=lambda name: name in (ID, TYPE))]:
         if fits(found):
-            return found
-        if more.pop(retries.REASON, None) is not None:
-            continue
-        if not kept:
-            return found
-        largest = max(kept, key=lambda name: len(_text(kept[name])))
-        del kept[largest]
-        left_out.append(_text(largest))
+            break
+        found.pop(name, None)
+        if name in others:
+            left_out.append(_text(name))
+            found[LEFT_OUT] = ", ".join(left_out)[:_MAX_NAMES]
+    return found
 
 
 def _text(value: object) -> str:

@@ -6,6 +6,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -112,6 +113,27 @@ def test_a_consumer_deleted_at_the_server_is_made_again(world: ConsumerWorld, na
         world.send(world.message(2))
         running.wait_until(lambda: consumer.stats.applied == 2, WAIT)
     assert world.notes() == ["1", "2"]  # the first came again, and its mark was found
+
+
+@pytest.mark.parametrize("prefetch", [3, 500], ids=["full-and-not-told", "told"])
+def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_one(
+    nats: Nats, prefetch: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An acknowledgement names a sequence, and those begin again."""
+    monkeypatch.setattr("pillarbox.consume.nats.source.LOOK_SECONDS", 0.0)
+    world = SourceWorld(nats)
+    world.send(*[world.message(n) for n in range(3)])
+    with world.member(prefetch=prefetch) as member:
+        old = fetch(member, 3)
+        nats.streams.delete(world.source)
+        nats.streams.make(name=world.source)
+        new = world.send(*[world.message(n) for n in range(3)])
+        with world.member() if prefetch == 3 else nullcontext(member) as reader:
+            assert ids(fetch(reader, 3)) == new
+            assert all(member.holds(one) for one in old)  # nobody else will get them
+            member.acknowledge(old)
+    with world.member() as successor:
+        assert sorted(ids(fetch(successor, 3, within=5))) == sorted(new)
 
 
 # Time -----------------------------------------------------------------------------------------------------------------
@@ -257,7 +279,7 @@ def test_nobody_there_is_said_at_the_start() -> None:
 def test_a_dead_letter_near_the_limit_leaves_headers_out_and_names_them(nats: Nats) -> None:
     source_world = SourceWorld(nats)
     headers = '{"small":"s","large":"%s"}' % ("y" * 2_000)
-    source_world.send(source_world.message(payload=b"x" * (1024 * 1024 - 2_600), headers=headers))
+    source_world.send(source_world.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
     with source_world.member() as member:
         (incoming,) = fetch(member, 1)
         member.set_aside(incoming, "ValueError: no", 1)
@@ -265,7 +287,34 @@ def test_a_dead_letter_near_the_limit_leaves_headers_out_and_names_them(nats: Na
     with open_dead_letters(nats.broker, source_world.consumer, source_world.source) as queue:
         (dead,) = queue.messages()
     assert dead.headers["deadLetterLeftOut"] == "large"
-    assert (dead.headers["small"], dead.size) == ("s", 1024 * 1024 - 2_600)
+    assert (dead.headers["small"], dead.size) == ("s", 1024 * 1024 - 2_400)
+
+
+def test_a_dead_letter_without_room_for_its_reason_stays_an_event(nats: Nats) -> None:
+    world = SourceWorld(nats)
+    sent = world.send(world.message(payload=b"x" * (1024 * 1024 - 350)))
+    with world.member() as member:
+        (incoming,) = fetch(member, 1)
+        member.set_aside(incoming, "ValueError: " + "no " * 300, 1)
+        member.acknowledge([incoming])
+        with open_dead_letters(nats.broker, world.consumer, world.source) as queue:
+            assert replay(queue, Choice(), REQUEST).replayed == 1
+        assert ids(fetch(member, 1)) == sent
+
+
+def test_two_consumers_that_fail_at_one_event_have_a_retry_and_a_dead_letter_each(nats: Nats) -> None:
+    """Their copies share a stream, which drops what it takes for a repetition."""
+    world = SourceWorld(nats)
+    sent = world.send(world.message())
+    for consumer in ("stock", "billing"):
+        with world.member(consumer) as member:
+            (incoming,) = fetch(member, 1)
+            for _ in range(2):  # as after a crash before the acknowledgement
+                member.set_aside(incoming, "ValueError: no", 1)
+            member.put_back(incoming, 0.0, "again", 1)
+            assert ids(fetch(member, 1, within=5)) == sent
+        with open_dead_letters(nats.broker, consumer, world.source) as queue:
+            assert len(list(queue.messages())) == 1
 
 
 def _member(broker: str, source: str) -> Source:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from hashlib import blake2b
 from typing import Final
 from urllib.parse import quote
 
@@ -20,6 +21,7 @@ from ...publish.nats.headers import size_of, written
 from ...publish.nats.verdicts import verdict
 from ...publish.nats.writing import MSG_ID
 from ..dead_letters import fitting_headers
+from .unfinished import NatsDelivery
 
 DEAD_STREAM: Final = "pillarbox-dead"
 RETRY_STREAM: Final = "pillarbox-retry"
@@ -57,6 +59,14 @@ def retry_subject(source: str, consumer: str) -> str:
     return f"pillarbox.retry.{_token(consumer)}.{_tail(source)}"
 
 
+def copy_id(subject: str, original: NatsDelivery) -> str:
+    """The same for a copy that is made again, and for no other: all consumers share a stream, which drops repetitions.
+
+    Shorter than the id that a relay gave the original, so that there is room for it.
+    """
+    return blake2b(f"{subject} {original.place} {original.stored}".encode(), digest_size=16).hexdigest()
+
+
 def _token(text: str) -> str:
     return quote(text, safe="").replace(".", "%2E")
 
@@ -80,9 +90,9 @@ async def put(
     Runs on the event loop's thread. ``msg_id``: the same copy made again, after a crash before the original was
     acknowledged, is dropped by the server.
     """
-    wire = fitting(headers, added, min(MAX_HEADER_BYTES, connection.max_payload - len(body) - 200))
-    if msg_id is not None:
-        wire[MSG_ID] = msg_id
+    own = {} if msg_id is None else {MSG_ID: msg_id}
+    room = connection.max_payload - len(body) - (size_of(own) - size_of({}))
+    wire = fitting(headers, added, min(MAX_HEADER_BYTES, room)) | own
     try:
         answer = await connection.request(subject, body, timeout=seconds, headers=wire)
         outcome = verdict(json.loads(answer.data), subject)

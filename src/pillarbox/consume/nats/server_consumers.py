@@ -23,6 +23,7 @@ class Durable(NamedTuple):
     name: str
     source: str
     ack_wait: float
+    made: str
 
     @property
     def retries(self) -> bool:
@@ -101,7 +102,12 @@ class Server:
             found = await self._connection.ask(f"CONSUMER.CREATE.{stream}.{name}.{subject}", question, self._seconds)
         self._check(found, f"The consumer {name!r} of the stream {stream!r}")
         _check_durable(stream, name, subject, found["config"])
-        return Durable(stream, name, source, found["config"].get("ack_wait", 30 * _NS) / _NS)
+        return Durable(stream, name, source, found["config"].get("ack_wait", 30 * _NS) / _NS, found.get("created", ""))
+
+    async def made(self, stream: str, durable: str) -> str | None:
+        """When the consumer that has this name now was made; None when there is none, or the server cannot tell."""
+        found = await self._connection.ask(f"CONSUMER.INFO.{stream}.{durable}", None, self._seconds)
+        return found.get("created")
 
     def _missing(self, what: str) -> SourceMissing:
         return SourceMissing(f"NATS at {self._url.shown} has {what}.", fix="Make the stream, or correct `sources`.")

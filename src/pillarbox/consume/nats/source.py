@@ -7,6 +7,7 @@ import json
 import logging
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Final, Literal, get_args
 
 from nats.aio.msg import Msg
@@ -22,7 +23,7 @@ from ..dead_letters import dead_headers
 from ..retries import read_retry_headers, retry_headers, without_retry_headers
 from ..threaded_source import ThreadedSource
 from .dead_letters import NatsDeadLetters
-from .own_streams import RETRY_STREAM, dead_subject, put, retry_subject
+from .own_streams import RETRY_STREAM, copy_id, dead_subject, put, retry_subject
 from .pulling import PREFETCH_BYTES, Puller
 from .server_consumers import Durable, Server
 from .unfinished import NatsDelivery, Unfinished
@@ -37,6 +38,9 @@ MAX_ACK_PENDING: Final = 20_000
 
 _SOON: Final = 0.005
 """Seconds. A retry that is due so soon is not sent back to wait."""
+
+LOOK_SECONDS: Final = 1.0
+"""For so long after a look at them, the consumers at the server are taken to be the same ones."""
 
 _NOTICE_SECONDS: Final = 0.03
 _NAK, _PROGRESS = b"-NAK", b"+WPI"
@@ -90,6 +94,8 @@ class NatsSource(ThreadedSource):
         }
         self._connection: Connection | None = None
         self._durables: list[Durable] = []
+        self._made: dict[tuple[str, str], str] = {}  # by stream and durable, as it was at the last look
+        self._looked_at: dict[tuple[str, str], float] = {}
         self._pullers: list[Puller] = []
         self._attempt = 0
         self._closing = False
@@ -124,8 +130,8 @@ class NatsSource(ThreadedSource):
     async def _put(self, subject: str, incoming: Incoming, added: dict[str, str]) -> None:
         if self._connection is None:
             raise BrokerUnavailable("The connection to NATS is lost.")
-        place, headers = _delivery(incoming).place, incoming.headers
-        await put(self._connection, subject, incoming.body, headers, added, msg_id=place, seconds=self.deadline)
+        name, headers = copy_id(subject, _delivery(incoming)), incoming.headers
+        await put(self._connection, subject, incoming.body, headers, added, msg_id=name, seconds=self.deadline)
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
         """Tell the server that these are finished, and wait until it has read that; BrokerUnavailable when it has not.
@@ -141,11 +147,26 @@ class NatsSource(ThreadedSource):
             raise BrokerUnavailable("The connection to NATS was lost before the acknowledgement.")
         try:
             async with asyncio.timeout(self.deadline):
-                for delivery in deliveries:
+                await self._look_again(connection, deliveries)
+                for delivery in filter(self._is_known, deliveries):
                     await connection.publish(delivery.reply)
                 await connection.flush()
         except FAILURES as error:
             raise BrokerUnavailable(f"The acknowledgement did not reach NATS: {reason_of(error)}.") from error
+
+    def _is_known(self, delivery: NatsDelivery) -> bool:
+        """False for one of a consumer that was made again since, perhaps with its stream. It is finished here without a
+        word: the server would take that for the new message of the same sequence, which nobody has applied yet."""
+        return self._made[delivery.stream, delivery.durable] == delivery.made
+
+    async def _look_again(self, connection: Connection, deliveries: Sequence[NatsDelivery]) -> None:
+        """A member that is full asks for no messages, and so is not told when its consumer is deleted."""
+        server = Server(connection, self._url, self.deadline / 10)
+        for durable in {(one.stream, one.durable) for one in deliveries}:
+            if time.monotonic() - self._looked_at.get(durable, 0.0) >= LOOK_SECONDS:
+                with suppress(PillarboxError, *FAILURES):  # an API that is busy must not hold acknowledgements up
+                    self._made[durable] = await server.made(*durable) or self._made[durable]
+                self._looked_at[durable] = time.monotonic()
 
     # Setting up -------------------------------------------------------------------------------------------------------
 
@@ -159,6 +180,7 @@ class NatsSource(ThreadedSource):
         except BaseException:
             await connection.farewell()
             raise
+        self._made |= {(one.stream, one.name): one.made for one in self._durables}
         self._connection = connection
 
     async def _find_durables(self, server: Server) -> list[Durable]:
@@ -207,7 +229,8 @@ class NatsSource(ThreadedSource):
     async def _on_message(self, connection: Connection, durable: Durable, message: Msg) -> None:
         headers = read(message.headers)
         facts = message.metadata
-        delivery = NatsDelivery(durable.stream, durable.name, facts.sequence.stream, message.reply)
+        made, stored = self._made[durable.stream, durable.name], facts.timestamp.timestamp()
+        delivery = NatsDelivery(durable.stream, durable.name, facts.sequence.stream, message.reply, "", made, stored)
         attempts, due = 0, 0.0
         if durable.retries:
             waited = read_retry_headers(headers)
@@ -229,7 +252,7 @@ class NatsSource(ThreadedSource):
             if held := self._unfinished.all():
                 since = time.monotonic()
                 async with asyncio.timeout(wait / 3):
-                    for delivery in held:
+                    for delivery in filter(self._is_known, held):
                         await connection.publish(delivery.reply, _PROGRESS)
                     await connection.flush()  # its answer comes after the server has read what was before it
                 self._unfinished.extend(held, since)
@@ -263,7 +286,7 @@ class NatsSource(ThreadedSource):
         await self.leave()
 
     async def _refuse(self, connection: Connection, deliveries: Iterable[NatsDelivery]) -> None:
-        for delivery in deliveries:
+        for delivery in filter(self._is_known, deliveries):
             await connection.publish(delivery.reply, _NAK)
         await connection.flush()
 

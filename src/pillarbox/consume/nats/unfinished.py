@@ -12,7 +12,8 @@ from typing import NamedTuple
 class NatsDelivery(NamedTuple):
     """A message as one delivery of it, by this consumer of its stream: ``reply`` is where its acknowledgement goes.
 
-    ``before``: where it stood at first, of one that comes from the retry stream.
+    ``before``: where it stood at first, of one that comes from the retry stream. ``made``: when its consumer at the
+    server was made; ``stored``: when the message was. They tell it from its namesake in a stream that was made again.
     """
 
     stream: str
@@ -20,6 +21,8 @@ class NatsDelivery(NamedTuple):
     sequence: int
     reply: str
     before: str = ""
+    made: str = ""
+    stored: float = 0.0
 
     @property
     def place(self) -> str:
