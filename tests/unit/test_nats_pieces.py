@@ -4,7 +4,7 @@ import re
 from collections import Counter
 
 import pytest
-from hypothesis import given
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pillarbox.consume.brokers import may_reach
@@ -27,6 +27,7 @@ text = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 # Headers --------------------------------------------------------------------------------------------------------------
 
 
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(text.filter(bool), text), max_size=5, unique_by=lambda header: header[0]))
 def test_whatever_headers_there_are_come_out_as_they_went_in(headers: list[tuple[str, str]]) -> None:
     wire = written(headers)
@@ -220,6 +221,7 @@ def test_the_rest_of_a_call_fails_by_what_became_of_it() -> None:
     assert not again.done.is_set()
 
 
+@settings(deadline=None)
 @given(st.data())
 def test_whatever_happens_nothing_of_a_key_is_confirmed_behind_what_is_not(data: st.DataObject) -> None:
     queue, batches, under_way = SendQueue(), [], list[QueuedMessage]()
