@@ -7,7 +7,7 @@ import logging
 from typing import Final
 
 from ..errors import DatabaseUnavailable
-from ..ports import HasWork, Span, Store
+from ..ports import HasWork, Lease, Span, Store
 from .owned import OwnedPartition, OwnedPartitions
 from .settings import RelaySettings
 from .stats import RelayStats
@@ -29,6 +29,7 @@ class Housekeeping:
         self._settings = settings
         self._stats = stats
         self._marks = Watermarks(store.writers, settings.late_commit)
+        self._marked: set[Lease] = set()  # under another lease a mark may be of ids that the database has lost
         self._next = dict.fromkeys(("due", "holds", "marks", "sweep"), 0.0)
 
     def at_work(self, now: float) -> None:
@@ -101,8 +102,10 @@ class Housekeeping:
 
     def _move_marks(self, now: float) -> None:
         for number, mark in self._marks.passed(now).items():
-            if (owned := self._owned.by_number.get(number)) is not None:
+            if (owned := self._owned.by_number.get(number)) is not None and owned.lease in self._marked:
                 owned.passed = max(owned.passed, mark)
+        if not self._marks.waiting:
+            self._marked = set(self._owned.leases())
         self._marks.mark({one.number: one.settled_to for one in self._owned if one.settled_to > one.passed}, now)
 
     def _sweep(self, now: float) -> None:

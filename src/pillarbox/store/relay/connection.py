@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
@@ -18,6 +18,12 @@ T = TypeVar("T")
 
 FRESH: Final = 60.0
 """Seconds that a connection is kept."""
+
+Run = Callable[[Callable[[Connection], Any]], Any]
+"""Runs a function of one statement on a connection, committed."""
+
+Check = Callable[[Run, bool], None]
+"""Looks at a new connection before it is used; the flag tells whether an error ended the one before."""
 
 
 class Database(Protocol):
@@ -45,7 +51,8 @@ class KeptConnection:
     when another one of its engine met an error, which has given the engine a new pool, and after ``FRESH`` seconds.
     """
 
-    def __init__(self, engine: Engine, rules: Transactions) -> None:
+    def __init__(self, engine: Engine, rules: Transactions, check: Check | None = None) -> None:
+        self._check = check
         self._engine = engine
         self._rules = rules
         self._connection: Connection | None = None
@@ -110,9 +117,16 @@ class KeptConnection:
         if self._pool is not self._engine.pool or time.monotonic() - self._opened_at > FRESH:
             self._drop()
         if self._connection is None:
-            self._pool, self._opened_at = self._engine.pool, time.monotonic()
-            self._connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
-            self._settings = settings_of(self._connection)
+            pool, now = self._engine.pool, time.monotonic()
+            new = self._connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
+            self._settings = settings_of(new)
+            if self._check is not None:
+                try:
+                    self._check(lambda work: self._alone(work)(new), pool is not self._pool)
+                except BaseException:
+                    self._drop()  # whatever the error: it is not used unchecked
+                    raise
+            self._pool, self._opened_at = pool, now
         return self._connection
 
     def _drop(self) -> None:

@@ -222,6 +222,12 @@ def release(connection: Connection, owner: str, progress: Sequence[Progress]) ->
         connection.execute(sql, {**_fence(one.lease, owner), **state})
 
 
+def end_leases(connection: Connection, owner: str) -> None:
+    """Free all partitions of an owner, with the marks that the database has: its own are not to be trusted."""
+    free = "owner = '', leased_until = '1970-01-01 00:00:00', handed_to = 0"
+    connection.execute(text(f"UPDATE outbox_partition SET {free} WHERE owner = :owner"), {"owner": owner})
+
+
 def lease_ms(lease: float) -> int:
     """The length that no end may exceed."""
     return -int(-lease * 1_000 // 1)

@@ -30,8 +30,9 @@ from ..connections.server import Capabilities, look_at
 from ..connections.transactions import Transactions
 from ..prune.with_settlement import AtOnce
 from . import has_work, holds, moving, ownership
-from .connection import Database, KeptConnection
+from .connection import Check, Database, KeptConnection
 from .holds import Place, Unheld
+from .lost_commits import NewestRead
 from .mysql import MysqlStatements
 from .open_transactions import OpenTransactions
 from .ownership import Registration, Wanted, add_missing_partitions
@@ -90,7 +91,8 @@ class DatabaseStore:
         self._lease = lease
         self._engine = engine
         self._registration = Registration(relay_id, version, host)
-        self._database, self._renewals = _database(engine, pause), _database(engine, pause)
+        self._newest = NewestRead(relay_id)
+        self._database, self._renewals = _database(engine, pause, self._newest.check), _database(engine, pause)
         self._statements = _statements(engine.dialect.name)
         self._reader = RowReader(engine.dialect.name, self._statements, relay_id)
         at_once = None if keep_sent else AtOnce()
@@ -163,7 +165,7 @@ class DatabaseStore:
 
     def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> Reading:
         """See ports.Deliveries.read."""
-        return self._database.read(lambda connection: self._reader.read(connection, spans, limit, max_bytes, held))
+        return self._newest.note(self._database.read(lambda c: self._reader.read(c, spans, limit, max_bytes, held)))
 
     def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> Reading:
         """See ports.Deliveries.read_parked."""
@@ -275,10 +277,10 @@ def _statements(dialect: str) -> Statements:
     return _STATEMENTS[dialect]()
 
 
-def _database(engine: Engine, pause: Callable[[float], None]) -> Database:
+def _database(engine: Engine, pause: Callable[[float], None], check: Check | None = None) -> Database:
     """SQLite keeps no connection: its reads cost no round trip, and its transactions have kinds of their own."""
     rules = Transactions(engine, pause=pause)
-    return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules)
+    return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules, check)
 
 
 def _first_look(connection: Connection) -> tuple[Capabilities, int]:
