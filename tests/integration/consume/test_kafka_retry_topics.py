@@ -1,6 +1,7 @@
 """The retry topics of a Kafka consumer: read ahead up to a bound, and emptied of what is done with."""
 
 import time
+from contextlib import closing, suppress
 from uuid import uuid4
 
 import pytest
@@ -9,18 +10,20 @@ from confluent_kafka import Producer, TopicPartition
 
 from pillarbox.consume.kafka import KafkaSource
 from pillarbox.consume.retries import DelayedMessages
+from pillarbox.errors import BrokerUnavailable
 from pillarbox.ports import Incoming
 from tests.kafka_broker import KafkaBroker
+from tests.sql_outbox import wait_until
 
 
-def opened(broker: KafkaBroker, consumer: str, messages: int) -> KafkaSource:
+def opened(broker: KafkaBroker, consumer: str, messages: int, deadline: float = 10.0) -> KafkaSource:
     """A member of the consumer, on a new topic with so many messages."""
     topic = broker.topic(f"t-{uuid4().hex[:8]}")
     producer = Producer({"bootstrap.servers": broker.direct, "log_level": 0})
     for number in range(messages):
         producer.produce(topic, b"%d" % number)
     assert producer.flush(20) == 0
-    source = KafkaSource(broker.url, consumer, [topic])
+    source = KafkaSource(broker.url, consumer, [topic], deadline=deadline)
     source.open()
     return source
 
@@ -69,3 +72,19 @@ def test_more_than_there_is_room_for_waits_in_the_topic_and_comes_all_the_same(l
     assert sorted(int(one.body) for one in again) == list(range(12))
     member.acknowledge(again)
     member.close()
+
+
+def test_a_topic_for_dead_letters_that_somebody_deleted_is_made_again(lone_kafka: KafkaBroker) -> None:
+    with closing(opened(lone_kafka, "tidied", 1, deadline=4.0)) as member:
+        (incoming,) = fetch(member, 1)
+        admin, name = lone_kafka.admin(), f"{incoming.source}.tidied.dead"
+        admin.delete_topics([name])[name].result(20)
+        wait_until(lambda: name not in admin.list_topics(timeout=10).topics)
+
+        def is_set_aside() -> bool:
+            with suppress(BrokerUnavailable):
+                member.set_aside(incoming, "no", 1)
+                return True
+            return False
+
+        wait_until(is_set_aside, 30)

@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import Final
 
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
@@ -69,6 +70,13 @@ class OwnTopics:
                 self._judge(name, error.args[0])
             except TimeoutError as error:
                 raise BrokerUnavailable(f"The topic {name!r} was not created in time.") from error
+
+    def create_if_deleted(self, name: str) -> None:
+        """Deleting a topic is how people empty it. What is to go there would wait for ever, and its key with it."""
+        with suppress(KafkaException):  # no broker answers: that is the reason, then
+            if name not in self._client.admin().list_topics(timeout=_ONE_BROKER).topics:
+                _log.warning("the topic %r was deleted, it is made again", name)
+                self.create([name])
 
     def put(self, name: str, key: bytes | None, body: bytes | None, headers: Headers, partition: int = _BY_KEY) -> None:
         """Return when all replicas in sync have it; raises BrokerUnavailable when that is not certain in time."""

@@ -175,7 +175,11 @@ class KafkaSource:
         if record.position.partition.place[0] in self._retries:
             ours |= HEADERS
         headers: Headers = [(name, value) for name, value in readable_headers(record.message) if name not in ours]
-        self._own_topics.put(topic, record.message.key(), record.message.value(), [*headers, *added])
+        try:
+            self._own_topics.put(topic, record.message.key(), record.message.value(), [*headers, *added])
+        except BrokerUnavailable:
+            self._own_topics.create_if_deleted(topic)  # for the next attempt
+            raise
 
     def close(self) -> None:
         """Leave the group; unfinished messages come again elsewhere."""
