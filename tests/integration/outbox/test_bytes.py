@@ -135,3 +135,12 @@ def test_a_connection_that_cannot_carry_a_key_is_refused_and_not_damaged(engine:
         queued = Outbox().add(connection, Event({"x": "🛒"}, type="t", key="plain"), to="orders")
         assert [row.payload for row in stored(connection, [str(queued.id)])] == ['{"x":"🛒"}'.encode()]
     narrow.dispose()
+
+
+@through("postgres-psycopg", "postgres-psycopg2")
+def test_payloads_are_not_damaged_where_backslashes_are_escapes_as_of_old(engine: Engine) -> None:
+    with engine.connect() as connection:
+        connection.exec_driver_sql("SET LOCAL standard_conforming_strings = off")
+        queued = Outbox().add_all(connection, [Event({"n": n}, type="t") for n in range(2)], to="orders")
+        rows = stored(connection, [str(one.id) for one in queued])
+        assert [row.payload for row in rows] == [b'{"n":0}', b'{"n":1}']

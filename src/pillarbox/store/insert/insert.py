@@ -96,7 +96,11 @@ class OverCore:
         self.statements += 1
 
     def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
-        return self._connection.exec_driver_sql(said(sql, self._style, self._naming), tuple(parameters)).all()
+        sql = said(sql, self._style, self._naming)
+        if self._connection.dialect.driver == "psycopg":
+            # It sends lists as text, and escapes their bytes once too often where standard_conforming_strings is off.
+            sql = sql.replace("%s AS bytea[]", "%b AS bytea[]")
+        return self._connection.exec_driver_sql(sql, tuple(parameters)).all()
 
 
 _KEPT: Final = 4_096
