@@ -22,6 +22,7 @@ _CONNECT_SECONDS: Final = 10
 _MYSQL: Final = {"connect_timeout": _CONNECT_SECONDS, "read_timeout": 300, "write_timeout": 60, "charset": "utf8mb4"}
 _POSTGRES: Final = {
     "connect_timeout": _CONNECT_SECONDS,
+    "client_encoding": "utf8",  # what the database's encoding lacks is then an error of the statement, as others are
     "keepalives_idle": 30,
     "keepalives_interval": 10,
     "keepalives_count": 3,

@@ -254,6 +254,7 @@ def _postgres_arguments(url: URL, limits: Timeouts) -> dict[str, Any]:
         # The driver compares it with a number. Its 0 would prepare at once; in a URL it is said to prepare nothing.
         **({"prepare_threshold": int(prepare) if prepare.isdigit() and int(prepare) else None} if prepare else {}),
         "connect_timeout": limits.connect,
+        "client_encoding": "utf8",  # of a database in SQL_ASCII, psycopg would hand out bytes for every text
         "application_name": "pillarbox",
         "keepalives_idle": 10,
         "keepalives_interval": 5,
