@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 
 __all__ = ["main"]
@@ -14,6 +16,10 @@ def main() -> None:
     from .output import check_streams, forget_output, is_about_output
 
     check_streams()
+    if sys.argv[1:2] == ["status"]:
+        # Probes run it all day, and a quarter of its time would go into searching what it has imported for garbage.
+        gc.set_threshold(50_000)
+        atexit.register(gc.freeze)
     try:
         from .app import make_app
 
