@@ -147,6 +147,11 @@ def test_a_reading_that_was_cut_off_says_how_far_each_partition_was_read() -> No
 # Holds ------------------------------------------------------------------------------------------------------------
 
 
+def test_a_hold_that_was_written_while_the_clock_was_ahead_does_not_wait_for_that_time() -> None:
+    holds = Holds([hold_on(1)._replace(mode="outage", due_in=7_200.0)], 0.0)
+    assert len(holds.due(15.0, 10)) == 1
+
+
 def test_holds_come_due_in_order_and_wait_for_their_destination() -> None:
     every = OrderingKey(0, EVERY_KEY, STREAMS.destination_hash("orders"))
     holds = Holds([hold_on(n)._replace(mode="backoff", due_in=float(n)) for n in (3, 1, 2)], 0.0)

@@ -8,6 +8,7 @@ from itertools import chain, islice
 from typing import NamedTuple
 
 from ..ports import EVERY_KEY, Hold, OrderingKey
+from .outage import LONGEST
 
 
 class Waiting(NamedTuple):
@@ -30,6 +31,7 @@ class Holds:
         self._agenda: list[tuple[float, OrderingKey]] = []
         for hold in holds:
             self.put(hold, now)
+        self.hurry(LONGEST, now)  # their times may be of a clock that was ahead, which was the very trouble
 
     def __len__(self) -> int:
         return len(self._by_key) + sum(map(len, list(self._dead.values())))
