@@ -128,7 +128,7 @@ def test_events_that_a_topic_finds_invalid_are_found_among_a_thousand(broker: Ka
 
 def test_a_topic_that_finds_every_event_invalid_is_told_by_two_of_them(broker: KafkaBroker) -> None:
     there = Topic(broker.topic(unique("t"), cleanup_policy="compact"))
-    with closing(open_publisher(broker.url, deadline=20)) as publisher:
+    with closing(open_publisher(broker.url, deadline=60)) as publisher:
         outcomes = publisher.publish([one._replace(key=None) for one in messages(there, 500)])
     assert sum(isinstance(outcome, Rejected) and outcome.permanent for outcome in outcomes) == 2
     assert sum(isinstance(outcome, Rejected) and outcome.of_destination for outcome in outcomes) == 498

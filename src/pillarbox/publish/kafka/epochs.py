@@ -156,7 +156,8 @@ class Epochs:
         culprits, crowded = self._culprits(fresh, alone=alone)
         # Where the time ends before the culprit is found, the next call goes on with small batches.
         doubted = len(self._doubted)
-        self._client.limit_batches(None if not doubted else 1 if doubted <= _FEW else isqrt(doubted))
+        if doubted or culprits or not fresh:
+            self._client.limit_batches(None if not doubted else 1 if doubted <= _FEW else isqrt(doubted))
         if not fresh:
             return True
         if not (culprits or self._doubted) and not (crowded and self._client.make_batches_smaller()):
