@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -22,6 +24,10 @@ def main(
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     check_streams()
+    if sys.argv[1:2] == ["status"]:
+        # Probes run it all day, and a quarter of its time would go into searching what it has imported for garbage.
+        gc.set_threshold(50_000)
+        atexit.register(gc.freeze)
     try:
         from .app import make_app
 
