@@ -11,8 +11,7 @@ demo: $(VENV)/.run  ## three ways to tell of 1,000 orders, processes killed whil
 	@$(VENV)/bin/pillarbox demo
 
 test: $(VENV)/.dev  ## every test; starts the real servers it can, and stops those that it started
-	@$(PY) -m compileall -q src  # else, with PYTHONDONTWRITEBYTECODE, each process of a test compiles it again
-	@$(PY) -m services run -- $(PY) -m tests $(ARGS)
+	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run --no-fsync -- $(PY) -m tests $(ARGS)
 
 example: $(VENV)/.dev  ## orders and stock: two services under load and kill -9, and the balance
 	@$(PY) -m services run mysql postgres rabbitmq -- $(PY) -m examples.orders $(ARGS)

@@ -39,6 +39,7 @@ def main(arguments: list[str] | None = None) -> int:
         commands.add_parser(name, help=f"one process, such as kafka2: {text}").add_argument("part")
     commands.add_parser("running", help="the servers of which anything runs, one a line")
     runner = commands.add_parser("run", help="up, then a command, then stop what was started for it")
+    runner.add_argument("--no-fsync", action="store_true", help="nothing that it starts waits for the disk")
     runner.add_argument("argv", nargs=argparse.REMAINDER, metavar="[NAME ...] -- COMMAND")
     chosen = parser.parse_args(arguments)
     try:
@@ -63,6 +64,8 @@ def _carry_out(chosen: argparse.Namespace) -> int:
         case "wipe":
             _wipe()
         case "run":
+            if chosen.no_fsync:
+                _skip_fsync()
             return _run(chosen.argv)
         case breaking:
             getattr(faults, breaking)(chosen.part)
@@ -113,6 +116,16 @@ def _run(argv: list[str]) -> int:
         if started := [name for name in control.partly_running() if name not in before]:
             control.down(started)
         print(_what_was_skipped(outcomes))
+
+
+def _skip_fsync() -> None:
+    """Tests kill processes, never the machine: what was written stays without fsync. Tables are made a third faster."""
+    try:
+        root = apt.unpack(Place.of_checkout(), ["libeatmydata1"], "eatmydata")
+    except (ServiceError, OSError) as error:
+        print(f"fsync stays on: {error}")
+    else:
+        os.environ.setdefault("LD_PRELOAD", str(next(root.rglob("libeatmydata.so"))))
 
 
 def _call(argv: list[str]) -> int:

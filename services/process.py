@@ -55,7 +55,7 @@ class Process:
                 user=user,
                 group=_group_of(user),
                 extra_groups=None if user is None else [],
-                env=None if env is None else dict(env),
+                env=None if env is None else {"LD_PRELOAD": os.environ.get("LD_PRELOAD", ""), **env},
                 cwd=cwd,
                 check=True,
                 timeout=30,

@@ -1,11 +1,17 @@
 """Plugins that all tests share, and an alarm that none of them may set off."""
 
+import gc
 import logging
 from collections.abc import Iterator
 
 import pytest
 
 pytest_plugins = ["tests.services_fixtures"]
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of tests and all their imports stay for good: the collector need not stop each test to walk them."""
+    gc.freeze()
 
 
 class _Alarms(logging.Handler):
