@@ -2,7 +2,7 @@
 
 import os
 
-from faststream import FastStream
+from faststream import AckPolicy, FastStream
 from faststream.rabbit import RabbitBroker, RabbitQueue
 from pydantic import BaseModel
 from sqlalchemy import Column, Integer, MetaData, Table
@@ -31,7 +31,7 @@ async def create_tables() -> None:
         await connection.run_sync(metadata.create_all)
 
 
-@broker.subscriber(RabbitQueue("orders", durable=True))
+@broker.subscriber(RabbitQueue("orders", durable=True), ack_policy=AckPolicy.NACK_ON_ERROR)
 @once("billing", sessions)
 async def bill(order: OrderPlaced, session: AsyncSession) -> None:
     await session.execute(bills.insert().values(order_id=order.id))

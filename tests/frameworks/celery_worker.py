@@ -31,6 +31,18 @@ def application(engine: Engine, broker: str, backend: str | None = None) -> Cele
         die_once_at(die_at)
         return 2 * n
 
+    @app.task(name="cut", shared=False, max_retries=0)
+    @once("maths")
+    def cut(session):
+        session.execute(note("cut"))
+        if os.path.exists("cut"):
+            return double.run(8)  # under this task's request, and no duplicate of it
+        os.mkdir("cut")
+        own = session.connection().exec_driver_sql("SELECT pg_backend_pid()").scalar()
+        with engine.connect() as other:  # so that the commit fails
+            other.exec_driver_sql(f"SELECT pg_terminate_backend({own}, 5000)")
+        return None
+
     @app.task(name="flaky", bind=True, shared=False)
     @once("maths")
     def flaky(self, session):

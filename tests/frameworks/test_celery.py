@@ -60,6 +60,7 @@ def through_a_worker(database, broker, backend, folder, by):
             wanted = {"routing_key": "routed", "priority": 3, "value": "{1j}", "limits": [60.5, None]}
             assert answer(described).items() >= {**wanted, "inherited": False}.items()
             now, later = time.time(), commit(describe.s(0).set(countdown=1))
+            cut = commit(app.tasks["cut"])
             expired, retried = commit(double.s(-2).set(expires=0.001)), commit(flaky)
             gathered = commit(chord([double.s(5), double.s(6)], describe.s()))
             named = double.s(7).set(task_id="order-7", link=double.s())
@@ -70,9 +71,9 @@ def through_a_worker(database, broker, backend, folder, by):
             wait_until(lambda: expired.state == "REVOKED")
             before = commit(double, 3, die_at="consumer.after-handler")
             after = commit(double.s(1, die_at="consumer.after-commit") | double.s())
-            assert (answer(before), answer(after)) == (6, 4)
+            assert (answer(before), answer(after), answer(cut)) == (6, 4, 16)
         assert len(list(folder.glob("consumer.*"))) == 2
-        assert noted(engine) == ["1", "14", "2", "3", "5", "6", "7", "try 2"]
+        assert noted(engine) == ["1", "14", "2", "3", "5", "6", "7", "8", "cut", "try 2"]
 
 
 @pytest.mark.parametrize("by", ["relay", pytest.param("celery", marks=pytest.mark.long)])

@@ -3,6 +3,7 @@
 import asyncio
 import signal
 from contextlib import closing, suppress
+from functools import wraps
 from typing import Annotated
 
 import pytest
@@ -217,3 +218,23 @@ async def test_mistakes_are_told_with_their_fix(engine, sessions):
             await broker.publish(Order(id=1), "sync", headers={"id": "e-1"})
         with pytest.raises(errors.BadHandler, match="two sessions"):
             await broker.publish(Order(id=1), "two", headers={"id": "e-1"})
+
+
+async def test_a_decorator_between_subscriber_and_once_keeps_the_broker_from_starting(sessions):
+    broker = rabbit.RabbitBroker()
+
+    @once("billing", sessions)
+    async def bill(order: Order): ...
+
+    @wraps(bill)
+    async def traced(*args, **kwargs):
+        return await bill(*args, **kwargs)
+
+    async def start():
+        broker.subscriber("orders")(traced)
+        async with rabbit.TestRabbitBroker(broker):
+            pass
+
+    for mistake in (start, lambda: bill(Order(id=1))):
+        with pytest.raises(errors.BadHandler, match="directly below"):
+            await mistake()

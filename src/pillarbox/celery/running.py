@@ -5,7 +5,8 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
 from celery import Task, current_app, current_task, states
@@ -14,9 +15,16 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Retry
 
 from ..consume.once import Function, OnceHandler, Sessions, check_function
-from ..errors import BadConsumer, PillarboxWarning
+from ..errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
 from ..inbox import Inbox
+from ..store.connections.failures import Fault, fault_of
 from .sending import setup_of
+
+AGAIN_IN: Final = 3
+"""Seconds after which a task comes again whose mark or commit the database did not take."""
+
+_running: ContextVar[str | None] = ContextVar("pillarbox.celery.running", default=None)
+"""The id that is marked: what its task calls by ``other.run()`` sees the same request, and is no duplicate."""
 
 Transaction = Callable[[list[str]], AbstractContextManager[list[str]]]
 """Marks ids and gives those that are new; commits at its end."""
@@ -48,7 +56,7 @@ def once(consumer: str, sessions: Sessions | None = None) -> Callable[[Function]
 def run_once(consumer: str, transaction: Transaction, work: Callable[[], Any]) -> Any:
     """Do the work of the current task unless its id is marked; answer Celery as the first run did."""
     task = current_task
-    if not task or task.request.called_directly or not task.request.id:
+    if not task or task.request.called_directly or task.request.id in (None, _running.get()):
         with transaction([]):
             return work()
     if not (task.request.is_eager or (task.acks_late and task.reject_on_worker_lost)):
@@ -57,6 +65,35 @@ def run_once(consumer: str, transaction: Transaction, work: Callable[[], Any]) -
             PillarboxWarning,
             stacklevel=1,
         )
+    own: list[Exception] = []
+
+    def watched() -> Any:
+        token = _running.set(task.request.id)
+        try:
+            return work()
+        except Exception as error:
+            own.append(error)
+            raise
+        finally:
+            _running.reset(token)
+
+    try:
+        return _unless_marked(task, consumer, transaction, watched)
+    except Exception as error:
+        if error in own or task.request.is_eager or not _may_pass(task, error):
+            raise
+        # Mark and commit are outside the task's own try, and Celery forgets a task that fails. No retry is used up.
+        task.signature_from_request(countdown=AGAIN_IN, retries=task.request.retries).apply_async()
+        raise Retry(exc=error, when=AGAIN_IN) from error
+
+
+def _may_pass(task: Task, error: Exception) -> bool:
+    if isinstance(error, (DatabaseUnavailable, *getattr(task.backend, "connection_errors", ()))):
+        return True
+    return any(one is not None and fault_of(one) is not Fault.UNKNOWN for one in (error, error.__cause__))
+
+
+def _unless_marked(task: Task, consumer: str, transaction: Transaction, work: Callable[[], Any]) -> Any:
     copy_id = str(uuid5(NAMESPACE_OID, f"{consumer} {task.request.id}"))
     with transaction([task.request.id]) as new:
         if new:

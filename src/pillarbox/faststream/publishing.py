@@ -99,7 +99,8 @@ def _event(message: object) -> Event[Any]:
 
 
 def _as_queues(to: To) -> To:
-    if isinstance(to, Destination) or not isinstance(to, Sequence):
-        return to
-    each: Sequence[Any] = [to] if isinstance(to, str) else to
-    return [Exchange("", one) if isinstance(one, str) else one for one in each]
+    from faststream.rabbit import RabbitQueue
+
+    each: Sequence[Any] = [to] if isinstance(to, (str, Destination)) or not isinstance(to, Sequence) else to
+    names = [one.name if isinstance(one, RabbitQueue) else one for one in each]
+    return [Exchange("", one) if isinstance(one, str) else one for one in names]

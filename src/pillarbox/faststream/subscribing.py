@@ -49,13 +49,13 @@ def once(
             return handler.open(sessions)
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            ids = _ids.get([])
+            ids = _take_ids()
             with opened(kwargs) as session, handler.transaction(session, ids) as new, suppress(AckMessage):
                 return handler.call(session, args, _only_new(kwargs, ids, new))
             raise AckMessage
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
-            ids = _ids.get([])
+            ids = _take_ids()
             async with opened(kwargs) as session, handler.async_transaction(session, ids) as new:
                 with suppress(AckMessage):
                     return await handler.call(session, args, _only_new(kwargs, ids, new))
@@ -73,6 +73,22 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
         super().__init__(function, BrokerConfig())
         self._name = function.__name__
         self._retry_in = retry_in
+
+    @property
+    def __signature__(self) -> inspect.Signature:
+        """Only another decorator leads here: FastStream would then call that one, and never give us the message."""
+        raise self._without_subscriber()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if not self._subscribers:
+            raise self._without_subscriber()
+        return super().__call__(*args, **kwargs)
+
+    def _without_subscriber(self) -> BadHandler:
+        return BadHandler(
+            f"@once of {self._name} has no subscriber right above it, and would not see the ids of messages.",
+            fix="Put @once directly below @broker.subscriber, and other decorators below @once.",
+        )
 
     def set_wrapped(self, **how: Any) -> Any:
         for subscriber in self._subscribers:
@@ -114,6 +130,13 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
             return await super().call_wrapped(message)
         finally:
             _ids.reset(token)
+
+
+def _take_ids() -> list[str]:
+    """Those of the message; a handler that this one calls as a plain function gets none."""
+    ids = _ids.get([])
+    _ids.set([])
+    return ids
 
 
 def _only_new(kwargs: dict[str, Any], ids: list[str], new: list[str]) -> dict[str, Any]:
