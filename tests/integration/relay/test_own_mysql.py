@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from sqlalchemy import create_engine
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox import Event, Outbox
 from pillarbox.ops.prune import Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
 from pillarbox.publish.memory import MemoryPublisher
@@ -126,6 +128,21 @@ def test_a_server_that_protects_people_at_a_prompt_does_not_stop_us(
         assert downgrade(relay_engine(own.url), "0001").startswith("Took")
     finally:
         server.execute("SET GLOBAL sql_safe_updates = 0")
+
+
+def test_a_server_without_autocommit_misleads_neither_outbox_nor_relay(server: OwnMySQL, own: Lab) -> None:
+    """It tells each new connection that autocommit is on."""
+    server.execute("SET GLOBAL autocommit = 0")
+    theirs, ours = create_engine(own.url), relay_engine(own.url)
+    try:
+        with theirs.begin() as connection:
+            Outbox().add(connection, Event({}, type="t"), to="orders")
+        with ours.connect().execution_options(isolation_level="AUTOCOMMIT") as kept, ours.connect() as other:
+            assert [one.exec_driver_sql("SELECT @@autocommit").scalar() for one in (kept, other)] == [1, 0]
+    finally:
+        server.execute("SET GLOBAL autocommit = 1")
+        theirs.dispose()
+        ours.dispose()
 
 
 def test_a_disk_that_is_full_for_a_while_is_waited_for(server: OwnMySQL, own: Lab, broker: MemoryPublisher) -> None:

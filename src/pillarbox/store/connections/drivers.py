@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
@@ -14,7 +15,7 @@ _LEGACY: Final = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
 
 
 class Driver(NamedTuple):
-    """Questions to a DBAPI connection, answered without a round trip.
+    """Questions to a DBAPI connection, answered without a round trip where all is as usual.
 
     ``commits_alone``: each statement commits by itself. ``in_transaction``: the server has a transaction open; None
     where the driver does not tell. ``failed``: a statement failed, and nothing but a rollback is left; False where the
@@ -55,7 +56,12 @@ def _untold(_connection: Connection) -> None:
 
 
 def _mysql_commits_alone(connection: Connection) -> bool:
-    return bool(_driver(connection).get_autocommit())
+    if not _driver(connection).get_autocommit():
+        return False
+    # A server whose default is autocommit = 0 tells the driver the opposite, until a session changes it.
+    with closing(_dbapi(connection).cursor()) as cursor:
+        cursor.execute("SELECT @@autocommit")
+        return bool(cursor.fetchone()[0])
 
 
 def _mysql_in_transaction(connection: Connection) -> bool:
