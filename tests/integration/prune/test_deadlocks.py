@@ -53,7 +53,8 @@ def crowd(outbox: SqlOutbox, seconds: float) -> None:
             time.sleep(0.1)
     assert work.failures == []
     assert work.everybody_worked(), (work.counts, len(work.publisher.arrived))
-    assert deadlocks(outbox) == before
+    after = deadlocks(outbox)
+    assert after == before, after
     finish(outbox, work)
 
 

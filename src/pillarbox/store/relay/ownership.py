@@ -128,8 +128,11 @@ def owners(connection: Connection, partition_nos: Sequence[int]) -> dict[int, tu
     return {number: (owner, token) for number, owner, token in connection.execute(text(sql))}
 
 
-def acquire(connection: Connection, wanted: Wanted, *, skip_locked: bool) -> list[Partition]:
-    """Take what is free of the wanted partitions, in the open transaction, in their order."""
+def acquire(connection: Connection, wanted: Wanted, locked: set[int], *, skip_locked: bool) -> list[Partition]:
+    """Take what is free of the wanted partitions, in the open transaction, in their order.
+
+    ``locked`` remembers, from one call to the next, those that were waited for in vain.
+    """
     last_event = connection.execute(text("SELECT MAX(id) FROM outbox_event")).scalar() or 0
     rows = _free_ones(connection, wanted, " FOR UPDATE SKIP LOCKED" if skip_locked else "")
     if any(row.crashes >= SUSPICIOUS for row in rows):
@@ -138,7 +141,7 @@ def acquire(connection: Connection, wanted: Wanted, *, skip_locked: bool) -> lis
     if skip_locked or connection.dialect.name == "sqlite":
         taken = [found for row in rows if (found := _take(connection, wanted, row, last_event))]
     else:
-        taken = _take_unlocked(connection, wanted, rows, last_event)
+        taken = _take_unlocked(connection, wanted, rows, last_event, locked)
     held = holds.of_partitions(connection, [one.lease.partition_no for one in taken]) if taken else []
     return [
         one._replace(holds=[hold for hold in held if hold.ordering_key.partition_no == one.lease.partition_no])
@@ -146,19 +149,25 @@ def acquire(connection: Connection, wanted: Wanted, *, skip_locked: bool) -> lis
     ]
 
 
-def _take_unlocked(connection: Connection, wanted: Wanted, rows: Sequence[Any], last_event: int) -> list[Partition]:
+def _take_unlocked(
+    connection: Connection, wanted: Wanted, rows: Sequence[Any], last_event: int, locked: set[int]
+) -> list[Partition]:
     """Where no statement can pass over locked rows: a frozen relay may hold any of them, and what we own must not wait
-    for it. So each is waited for a second, two at most, and the next attempt begins elsewhere."""
-    start, refused = secrets.randbelow(len(rows) or 1), 0
+    for it. So each is waited for a second, two at most, and the next attempt leaves those out. Always in ascending
+    order, or two relays would deadlock."""
+    if all(row[0] in locked for row in rows):
+        locked.clear()
+    refused = 0
     taken: list[Partition] = []
     connection.exec_driver_sql("SET @before = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = 1")
     try:
-        for row in [*rows[start:], *rows[:start]]:
+        for row in [row for row in rows if row[0] not in locked]:
             try:
                 found = _take(connection, wanted, row, last_event)
             except OperationalError as error:  # a lock's time-out undoes the statement alone
                 if error.orig is None or error.orig.args[0] != _LOCK_WAIT_TIMEOUT:
                     raise
+                locked.add(row[0])
                 refused += 1
                 if refused == _MAX_REFUSED:
                     break
@@ -167,7 +176,7 @@ def _take_unlocked(connection: Connection, wanted: Wanted, rows: Sequence[Any], 
     finally:
         if not connection.invalidated:  # else it is lost, and its settings with it
             connection.exec_driver_sql("SET innodb_lock_wait_timeout = @before")
-    return sorted(taken)
+    return taken
 
 
 def extend(connection: Connection, owner: str, lease: float, leases: Sequence[Lease]) -> list[Lease]:

@@ -101,6 +101,7 @@ class DatabaseStore:
         self._unheld = Unheld()
         self._entered = False
         self._known: tuple[Capabilities, int] | None = None
+        self._locked: set[int] = set()
         self._refusals = 0  # how often in a row free partitions could not be taken
 
     # ports.Ownership --------------------------------------------------------------------------------------------------
@@ -152,7 +153,9 @@ class DatabaseStore:
             return []
         wanted = Wanted.of(partition_nos, self.relay_id, self._lease)
         server, _ = self._look()
-        taken = self._database.write(lambda c: ownership.acquire(c, wanted, skip_locked=server.skip_locked))
+        taken = self._database.write(
+            lambda c: ownership.acquire(c, wanted, self._locked, skip_locked=server.skip_locked)
+        )
         self._tell_of_locks(set(partition_nos) - {one.lease.partition_no for one in taken})
         return taken
 

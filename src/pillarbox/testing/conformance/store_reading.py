@@ -321,9 +321,9 @@ def _keys_of_one_partition(count: int) -> list[str]:
 
 
 def _eventually(look: Callable[[], frozenset[str] | None], condition: Callable[[Any], bool]) -> frozenset[str]:
-    """MySQL shows a list of transactions that is up to 0.1 s old."""
-    deadline = time.monotonic() + 5.0
-    while not condition(found := look()):
-        assert time.monotonic() < deadline, f"still {found} after 5 s"
+    """MySQL shows a list of transactions that is up to 0.1 s old, and no new one while others keep reading it."""
+    deadline = time.monotonic() + 30.0
+    while (found := look()) is None or not condition(found):  # None: it cannot tell just now
+        assert time.monotonic() < deadline, f"still {found} after 30 s"
         time.sleep(0.02)
-    return found or frozenset()
+    return found
