@@ -33,6 +33,9 @@ TABLES = (
     "outbox_event",
     "outbox_lane",
     "outbox_relay",
+    "outbox_minute",
+    "outbox_attempt",
+    "outbox_note",
 )
 """Those that are empty after `init`."""
 MOMENTS = {
@@ -174,7 +177,7 @@ class SqlOutbox:
     @contextmanager
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
         with self.engine.begin() as connection:
-            taken = ownership.acquire(connection, Wanted.of(numbers, relay_id, 60.0), skip_locked=True)
+            taken = ownership.acquire(connection, Wanted.of(numbers, relay_id, 60.0), set(), skip_locked=True)
             yield [one.lease.partition_no for one in taken]
 
     @contextmanager

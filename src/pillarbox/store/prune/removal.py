@@ -15,15 +15,21 @@ from .lookups import Key, LookUp, alone
 _EVENT: Final = LookUp("id", "outbox_event", ("id",))
 _RECEIPT: Final = LookUp("id", "outbox_receipt", ("id", "dest"))
 _REPLAYS_OF: Final = LookUp("seq", "outbox_replay", ("id",), "outbox_replay_event")
+_ATTEMPTS: Final = LookUp("id", "outbox_attempt", ("id",))
 _REPLAY: Final = LookUp("seq", "outbox_replay", ("seq",))
 
 
 def remove_events(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> int:
-    """Delete these events and the records of their replays; returns how many events there were."""
+    """Delete these events and the records of their replays and attempts; returns how many events there were."""
     replays: list[int] = []
     for part in in_parts(ids, IDS_PER_STATEMENT):
         replays += [row[0] for row in fetch(connection, _REPLAYS_OF.sql(dialect, alone(part)))]
     _remove(connection, dialect, _REPLAY, alone(sorted(replays)))
+    if ids:  # nearly always an empty range
+        tried = fetch(
+            connection, f"SELECT id FROM outbox_attempt WHERE id BETWEEN {min(ids):d} AND {max(ids):d} LIMIT 1"
+        )
+        _remove(connection, dialect, _ATTEMPTS, alone(ids if tried else []))
     return _remove(connection, dialect, _EVENT, alone(ids))
 
 

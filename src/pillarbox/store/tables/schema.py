@@ -5,7 +5,10 @@
 * ``outbox_parked``   what cannot go now: RETRY and SCHEDULED (later), HELD (behind another one), DEAD, BURIED.
 * ``outbox_partition`` who owns each partition, under which token and nonce, and how far it is settled.
 * ``outbox_lane``     holds: keys (or whole destinations) whose later events wait, and why.
-* ``outbox_relay``    the relays that live.
+* ``outbox_relay``    the relays that live, what each is doing, since when and why.
+* ``outbox_minute``   one row a minute and destination in which something was sent or waited.
+* ``outbox_attempt``  one row for each send that was charged or got no answer.
+* ``outbox_note``     what relays noticed and what people said: kept where the next person looks.
 * ``outbox_receipt``  what was sent, when, by whom, to which partition and offset. SENT is what a receipt says.
 * ``outbox_replay``   one row per replay of a dead letter: who, when, why, and what had failed.
 * ``outbox_meta``     one row: schema version, number of partitions, hash name and mode.
@@ -89,6 +92,7 @@ _engine: dict[str, Any] = {
 
 SINCE: Final = "since"
 _SINCE_2: Final = {SINCE: 2}  # columns that an older outbox lacks
+_SINCE_3: Final = {SINCE: 3}
 
 outbox_metadata = MetaData()
 inbox_metadata = MetaData()
@@ -194,6 +198,51 @@ outbox_relay = Table(
     Column("version", _ascii(32), nullable=False),
     Column("host", _text(255), nullable=False),
     Column("started_at", _moment, nullable=False),
+    Column("state", _ascii(16), nullable=True, info=_SINCE_3),  # NULL: working since it started
+    Column("state_since", _moment, nullable=True, info=_SINCE_3),
+    Column("reason", _long_text, nullable=True, info=_SINCE_3),
+    sqlite_with_rowid=False,
+    **_engine,
+)
+
+outbox_minute = Table(
+    "outbox_minute",
+    outbox_metadata,
+    Column("minute_at", _moment, primary_key=True),
+    Column("destination", _bytewise(_text(255)), primary_key=True),
+    Column("waiting", BigInteger, nullable=False),
+    Column("oldest_ms", BigInteger, nullable=False),
+    Column("sent", BigInteger, nullable=False),
+    Column("dead", BigInteger, nullable=False),
+    sqlite_with_rowid=False,
+    **_engine,
+)
+
+outbox_attempt = Table(
+    "outbox_attempt",
+    outbox_metadata,
+    Column("id", _id, primary_key=True, autoincrement=False),
+    Column("dest", SmallInteger, primary_key=True, autoincrement=False),
+    Column("tried_at", _moment, primary_key=True),
+    Column("relay", _ascii(64), nullable=False),
+    Column("outcome", _ascii(9), nullable=False),  # rejected, unknown
+    Column("error", _long_text, nullable=False),
+    sqlite_with_rowid=False,
+    **_engine,
+)
+
+outbox_note = Table(
+    "outbox_note",
+    outbox_metadata,
+    Column("note_id", _bytewise(_ascii(64)), primary_key=True),
+    Column("kind", _bytewise(_ascii(16)), nullable=False),
+    Column("noted_at", _moment, nullable=False),
+    Column("noted_by", _text(255), nullable=False),
+    Column("subject", _text(255), nullable=False),
+    Column("body", _long_text, nullable=False),
+    Column("first_id", BigInteger, nullable=False),  # the event rows that it is about; 0 for none
+    Column("last_id", BigInteger, nullable=False),
+    Index("outbox_note_kind", "kind", "noted_at"),
     sqlite_with_rowid=False,
     **_engine,
 )
