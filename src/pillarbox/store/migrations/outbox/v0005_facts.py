@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from alembic.operations import Operations
 from sqlalchemy import BigInteger, Column, DateTime, SmallInteger, String, Text
 from sqlalchemy.dialects import mysql, postgresql, sqlite
@@ -18,7 +20,7 @@ _moment = (
 )
 _long_text = Text().with_variant(mysql.MEDIUMTEXT(charset="utf8mb4", collation="utf8mb4_bin"), "mysql", "mariadb")
 _id = BigInteger().with_variant(sqlite.INTEGER(), "sqlite")
-_TABLE = {
+_TABLE: dict[str, Any] = {
     "if_not_exists": True,
     "sqlite_with_rowid": False,
     "mysql_engine": "InnoDB",
