@@ -14,6 +14,9 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, TextIO
 
+from ..wording import age as age
+from ..wording import counted as counted
+
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
@@ -67,24 +70,6 @@ def _cell(value: object) -> str:
 
 def _plain(value: object) -> object:
     return value.isoformat() if isinstance(value, datetime) else str(value)
-
-
-# Phrases ----------------------------------------------------------------------------------------------------------
-
-
-def counted(number: int, one: str, many: str = "") -> str:
-    """``1 event``, ``2,000 events``; ``many`` where the plural is no ``s`` more."""
-    return f"{number:,} {one if number == 1 else many or one + 's'}"
-
-
-def age(seconds: float | None) -> str:
-    """A duration for people: ``-``, ``0.4 s``, ``12 min``, ``3.5 h``, ``9.1 d``."""
-    if seconds is None:
-        return "-"
-    for limit, size, unit in ((120, 1, "s"), (7200, 60, "min"), (172_800, 3600, "h")):
-        if seconds < limit:
-            return f"{seconds / size:.1f} {unit}"
-    return f"{seconds / 86_400:.1f} d"
 
 
 # Standard output as it may be found -------------------------------------------------------------------------------
