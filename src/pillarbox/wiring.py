@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from inspect import signature
 from typing import TYPE_CHECKING, Any, cast
 
@@ -14,7 +14,7 @@ from sqlalchemy import URL, Engine, event, make_url
 from sqlalchemy.exc import ArgumentError, SQLAlchemyError
 
 from . import __version__
-from .errors import BadUrl, ConfigError, NotImportable, TablesMissing
+from .errors import BadUrl, ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
 from .masking import mask_whole_url
 from .memory_limit import within_memory
 from .store.connections.engines import Timeouts, check_schema, connect_error, relay_engine
@@ -24,7 +24,8 @@ from .store.connections.transactions import Transactions
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
     from .config import Config, RelayConfig
     from .ops.prune import HandOver, PruneRules
-    from .ports import Publisher
+    from .ops.status import Monitor
+    from .ports import Backlog, Publisher
     from .relay import Relay, RelaySettings
 
 
@@ -60,6 +61,32 @@ def open_tables(config: Config) -> Iterator[Transactions]:
     """Short transactions on a database with outbox tables, for looking and for operations."""
     with open_checked_engine(config) as engine:
         yield Transactions(engine)
+
+
+@contextmanager
+def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
+    """A monitor of the configured outbox. Nothing is connected yet. ``inboxes``: further databases of consumers."""
+    from .ops.status import QUICK, Monitor
+
+    _refuse_missing_file(url_of(database_of(config)))
+    with open_engine(config, pool_size=2, timeouts=QUICK) as engine, ExitStack() as stack:
+        others = [relay_engine(one, pool_size=1, timeouts=QUICK) for one in inboxes]
+        for one in others:
+            stack.callback(one.dispose)
+            _refuse_missing_file(one.url)
+        yield Monitor(engine, others)
+
+
+def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
+    """One look for the metrics, with a new login. That the database does not answer is a finding, too."""
+    from .ops.diagnose.database import unreachable
+    from .ports import Backlog
+
+    try:
+        with open_monitor(config, inboxes) as monitor:
+            return monitor.backlog()
+    except DatabaseUnavailable as error:
+        return Backlog({}, {}, None, 0, 0, findings=[unreachable(str(error))])
 
 
 @contextmanager
@@ -185,7 +212,7 @@ def _relay(
         version=__version__,
         keep_sent=keep_sent,
     )
-    return Relay(store, beside_greenlets(publisher, engine.driver), settings)
+    return Relay(store, beside_greenlets(publisher, engine.driver), settings, journal=store.journal)
 
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:

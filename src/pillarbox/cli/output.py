@@ -72,6 +72,11 @@ def _plain(value: object) -> object:
     return value.isoformat() if isinstance(value, datetime) else str(value)
 
 
+def printable(text: str) -> str:
+    """One line in which no word of a server or of an event can steer the terminal."""
+    return "".join(one if one.isprintable() else " " if one.isspace() else ascii(one)[1:-1] for one in text)
+
+
 # Standard output as it may be found -------------------------------------------------------------------------------
 
 

@@ -7,10 +7,14 @@ from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from ..effects.idempotency import OURS, effect_of
-from ..store.consumer.effects import count_attempt
+from ..effects.idempotency import MAX_NAME, OURS, effect_of, idempotency_key
+from ..event.cloudevents import to_plain
+from ..event.message import ID
+from ..store.tables.limits import storable
+from ..store.consumer.effects import EffectKey, count_attempt, note_dead
+from ..errors import PillarboxError
 from . import dead_letters
-from .decisions import reason_of
+from .decisions import SetAside, reason_of
 from .handlers import Prepared
 from .inbox_connection import InboxConnection
 from .scheduler import Job
@@ -18,6 +22,7 @@ from .scheduler import Job
 _log = logging.getLogger("pillarbox.consume")
 
 _STEP: Final = f"{OURS}attempts"
+_DEAD: Final = f"{OURS}dead"
 
 
 def failed_attempts(inbox: InboxConnection, consumer: str, job: Job, event: Prepared, error: Exception) -> int:
@@ -33,6 +38,16 @@ def failed_attempts(inbox: InboxConnection, consumer: str, job: Job, event: Prep
     except SQLAlchemyError as failure:  # the event is no less failed; after a restart it may be tried once more
         _log.warning("consumer %s: the failure of %s is not recorded: %s", consumer, event, reason_of(failure))
         return known
+
+
+def note_set_aside(inbox: InboxConnection, consumer: str, job: Job, step: SetAside) -> None:
+    """So that `pillarbox status` knows of it without asking a broker. Messages without an id share one row."""
+    event_id = storable(to_plain(job.incoming.headers).get(ID, ""))[:MAX_NAME]
+    effect = EffectKey(idempotency_key(consumer, event_id, _DEAD), consumer, event_id, _DEAD)
+    try:
+        inbox.write(lambda c: note_dead(c, effect, job.incoming.source, step.attempts, storable(step.reason)))
+    except (SQLAlchemyError, OSError, PillarboxError) as failure:  # it is set aside all the same
+        _log.warning("consumer %s: `status` will not know of %s: %s", consumer, job.incoming, reason_of(failure))
 
 
 def _replayed(job: Job) -> str:

@@ -12,7 +12,7 @@ from ..errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEv
 from ..policy.waiting import Waiting
 from ..ports import Incoming
 from . import retries
-from .attempts import failed_attempts
+from .attempts import failed_attempts, note_set_aside
 from .decisions import (
     MAX_BREAKS,
     Discard,
@@ -71,7 +71,11 @@ class Processor:
                 events.append((job, event))
             else:
                 steps.append((job, event))
-        return steps + (self._batch(events, inbox) if len(events) > 1 else self._one_by_one(events, inbox))
+        steps += self._batch(events, inbox) if len(events) > 1 else self._one_by_one(events, inbox)
+        for job, step in steps:
+            if isinstance(step, SetAside):
+                note_set_aside(inbox, self.name, job, step)
+        return steps
 
     def _prepare(self, job: Job) -> Prepared | Step:
         if not self.holds(job.incoming):

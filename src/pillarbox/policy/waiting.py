@@ -9,8 +9,8 @@ from typing import Final
 
 from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable, PillarboxError
 
-REMINDERS: Final = 600.0
-"""Seconds between reminders of a long outage. The first one comes after a tenth of that."""
+REMINDERS: Final = 300.0
+"""Seconds between reminders of a long outage."""
 
 LONGEST: Final = 15.0
 """Seconds between two attempts, at most: so late is noticed that a long outage is over."""
@@ -63,7 +63,7 @@ class Waiting:
             # Another kind of error is news. An outage that comes and goes is not, until the next reminder.
             if now >= self._say_at or (type(error) is not self._kind and not begins):
                 self._kind, self._told = type(error), True
-                self._say_at = now + (REMINDERS / 10 if lasted < REMINDERS / 10 else REMINDERS)
+                self._say_at = now + REMINDERS
                 more = "" if begins else f" for {lasted:.0f} s, {self._tries} attempts"
                 trace = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
                 self._log.warning("%s waits for %s%s: %s", self._who, self._what, more, self.reason, exc_info=trace)

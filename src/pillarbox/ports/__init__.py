@@ -5,7 +5,8 @@ from __future__ import annotations
 from .consuming import Incoming, Source
 from .outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from .publishing import PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
-from .reading import Backlog, DeadLetter, Overview
+from .facts import Backlog
+from .reading import DeadLetter, Overview
 from .store import (
     EVERY_KEY,
     SUSPICIOUS,

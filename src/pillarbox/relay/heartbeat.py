@@ -7,6 +7,7 @@ It only tells the relay when to hand out nothing more.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 
 from ..errors import DatabaseUnavailable
@@ -16,11 +17,15 @@ from .stats import RelayStats
 
 
 class Heartbeat:
-    """Renews every ``lease / 3`` seconds, and at once when asked to. ``waiting`` hears when it cannot."""
+    """Renews every ``lease / 3`` seconds, and at once when asked to. ``waiting`` hears when it cannot.
+
+    ``report`` is called every second while the database answers, and with True at the end.
+    """
 
     def __init__(
-        self, store: Ownership, lease: float, monotonic: Callable[[], float], stats: RelayStats, waiting: Waiting
+        self, store: Ownership, lease: float, monotonic: Callable[[], float], stats: RelayStats, waiting: Waiting, report: Callable[[bool], None] = lambda last: None
     ) -> None:
+        self._report = report
         self._store = store
         self._lease = lease
         self._monotonic = monotonic
@@ -76,14 +81,20 @@ class Heartbeat:
             self._thread.join(timeout=self._lease)
 
     def _run(self) -> None:
-        pause = self._lease / 3
+        due = time.monotonic() + self._lease / 3
         while True:
-            self._wake.wait(pause)
-            self._wake.clear()
-            if self._stopping:
-                return
+            asked = self._wake.wait(min(1.0, due - time.monotonic()))
+            if asked:
+                self._wake.clear()
+            stopping = self._stopping
             try:
-                pause = self._lease / 3 if self._renew() else min(1.0, self._lease / 10)
+                if not stopping and (asked or time.monotonic() >= due):
+                    pause = self._lease / 3 if self._renew() else min(1.0, self._lease / 10)
+                    due = time.monotonic() + pause
+                if not self.failing:
+                    self._report(stopping)
+                if stopping:
+                    return
             except BaseException as error:  # noqa: BLE001 - raised again in the relay's own thread, by take_lost()
                 with self._lock:
                     self._error = error

@@ -28,6 +28,7 @@ from ..ports import (
     Unknown,
     Withheld,
 )
+from ..ports.journal import Attempt
 from .batch import Batch, behind
 from .outage import MOST_DEAD, part_of, route_of
 from .owned import OrderingKeys
@@ -72,6 +73,7 @@ class Decided:
     skipped: int = 0
     outages: dict[str, str] = field(default_factory=dict)
     refused: Counter[str] = field(default_factory=Counter)
+    attempts: list[Attempt] = field(default_factory=list)
 
 
 def decide(batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: Rules) -> Decided:
@@ -121,6 +123,8 @@ class _Judge:
                 self._confirmed(delivery, outcome)
                 continue
             ordering_key = self._ordering_keys.of(delivery)
+            if isinstance(outcome, Unknown):
+                self._found.attempts.append(Attempt(delivery.key, "unknown", outcome.reason))
             if isinstance(outcome, Withheld):
                 self._withheld.append((delivery, ordering_key))
             elif (
@@ -171,6 +175,8 @@ class _Judge:
             return
         assert verdict.state in ("RETRY", "DEAD")
         reason = f"{kind}: {outcome.reason}"
+        if isinstance(outcome, Rejected):
+            found.attempts.append(Attempt(delivery.key, "rejected", outcome.reason))
         if self._round.is_drain and verdict.state == "RETRY":
             # Whatever is parked under a hold that drains is tried at once: only a hold of its own makes it wait.
             self._hold(delivery, ordering_key, "backoff", verdict.due_in, reason)

@@ -15,9 +15,12 @@ from typing import Final
 
 from .. import faultpoints
 from ..clock import Clock
-from ..errors import BrokerUnavailable, DatabaseUnavailable
+from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
 from ..ports import Confirmed, Outcome, Publisher, Settlement, Store
+from ..policy.health import SLOW
+from ..ports.journal import Journal, RelayState
 from . import crash_loop
+from .reporter import Reporter
 from .batch import Batch
 from .health import Health
 from .heartbeat import Heartbeat
@@ -60,10 +63,12 @@ class Relay(Lifecycle):
         *,
         clock: Clock | None = None,
         chance: Callable[[], float] = random.random,
+        journal: Journal | None = None,
     ) -> None:
         super().__init__(publisher, settings or RelaySettings(), clock)
         self._store = store
         self._chance = chance
+        self._reporter = Reporter(journal, self._state, lambda: 0 in self._owned.by_number)
         self._holds_on_failure = self.settings.on_failure == "hold"
         self._rules = Rules(
             self.settings.retry, self.settings.on_failure, chance, self._pause, lambda name: self._outages.refused[name]
@@ -79,7 +84,7 @@ class Relay(Lifecycle):
         self._ordering_keys = OrderingKeys()
         self._owned = OwnedPartitions()
         self._sender = Sender(publisher)
-        self._heartbeat = Heartbeat(store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database)
+        self._heartbeat = Heartbeat(store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write)
         self._rebalancing = Rebalancing(store, self._owned, self._heartbeat, self.settings, self.stats)
         self._housekeeping = Housekeeping(store, self._owned, self.settings, self.stats)
         self._reader = Reader(
@@ -99,12 +104,24 @@ class Relay(Lifecycle):
         """Whether it lives, and whether it delivers now. Costs nothing and asks nobody; safe from other threads."""
         self._check_process()
         reasons = [one.reason for one in (self._anew, self._for_database, self._for_broker) if one.reason]
+        state = self._state()
         return self._pulse.health(
-            broker_reachable=self.broker_reachable,
+            broker_reachable=self.broker_reachable and state.name != "broker-away",
             owned=len(self._owned),
             entitled=self._rebalancing.entitled,
-            details={"held_keys": sum(len(one.holds) for one in list(self._owned)), "waits_for": reasons},
+            details={"held_keys": sum(len(one.holds) for one in list(self._owned)), "waits_for": reasons, "state": state.name},
         )
+
+    def _state(self) -> RelayState:
+        if reason := self._for_database.reason:
+            return RelayState("refused" if AccessRefused.code in reason else "database-away", reason)
+        if reason := self._for_broker.reason:
+            return RelayState("broker-away", reason)
+        if self._sender.unanswered_for > SLOW:
+            return RelayState("broker-away", f"the broker has not confirmed a batch for more than {SLOW:.0f} s")
+        if self._pulse.is_silent(SLOW):
+            return RelayState("stalled", f"it has waited for the database for more than {SLOW:.0f} s")
+        return RelayState("working")
 
     # The loop -----------------------------------------------------------------------------------------------------
 
@@ -279,6 +296,7 @@ class Relay(Lifecycle):
             faultpoints.reach("relay.after-confirm")
             decided = decide(batch, outcomes, self._ordering_keys, self._rules)
             self._heed(decided, batch, outcomes)
+            self._reporter.note(batch, decided)
             try:
                 self._finish(batch, decided)
             except DatabaseUnavailable:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -47,6 +48,7 @@ class Sender:
         self._at_once = 1 if self._ahead is None else DEPTH
         self._ending = False
         self._thread = threading.Thread(target=self._run, name="pillarbox-sender", daemon=True)
+        self._heard_at = 0.0
         self.under_way = 0
         self.bytes_under_way = 0
 
@@ -59,8 +61,15 @@ class Sender:
         """True when another batch may be handed over."""
         return self.under_way < DEPTH
 
+    @property
+    def unanswered_for(self) -> float:
+        """Seconds for which it has been waiting for the broker."""
+        return time.monotonic() - self._heard_at if self.under_way > len(self._finished) else 0.0
+
     def submit(self, batch: Batch) -> None:
         """Hand a batch over; it comes back through :meth:`take`."""
+        if self.under_way <= len(self._finished):
+            self._heard_at = time.monotonic()
         self.under_way += 1
         self.bytes_under_way += batch.bytes
         self._todo.put(batch)
@@ -131,6 +140,7 @@ class Sender:
             outcomes = [Unavailable(error.message)] * len(batch.send)
         if outcomes is not None:
             self._begun.popleft()
+            self._heard_at = time.monotonic()
             with self._news:
                 self._finished.append(Finished(batch, outcomes))
                 self._news.notify_all()

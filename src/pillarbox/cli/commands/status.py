@@ -1,79 +1,102 @@
-"""`pillarbox status`: how many events are where, and how old the oldest waiting one is."""
+"""`pillarbox status`: what is wrong, since when, why and what to do; then how many events are where."""
 
 from __future__ import annotations
 
+import os
 import sys
+import typer
 import time
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
+from ...errors import DatabaseUnavailable
 from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import option
-from ..output import age, console, print_json, show
+from ..options import Inboxes, option
+from ..output import age, counted, printable, show
 
 if TYPE_CHECKING:
-    from rich.console import Group
+    from ...ops.status import Monitor, Status
+    from ...ports.facts import Facts, Finding
 
-    from ...ops.status import Status
-    from ...store.connections.transactions import Transactions
+_COLOURS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
 
 
 @command(*ONE_OUTBOX)
 def status(
     given: Given,
+    inbox: Inboxes = None,
     watch: Annotated[
         float | None, option("--watch SECONDS", "Show it again and again, until Ctrl-C.", min=0.1, max=3600)
     ] = None,
 ) -> Result:
-    """Count the events by state. Shows the age of the oldest one that is not confirmed, too."""
-    from ...ops.status import status as look
+    """Say what is wrong, since when, why, and what to do. Then count the events by state."""
+    from ...wiring import open_monitor
 
-    with given.outbox_tables() as tables:
+    with open_monitor(given.settings(), inbox or ()) as monitor:
+        now = monitor.status()
         if watch is not None:
-            _watch(tables, watch, json=given.json)
-        now = tables.read(look)
-    return Result(_plain(now), lambda: _table(now))
+            _watch(monitor, watch, json=given.json)
+    return Result(_plain(now), lambda: "\n".join(_lines(now)))
 
 
-def _watch(tables: Transactions, pause: float, *, json: bool) -> NoReturn:
-    from rich.live import Live
-
-    from ...ops.status import status as look
-
-    if json or not sys.stdout.isatty():  # in a file or a pipe Live would show nothing but the last one
-        while True:
-            now = tables.read(look)
-            if json:
-                print_json(_plain(now), flush=True)
-            else:
-                show(None, json_wanted=False, people=lambda now=now: _table(now))  # type: ignore[misc]
-                print(flush=True)
-            time.sleep(pause)
-    with Live(_table(tables.read(look)), console=console(), auto_refresh=False) as live:
-        while True:
-            time.sleep(pause)
-            live.update(_table(tables.read(look)), refresh=True)
+def _watch(monitor: Monitor, pause: float, *, json: bool) -> NoReturn:
+    """It outlasts an outage: that is when people watch."""
+    while True:
+        try:
+            now = monitor.status()
+            value, text = _plain(now), "\n".join(_lines(now))
+        except DatabaseUnavailable as error:
+            value, text = {"error": str(error)}, str(error)
+        clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() else ""
+        show(value, json_wanted=json, people=f"{clear}{text}\n".__str__)
+        sys.stdout.flush()
+        time.sleep(pause)
 
 
 def _plain(now: Status) -> dict[str, object]:
-    in_trouble = [one._asdict() for one in now.in_trouble]
+    facts = now.facts
     return {
-        "counts": now.counts, "waiting": now.waiting, "oldest_age_seconds": now.oldest_age, "in_trouble": in_trouble
-    }  # fmt: skip
+        "findings": [asdict(one) | {"ack": one.ack and one.ack._asdict(), "runbook": one.cause} for one in now.findings],
+        "counts": now.counts,
+        "estimated": sorted(now.estimated),
+        "waiting": now.waiting if now.counts else None,
+        "oldest_age_seconds": now.oldest_age,
+        "destinations": [one._asdict() for one in facts.backlog.destinations] if facts.backlog else [],
+        "relays": [one._asdict() for one in facts.relays if one.seen_until > facts.now],
+    }
 
 
-def _table(now: Status) -> Group:
-    from rich.console import Group
-    from rich.table import Table
-    from rich.text import Text
-
+def _lines(now: Status) -> Iterator[str]:
     from ...ops.status import WHY
 
-    table = Table("state", box=None)
-    table.add_column("events", justify="right")
-    table.add_column("")
+    for finding in now.findings:
+        head, *rest = map(printable, _finding(finding, now.facts))
+        yield from (_coloured(head, _COLOURS[finding.severity]), *rest, "")
+    if not now.findings:
+        relays = sum(one.seen_until > now.facts.now for one in now.facts.relays)
+        yield _coloured(f"All is well: {counted(relays, 'relay')}, nothing is late.", "green") + "\n"
     for state, count in now.counts.items():
-        table.add_row(state, f"{count:,}", WHY.get(state, "") if count else "")
-    trouble = [
-        Text(f" {one.destination!r} has refused events for {age(one.seconds)}: {one.reason}") for one in now.in_trouble
-    ]
-    return Group(table, f" oldest unconfirmed: {age(now.oldest_age)}", *trouble)
+        number = f"{'about ' if state in now.estimated else ''}{count:,}"
+        yield f" {state:<10} {number:>16}  {WHY.get(state, '') if count else ''}".rstrip()
+    if now.counts:
+        yield f" oldest unconfirmed: {age(now.oldest_age)}"
+
+
+def _finding(one: Finding, facts: Facts) -> Iterator[str]:
+    yield f"{one.severity.upper():<9} {one.title}"
+    if one.since:
+        yield f"  since   {one.since:%F %T} UTC ({age(max(0.0, facts.age(one.since)))})"
+    if one.events:
+        yield f"  affects {counted(one.events, 'event')}" + (f", at least {counted(one.keys, 'key')}" if one.keys else "")
+    yield from (f"  why     {line}" for line in one.evidence)
+    if one.ack:
+        yield f"  on it   {one.ack.noted_by}, since {one.ack.noted_at:%T} UTC: {one.ack.body}"
+    yield f"  do      {one.advice}"
+    yield from (f"            {line}" for line in one.commands)
+    yield f"  more    pillarbox runbook {one.cause}"
+
+
+def _coloured(text: str, colour: str) -> str:
+    plain = not sys.stdout.isatty() or os.environ.get("NO_COLOR")
+    return text if plain else typer.style(text, fg=colour, bold=True)

@@ -19,7 +19,7 @@ from ...observe.snapshot import Snapshot, not_running
 from ...ports import Backlog
 from ...store.connections.wakeup import listening
 from ...store.operator.backlog import backlog
-from ...wiring import broker_url, build_relay, database_of, database_url, open_tables
+from ...wiring import broker_url, build_relay, database_of, database_url, look_at, open_tables
 from .plan import PlannedRelay
 from .pruning import PrunedCount, pruning
 from .restarts import Restarts
@@ -88,10 +88,8 @@ class RelayRunner:
 
     def left(self) -> int:
         """How many deliveries are neither sent nor given up."""
-        from ...ops.status import status
-
         with open_tables(self.planned.config) as tables:
-            return tables.read(status).waiting
+            return sum(n for state, n in tables.read(backlog).states.items() if state not in ("DEAD", "BURIED"))
 
     def _run_once(self, until_empty: bool, patience: float | None) -> None:
         config, name = self.planned.config, self.planned.relay_id
@@ -132,8 +130,7 @@ class RelayRunner:
             log.exception("%s: the relay ended with an error of ours and is started again", where)
 
     def _count(self) -> Backlog:
-        with open_tables(self.planned.config) as tables:
-            return tables.read(backlog)
+        return look_at(self.planned.config)
 
 
 def _counted(relay: Any) -> dict[str, int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, DateTime, text
 
 _NOW: Final = {
     "postgresql": "clock_timestamp()",
@@ -30,6 +30,11 @@ _AGE: Final = {
 def now(connection: Connection) -> str:
     """SQL for the current time, to stand in a ``text()`` (its colons are escaped)."""
     return _NOW[connection.dialect.name]
+
+
+def read(connection: Connection) -> datetime:
+    """What time it is."""
+    return aware(connection.execute(text(f"SELECT {now(connection)} AS moment").columns(moment=DateTime)).scalar_one())
 
 
 def after(connection: Connection, seconds: str) -> str:

@@ -1,35 +1,129 @@
-"""What waits in the outbox, for metrics: a few counts that cost what the backlog costs, never the history."""
+"""What waits in the outbox. Each statement reads the edges of an index, however long the backlog is."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from ...ports import Backlog
+from ...ports.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
 from ..connections import clock
+from .dead import destination_of
 
 WAITING: Final = ("RETRY", "HELD")
 """Parked states that count as late; SCHEDULED waits by intent, DEAD and BURIED do not wait."""
 
+PARKED: Final = (*WAITING, "SCHEDULED", "DEAD", "BURIED")
+
+EDGE: Final = 1_000
+"""Rows read at each end of a partition, ten times as many of a parked state. What lies between is estimated."""
+
+_SAMPLE: Final = 100  # rows of each range whose destinations are looked up
+
+
+class Range(NamedTuple):
+    """Work rows that an index has in the order of their ids. ``rows`` stands behind FROM."""
+
+    state: str
+    rows: str
+    edge: int
+
+
+def ranges(connection: Connection) -> list[Range]:
+    """Each partition of the ready rows, and each state of the parked ones."""
+    mysql = connection.dialect.name in ("mysql", "mariadb")
+    primary, by_state = (" FORCE INDEX (PRIMARY)", " FORCE INDEX (outbox_parked_state)") if mysql else ("", "")
+    partitions = _number(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")
+    return [
+        *(Range("READY", f"outbox_ready{primary} WHERE partition_no = {n}", EDGE) for n in range(partitions)),
+        *(Range(state, f"outbox_parked{by_state} WHERE state = '{state}'", 10 * EDGE) for state in PARKED),
+    ]
+
+
+def union(selects: Iterable[str]) -> str:
+    """Each in a derived table: SQLite takes no LIMIT inside a compound SELECT otherwise."""
+    return " UNION ALL ".join(f"SELECT * FROM ({one}) u{n}" for n, one in enumerate(selects))
+
 
 def backlog(connection: Connection) -> Backlog:
-    """Count deliveries by state, holds by mode, living relays and unowned partitions.
-
-    The counts walk ``outbox_ready`` and the index ``outbox_parked_state`` once: milliseconds for a thousand rows, some
-    tenths of a second for a million. Do not ask more often than that allows.
-    """
-    counted = dict(_pairs(connection, "SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
-    states = {"READY": _number(connection, "SELECT COUNT(*) FROM outbox_ready")} | counted
+    """Deliveries by state and by destination, living relays and unowned partitions; without the holds."""
+    sizes, estimated = _sizes(connection, ranges(connection))
+    states = Counter({"READY": 0})
+    for one, size in sizes.items():
+        states[one.state] += size
+    destinations = _destinations(connection, sizes)
     now = clock.now(connection)
-    partitions = _number(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")
     return Backlog(
-        states=states,
-        holds=dict(_pairs(connection, "SELECT mode, COUNT(*) FROM outbox_lane GROUP BY mode")),
-        oldest_age=oldest_age(connection, partitions),
+        states=dict(states),
+        holds={},
+        oldest_age=max((one.oldest_age for one in destinations), default=None),
         relays=_number(connection, f"SELECT COUNT(*) FROM outbox_relay WHERE seen_until > {now}"),
         unowned=_number(connection, f"SELECT COUNT(*) FROM outbox_partition WHERE owner = '' OR leased_until <= {now}"),
+        destinations=destinations,
+        estimated=estimated,
     )
+
+
+def by_destination(connection: Connection) -> list[DestinationFacts]:
+    """What is late, the oldest first. Beyond a hundred rows a partition, the shares are those of its oldest."""
+    late = [one for one in ranges(connection) if one.state in ("READY", *WAITING)]
+    return _destinations(connection, _sizes(connection, late)[0])
+
+
+class _Edge(NamedTuple):
+    rows: int
+    low: int
+    high: int
+
+    @property
+    def density(self) -> float:
+        return self.rows / (self.high - self.low + 1)
+
+
+def _edges(connection: Connection, among: Sequence[Range], order: str) -> dict[Range, _Edge]:
+    sql = " UNION ALL ".join(
+        f"SELECT {n}, COUNT(*), MIN(id), MAX(id) FROM (SELECT id FROM {one.rows} ORDER BY id {order} LIMIT {one.edge}) e"
+        for n, one in enumerate(among)
+    )
+    return {among[n]: _Edge(*edge) for n, *edge in (connection.execute(text(sql)) if among else ()) if edge[0]}
+
+
+def _sizes(connection: Connection, among: Sequence[Range]) -> tuple[dict[Range, int], frozenset[str]]:
+    """Of the ranges that are not empty; and the states for which that is an estimate."""
+    heads = _edges(connection, among, "ASC")
+    sizes, estimated = {one: head.rows for one, head in heads.items()}, set()
+    for one, tail in _edges(connection, [one for one in heads if sizes[one] == one.edge], "DESC").items():
+        head = heads[one]
+        if tail.low <= head.high:
+            sizes[one] = _number(connection, f"SELECT COUNT(*) FROM {one.rows}")
+        else:
+            sizes[one] += tail.rows + round((tail.low - head.high - 1) * min(head.density, tail.density))
+            estimated.add(one.state)
+    return sizes, frozenset(estimated)
+
+
+def _destinations(connection: Connection, sizes: dict[Range, int]) -> list[DestinationFacts]:
+    late = [one for one in sizes if one.state in ("READY", *WAITING)]
+    if not late:
+        return []
+    heads = union(f"SELECT {n} AS n, id, dest, lane FROM {one.rows} ORDER BY id LIMIT {_SAMPLE}" for n, one in enumerate(late))
+    sql = (
+        f"SELECT w.n, w.dest, w.lane, e.destination, e.more_destinations, {clock.age(connection, 'e.recorded_at')}"
+        f" FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id"
+    )
+    rows = sorted((row for row in connection.execute(text(sql)) if row[5] is not None), key=lambda row: -row[5])
+    oldest: dict[str, float] = {}
+    waiting: dict[str, float] = defaultdict(float)
+    keys: dict[str, set[int]] = defaultdict(set)
+    for n, dest, key, first, more, age in rows:
+        name = destination_of(dest, first, None, more).name
+        name = name if name in oldest or len(oldest) < MOST_DESTINATIONS else OTHER
+        oldest.setdefault(name, max(0.0, float(age)))
+        waiting[name] += max(1.0, sizes[late[n]] / _SAMPLE)
+        keys[name].add(key)
+    return [DestinationFacts(name, round(waiting[name]), age, len(keys[name])) for name, age in oldest.items()]
 
 
 def oldest_age(connection: Connection, partitions: int) -> float | None:
@@ -47,10 +141,6 @@ def oldest_age(connection: Connection, partitions: int) -> float | None:
     among = ",".join(map(str, found))
     oldest = connection.execute(text(f"SELECT MAX({age}) FROM outbox_event WHERE id IN ({among})")).scalar_one()
     return None if oldest is None else max(0.0, float(oldest))
-
-
-def _pairs(connection: Connection, statement: str) -> list[tuple[str, int]]:
-    return [(str(name), int(count)) for name, count in connection.execute(text(statement))]
 
 
 def _number(connection: Connection, statement: str) -> int:

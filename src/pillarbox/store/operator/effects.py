@@ -11,6 +11,8 @@ from sqlalchemy import Connection, delete, func, insert, select, text, update
 from ..connections import clock
 from ..tables.schema import inbox_effect, inbox_resolution
 
+_OVER = ("dead", "done")
+
 
 class Effect(NamedTuple):
     """One effect. ``error_type`` is the name of the error alone: its text may tell of people."""
@@ -114,11 +116,11 @@ def remove_done(connection: Connection, keep: float, limit: int) -> int:
     c = inbox_effect.c
     old: Any = text(f"started_at < {clock.after(connection, f'{-keep:.3f}')}")
     ids = connection.scalars(
-        select(c.effect_id).where(c.state == "done", old).order_by(c.started_at).limit(limit)
+        select(c.effect_id).where(c.state.in_(_OVER), old).order_by(c.state, c.started_at).limit(limit)
     ).all()
     if ids:
         connection.execute(delete(inbox_resolution).where(inbox_resolution.c.effect_id.in_(ids)))
-        connection.execute(delete(inbox_effect).where(c.effect_id.in_(ids), c.state == "done"))
+        connection.execute(delete(inbox_effect).where(c.effect_id.in_(ids), c.state.in_(_OVER)))
     return len(ids)
 
 
@@ -126,7 +128,7 @@ def count_done(connection: Connection, keep: float) -> int:
     """How many :func:`remove_done` would delete."""
     c = inbox_effect.c
     old: Any = text(f"started_at < {clock.after(connection, f'{-keep:.3f}')}")
-    return connection.scalars(select(func.count()).where(c.state == "done", old)).one()
+    return connection.scalars(select(func.count()).where(c.state.in_(_OVER), old)).one()
 
 
 def _query() -> Any:

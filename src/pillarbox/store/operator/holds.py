@@ -39,23 +39,6 @@ class HeldKey(NamedTuple):
     reason: str
 
 
-class InTrouble(NamedTuple):
-    """A destination whose broker answers and refuses: for how many seconds, and why."""
-
-    destination: str
-    seconds: float
-    reason: str
-
-
-def in_trouble(connection: Connection, most: int = 10) -> list[InTrouble]:
-    """Those whose events wait for somebody to mend them, the longest first."""
-    found = text(
-        f"SELECT destination, MAX({clock.age(connection, 'since')}) AS seconds, MIN(reason) FROM outbox_lane"
-        f" WHERE mode = 'outage' GROUP BY destination ORDER BY seconds DESC LIMIT {most:d}"
-    )
-    return [InTrouble(name, float(seconds), reason) for name, seconds, reason in connection.execute(found)]
-
-
 def held_keys(connection: Connection, destination: str | None, limit: int) -> list[HeldKey]:
     """The holds, the oldest first, perhaps of one destination only."""
     event = outbox_event.c

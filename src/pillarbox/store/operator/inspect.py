@@ -47,12 +47,12 @@ class DeadLetterDetails(NamedTuple):
     replays: list[ReplayRecord]
 
 
-def overview(connection: Connection) -> Overview:
+def overview(connection: Connection, most: int = COUNTED) -> Overview:
     """Deliveries by state and the age of the oldest one that could have been sent: not scheduled, not given up.
 
     PENDING, PROCESSING, RETRY, DEAD and SENT are always there; SCHEDULED, HELD, BURIED and MISPLACED (a ready row in a
     partition that is not its key's: the hand of a writer with another number of partitions) when something is in them.
-    The cost follows the backlog and the dead letters, not the history: more than a million receipts are estimated.
+    The cost follows the backlog and the dead letters, not the history: more than ``most`` receipts are estimated.
     """
     counts = dict.fromkeys(("PENDING", "PROCESSING", "RETRY", "DEAD"), 0)
     partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE one = 1")).scalar_one()
@@ -66,7 +66,7 @@ def overview(connection: Connection) -> Overview:
         )
     ):
         counts[state] = count
-    return Overview(counts | {"SENT": _receipts(connection)}, oldest_age(connection, partitions))
+    return Overview(counts | {"SENT": receipts(connection, most)}, oldest_age(connection, partitions))
 
 
 def dead_letters(
@@ -110,15 +110,16 @@ def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
     return DeadLetterDetails(_message(event), [_letter(row) for row in rows], history)
 
 
-def _receipts(connection: Connection) -> int:
+def receipts(connection: Connection, most: int) -> int:
+    """How many there are; beyond ``most``, by the server's statistics."""
     counted = connection.execute(
-        text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {COUNTED + 1}) r")
+        text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {most + 1}) r")
     ).scalar_one()
-    if counted <= COUNTED:
+    if counted <= most:
         return int(counted)
     name = connection.dialect.name
     estimate = connection.execute(text(_ESTIMATE["mysql" if name == "mariadb" else name])).scalar_one()
-    return max(int(estimate), COUNTED)
+    return max(int(estimate), most + 1)
 
 
 def _number(connection: Connection, event_id: str | None) -> int:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
-from ..connections.failures import Fault, fault_of
+from ..connections.failures import Fault, connect_error, fault_of
 from ..connections.pooler import settings_of
 from ..connections.transactions import Transactions
 
@@ -22,8 +23,11 @@ FRESH: Final = 60.0
 Run = Callable[[Callable[[Connection], Any]], Any]
 """Runs a function of one statement on a connection, committed."""
 
-Check = Callable[[Run, bool], None]
+Check = Callable[[Run, bool], object]
 """Looks at a new connection before it is used; the flag tells whether an error ended the one before."""
+
+LastWords = Callable[[Connection, str], None]
+"""Gets the old connection, and the server's reason, when a new one is refused."""
 
 
 class Database(Protocol):
@@ -51,7 +55,8 @@ class KeptConnection:
     when another one of its engine met an error, which has given the engine a new pool, and after ``FRESH`` seconds.
     """
 
-    def __init__(self, engine: Engine, rules: Transactions, check: Check | None = None) -> None:
+    def __init__(self, engine: Engine, rules: Transactions, check: Check | None = None, last_words: LastWords | None = None) -> None:
+        self._last_words = last_words
         self._check = check
         self._engine = engine
         self._rules = rules
@@ -114,7 +119,10 @@ class KeptConnection:
             self._drop()
 
     def _open(self) -> Connection:
-        if self._pool is not self._engine.pool or time.monotonic() - self._opened_at > FRESH:
+        if self._pool is not self._engine.pool:
+            self._drop()
+        elif time.monotonic() - self._opened_at > FRESH:
+            self._prepare_next()
             self._drop()
         if self._connection is None:
             pool, now = self._engine.pool, time.monotonic()
@@ -128,6 +136,19 @@ class KeptConnection:
                     raise
             self._pool, self._opened_at = pool, now
         return self._connection
+
+    def _prepare_next(self) -> None:
+        """Log in while the old connection stands: after a change of the password it is the last that can tell."""
+        old, last_words = self._connection, self._last_words
+        if old is None or last_words is None:
+            return
+        try:
+            self._engine.connect().close()  # it waits in the pool
+        except (exc.SQLAlchemyError, OSError) as error:  # no room for one more, say: the next attempt tells
+            if fault_of(error) is Fault.REFUSED:
+                reason = str(connect_error(error, self._engine.url))
+                with suppress(exc.SQLAlchemyError, OSError):  # it is the refusal that counts
+                    self._alone(lambda connection: last_words(connection, reason))(old)
 
     def _drop(self) -> None:
         connection, self._connection = self._connection, None

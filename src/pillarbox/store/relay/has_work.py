@@ -14,8 +14,8 @@ from ..connections.raw import fetch
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 
 
-def look(connection: Connection, spans: Sequence[Span]) -> HasWork:
-    """One statement: each part stops at the first row it finds."""
+def look(connection: Connection, spans: Sequence[Span], also: str = "0") -> tuple[HasWork, bool]:
+    """One statement: each part stops at the first row it finds. ``also``: SQL for one more truth value."""
     ready = " OR ".join(f"EXISTS ({_ready(connection, *span)})" for span in spans) or "1 = 0"
     numbers = sorted({span.partition_no for span in spans})
     due = " OR ".join(f"EXISTS (SELECT 1 FROM {due_rows(connection, state, numbers)})" for state in _DUE_STATES)
@@ -23,10 +23,11 @@ def look(connection: Connection, spans: Sequence[Span]) -> HasWork:
         text(
             f"SELECT CASE WHEN {ready} THEN 1 ELSE 0 END, CASE WHEN {due} THEN 1 ELSE 0 END,"
             f" CASE WHEN EXISTS ({_draining(connection, numbers)}) THEN 1 ELSE 0 END,"
-            f" (SELECT COUNT(*) FROM outbox_relay WHERE lease = 'partition' AND seen_until > {now(connection)})"
+            f" (SELECT COUNT(*) FROM outbox_relay WHERE lease = 'partition' AND seen_until > {now(connection)}),"
+            f" {also}"
         )
     ).one()
-    return HasWork(bool(row[0]), bool(row[1]), bool(row[2]), row[3])
+    return HasWork(bool(row[0]), bool(row[1]), bool(row[2]), row[3]), bool(row[4])
 
 
 def stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:

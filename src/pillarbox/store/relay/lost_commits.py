@@ -1,48 +1,144 @@
-"""Noticing that the database has lost commits: a replica that was behind has become the writer.
+"""Noticing that the database has lost commits: it was restored, or a replica that was behind has become the writer.
 
 Their ids are drawn again, and the leases look as they did. A relay that went on would take new events for those that it
-has sent, and not look for others below its watermarks. So each new connection is asked for the newest event that was
-read: while that is there, no id up to it is drawn again.
+has sent, and not look for others below its watermarks. So it keeps asking for the newest event that it has read: while
+that is there, no id up to it is drawn again. After a reconnect it asks for its last receipt, too.
 """
 
 from __future__ import annotations
 
 import logging
+import time
+from datetime import timedelta
+from typing import Any, NamedTuple
 
-from ...ports import Reading
+from sqlalchemy import Connection, select
+
+from ...ports import Reading, WorkKey
+from ..connections import clock
 from ..connections.raw import fetch
+from ..operator import notes
+from ..tables.schema import outbox_event, outbox_receipt
 from . import ownership
 from .connection import Run
 
 log = logging.getLogger("pillarbox.store")
 
 
-class NewestRead:
-    """The event with the highest row id that one relay has read. For one thread."""
+class Landmark(NamedTuple):
+    """An event that was there at the monotonic time ``at``."""
 
-    def __init__(self, owner: str) -> None:
+    row: int = 0
+    event_id: str = ""
+    at: float = 0.0
+
+
+class NewestRead:
+    """The event with the highest row id that one relay has read. For one thread; any may read ``lost``."""
+
+    def __init__(self, owner: str, *, keep_sent: bool = True) -> None:
         self._owner = owner
-        self._row, self._event_id = 0, ""
+        self._keep_sent = keep_sent
+        self.newest = Landmark()
+        self.receipt: WorkKey | None = None
+        """The delivery that was last settled as sent."""
+        self.lost: Landmark | None = None
+        """The newest when the database last went back."""
 
     def note(self, reading: Reading) -> Reading:
         """These were read; returns them."""
+        row, event_id, _ = self.newest
         for one in reading.deliveries:
-            if one.key.id > self._row:
-                self._row, self._event_id = one.key.id, one.message.event_id
+            if one.key.id > row:
+                row, event_id = one.key.id, one.message.event_id
+        if row != self.newest.row:
+            self.newest = Landmark(row, event_id, time.monotonic())
         return reading
 
-    def check(self, run: Run, after_error: bool) -> None:
-        """Before anything else on a new connection: if the event is another now, all leases end, so that nothing more
-        is settled under them.
+    @property
+    def sql(self) -> str:
+        """A value for a SELECT: 1 when the database has certainly gone back. No pruner takes the highest id."""
+        row, event_id, _ = self.newest
+        if not event_id.replace("-", "").isalnum():  # none yet, or a foreign writer's that has no place in SQL
+            return "0"
+        return (
+            f"CASE WHEN COALESCE((SELECT MAX(id) FROM outbox_event), 0) < {row:d}"
+            f" OR (SELECT event_id FROM outbox_event WHERE id = {row:d}) <> '{event_id}' THEN 1 ELSE 0 END"
+        )
 
-        One that is gone may have been pruned. That counts only after an error, where a doubt costs a batch sent twice.
+    def check(self, run: Run, after_error: bool) -> bool:
+        """If commits are lost, all leases end, so that nothing more is settled under them. Returns whether they did.
+
+        An event that is gone below newer ones may have been pruned. That counts only after an error, where a doubt
+        costs a batch sent twice; and it is reported only if a pruner would have taken the one before it first.
         """
-        if not self._row:
-            return
-        found = run(lambda connection: fetch(connection, f"SELECT event_id FROM outbox_event WHERE id = {self._row:d}"))
-        in_doubt = found[0][0] != self._event_id if found else after_error
-        if in_doubt:
-            run(lambda connection: ownership.end_leases(connection, self._owner))
-            text = "event %s is not in row %d any more (pruned, or lost by a failover): the partitions are taken anew"
-            log.warning(text, self._event_id, self._row)
-            self._row = 0
+        if not self.newest.row:
+            return False
+        certain, in_doubt = run(lambda connection: self._look(connection, after_error))
+        if not (certain or in_doubt):
+            return False
+        run(lambda connection: ownership.end_leases(connection, self._owner))
+        row, event_id, _ = self.newest
+        if certain:
+            self.lost = self.newest
+            log.error("the database went back in time, behind event %s in row %d: see `pillarbox status`", event_id, row)
+        else:
+            log.warning("event %s is not in row %d any more (pruned?): the partitions are taken anew", event_id, row)
+        self.newest, self.receipt = Landmark(), None
+        return True
+
+    def _look(self, connection: Connection, after_error: bool) -> tuple[bool, bool]:
+        sql = f"SELECT {self.sql}, (SELECT event_id FROM outbox_event WHERE id = {self.newest.row:d})"
+        certain, there = fetch(connection, sql)[0]
+        certain = bool(certain) or there not in (None, self.newest.event_id)
+        if not certain and after_error and self._keep_sent:
+            certain = self._receipt_is_lost(connection) or (there is None and _not_pruned(connection, self.newest))
+        return certain, after_error and there is None
+
+    def _receipt_is_lost(self, connection: Connection) -> bool:
+        if self.receipt is None:
+            return False
+        number, row, dest = self.receipt
+        it = f"id = {row:d} AND dest = {dest:d}"
+        sql = (
+            f"SELECT 1 FROM outbox_ready WHERE partition_no = {number:d} AND {it}"
+            f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {it})"
+            f" AND NOT EXISTS (SELECT 1 FROM outbox_replay WHERE {it})"  # else an operator sends it again
+        )
+        return bool(fetch(connection, sql))
+
+
+def report(connection: Connection, lost: Landmark, by: str) -> None:
+    """Write the note for operators, or correct it."""
+    last = _survivor(connection, lost)
+    first = last.id + 1 if last else 1
+    gone = f"has read event {lost.event_id} from row {lost.row}, where it is no more"
+    notes.write(
+        connection,
+        notes.WENT_BACK,
+        by=by,
+        subject=clock.aware(last.recorded_at).isoformat() if last else "",
+        body=gone if first <= lost.row else f"misses the last receipt that it wrote; events up to row {lost.row} go out again",
+        ids=(first, lost.row),
+        note_id=f"lost-{lost.event_id}",
+    )
+
+
+def _survivor(connection: Connection, lost: Landmark) -> Any:
+    """The newest event from before the loss: those that drew the lost ids again were recorded later."""
+    c = outbox_event.c
+    before = select(c.id, c.recorded_at, c.more_destinations).where(c.id <= lost.row)
+    before = before.where((c.recorded_at <= _then(connection, lost)) | (c.event_id == lost.event_id))
+    return connection.execute(before.order_by(c.id.desc()).limit(1)).first()
+
+
+def _not_pruned(connection: Connection, gone: Landmark) -> bool:
+    last, c = _survivor(connection, gone), outbox_receipt.c
+    if last is None or last.more_destinations:
+        return False
+    return connection.scalar(select(c.id).where(c.id == last.id, c.sent_at <= _then(connection, gone))) is not None
+
+
+def _then(connection: Connection, landmark: Landmark) -> Any:
+    ago = timedelta(seconds=time.monotonic() - landmark.at)
+    return clock.read(connection) - ago

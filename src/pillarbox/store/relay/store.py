@@ -30,8 +30,10 @@ from ..connections.server import Capabilities, look_at
 from ..connections.transactions import Transactions
 from ..prune.with_settlement import AtOnce
 from . import has_work, holds, moving, ownership
-from .connection import Check, Database, KeptConnection
+from .connection import Check, Database, KeptConnection, LastWords
 from .holds import Place, Unheld
+from ...ports.journal import RelayState
+from .journal import DatabaseJournal
 from .lost_commits import NewestRead
 from .mysql import MysqlStatements
 from .open_transactions import OpenTransactions
@@ -91,8 +93,10 @@ class DatabaseStore:
         self._lease = lease
         self._engine = engine
         self._registration = Registration(relay_id, version, host)
-        self._newest = NewestRead(relay_id)
-        self._database, self._renewals = _database(engine, pause, self._newest.check), _database(engine, pause)
+        self._newest = NewestRead(relay_id, keep_sent=keep_sent)
+        self._database = _database(engine, pause, self._newest.check, self._say_refused)
+        self._renewals = _database(engine, pause)
+        self.journal = DatabaseJournal(self._renewals, relay_id, self._newest, sqlite=engine.dialect.name == "sqlite")
         self._statements = _statements(engine.dialect.name)
         self._reader = RowReader(engine.dialect.name, self._statements, relay_id)
         at_once = None if keep_sent else AtOnce()
@@ -112,6 +116,7 @@ class DatabaseStore:
         self._renewals.read(_nothing)  # that no second connection is to be had shows now, not at the first renewal
         self._database.write(lambda connection: self._registration.enter(connection, seconds))
         self._entered = True
+        self.journal.forget_state()
 
     def stay(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
         """See ports.Ownership.stay."""
@@ -139,6 +144,7 @@ class DatabaseStore:
 
     def members(self) -> Members:
         """See ports.Ownership.members. Partitions whose rows somebody deleted are there again."""
+        self._check_commits()
         found = self._database.read(ownership.members)
         _, partitions = self._look()
         if len(found.partitions) >= partitions:
@@ -182,7 +188,9 @@ class DatabaseStore:
 
     def has_work(self, spans: Sequence[Span]) -> HasWork:
         """See ports.Deliveries.signs."""
-        found = self._database.read(lambda connection: has_work.look(connection, spans))
+        found, went_back = self._database.read(lambda connection: has_work.look(connection, spans, self._newest.sql))
+        if went_back:
+            self._check_commits()
         if self._entered and not found.relays:
             self._engine.dispose()  # both kept connections are replaced by it
             raise DatabaseUnavailable(
@@ -233,6 +241,8 @@ class DatabaseStore:
         if not settlement.progress:
             return Settled(0, 0)
         settled = self._settling.settle(self._database, settlement)
+        if settlement.sent and not settled.lost:
+            self._newest.receipt = settlement.sent[-1].key
         self._tell_of_loss(self._database, settled.lost, "its round was not settled")
         return settled
 
@@ -247,6 +257,16 @@ class DatabaseStore:
         if self._known is None:
             self._known = Transactions(self._engine).read(_first_look)
         return self._known
+
+    def _check_commits(self) -> None:
+        """Without a new connection, too: a pooler hides a failover, and a restore may leave the sessions alone."""
+        if self._newest.check(self._database.read, False):
+            raise DatabaseUnavailable(
+                f"{shown(self._engine.url)} has lost commits.", fix="The relay goes on; see `pillarbox status`."
+            )
+
+    def _say_refused(self, connection: Connection, reason: str) -> None:
+        self.journal.write_state(connection, RelayState("refused", reason))
 
     def _tell_of_locks(self, refused: set[int]) -> None:
         """What is free and was not to be had twice in a row, another transaction holds; that is said once."""
@@ -280,10 +300,10 @@ def _statements(dialect: str) -> Statements:
     return _STATEMENTS[dialect]()
 
 
-def _database(engine: Engine, pause: Callable[[float], None], check: Check | None = None) -> Database:
+def _database(engine: Engine, pause: Callable[[float], None], check: Check | None = None, last_words: LastWords | None = None) -> Database:
     """SQLite keeps no connection: its reads cost no round trip, and its transactions have kinds of their own."""
     rules = Transactions(engine, pause=pause)
-    return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules, check)
+    return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules, check, last_words)
 
 
 def _first_look(connection: Connection) -> tuple[Capabilities, int]:

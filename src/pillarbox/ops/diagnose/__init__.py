@@ -1,0 +1,67 @@
+"""From facts to findings. Pure: no database, no clock. A new cause is a function, a line here, and a runbook."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from importlib.resources import files
+from typing import Final, get_args
+
+from ...errors import ConfigError
+from ...ports.facts import Facts, Finding, Severity
+from . import database, events, relays
+
+RULES: Final = (
+    database.unread,
+    database.locks,
+    database.went_back,
+    relays.crash_loop,
+    relays.in_trouble,
+    relays.missing,
+    events.destinations,
+    events.orphans,
+    events.dead_letters,
+    events.held_keys,
+    events.retries,
+    events.consumers,
+)
+"""Causes before their consequences."""
+
+CAUSES: Final = (
+    *("database-away", "access-refused", "partial-view", "lock", "went-back"),
+    *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog"),
+    *("destination-missing", "too-few-replicas", "destination-refuses", "orphans"),
+    *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt"),
+)
+
+SETTLED_BY_HAND: Final = ("went-back", "consumer-dead-letters")
+"""Causes whose end the database cannot always see."""
+
+_STOP_RELAYS: Final = {"lock", "crash-loop", "broker-away", "access-refused", "relay-stalled", "no-relay"}
+_ACK_LASTS: Final = 4 * 3600.0
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """All that is wrong, the gravest first; nothing when all is well."""
+    found = [finding for rule in RULES for finding in rule(facts)]
+    if not any(one.cause in _STOP_RELAYS for one in found):
+        found += relays.backlog(facts)
+    return sorted((_acknowledged(one, facts) for one in found), key=lambda one: get_args(Severity).index(one.severity))
+
+
+def runbooks() -> list[str]:
+    """The names of all runbooks: one for each cause, and some for planned work."""
+    return sorted(one.name.removesuffix(".md") for one in files("pillarbox").joinpath("runbooks").iterdir())
+
+
+def runbook(name: str) -> str:
+    """As Markdown. ConfigError (PB-001) when there is none of this name."""
+    if name not in runbooks():
+        raise ConfigError(f"There is no runbook {name!r}.", fix=f"Choose from {', '.join(runbooks())}.")
+    return files("pillarbox").joinpath("runbooks").joinpath(f"{name}.md").read_text(encoding="utf-8")
+
+
+def _acknowledged(finding: Finding, facts: Facts) -> Finding:
+    """An acknowledgement from before it began was meant for an earlier one."""
+    lasts = _ACK_LASTS if finding.since is None else min(_ACK_LASTS, facts.age(finding.since))
+    acks = (one for one in facts.notes if (one.kind, one.subject) == ("ack", finding.cause))
+    return replace(finding, ack=next((one for one in acks if facts.age(one.noted_at) <= lasts), None))

@@ -1,0 +1,132 @@
+"""Facts for a diagnosis: who works, what is held, what failed and why. Each reads a bounded number of rows."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from datetime import datetime, timedelta
+from typing import Any, Final
+
+from sqlalchemy import Connection, DateTime, func, select, text
+
+from ...ports.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
+from ..connections import clock
+from ..connections.clock import aware
+from ..tables.catalog import has_table
+from ..tables.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
+from .backlog import ranges, union
+from .dead import destination_of
+
+SAMPLE: Final = 1_000
+"""Rows of one kind that are looked at, the newest; of holds, in each partition."""
+
+_NUMBERS: Final = re.compile(r"\d[\d,.]*")
+_CALL: Final = timedelta(minutes=5)  # an effect that began longer ago is not at work any more
+
+
+def mode(connection: Connection) -> str:
+    """How events leave this outbox."""
+    return str(connection.scalar(select(outbox_meta.c.mode)))
+
+
+def relays(connection: Connection) -> list[RelayFacts]:
+    """Those that live, and after them those that ended without leaving."""
+    owned: dict[str, dict[int, datetime]] = defaultdict(dict)
+    for row in connection.execute(select(outbox_partition)):
+        owned[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
+    return [
+        RelayFacts(
+            row.relay_id, row.host, row.version, aware(row.started_at), aware(row.seen_until), row.state or "working",
+            aware(row.state_since or row.started_at), row.reason or "", sorted(owned[row.relay_id]),
+            max(owned[row.relay_id].values(), default=None),
+        )
+        for row in connection.execute(select(outbox_relay).order_by(outbox_relay.c.seen_until.desc()).limit(200))
+    ]  # fmt: skip
+
+
+def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
+    """Each with the first row of its range in ``outbox_ready``."""
+    heads = union(f"SELECT partition_no, id FROM {one.rows} ORDER BY id LIMIT 1" for one in ranges(connection) if one.state == "READY")
+    sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")
+    first = {n: (row, at and aware(at)) for n, row, at in connection.execute(sql.columns(recorded_at=DateTime))}
+    return [
+        PartitionFacts(
+            row.partition_no, row.owner if aware(row.leased_until) > now else "", aware(row.leased_until), row.crashes,
+            row.careful_to, *first.get(row.partition_no, (None, None)),
+        )
+        for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
+    ]  # fmt: skip
+
+
+def holds(connection: Connection) -> list[HoldFacts]:
+    """By mode and destination, the oldest first. Those of whole destinations come first in the key, so none is missed."""
+    some = union(
+        "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_lane"
+        f" WHERE partition_no = {n} ORDER BY lane LIMIT {SAMPLE // 2}"
+        for n in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
+    )
+    sql = text(
+        "SELECT g.mode, g.destination, g.n, g.since, g.reason, e.event_key FROM (SELECT mode, destination, COUNT(*) AS n,"
+        f" MIN(since) AS since, MIN(reason) AS reason, MIN(head_id) AS id FROM ({some}) h GROUP BY mode, destination) g"
+        " LEFT JOIN outbox_event e ON e.id = g.id ORDER BY g.since LIMIT 200"
+    )
+    return [HoldFacts(*row)._replace(since=aware(row.since)) for row in connection.execute(sql.columns(since=DateTime))]
+
+
+def failures(connection: Connection) -> list[Failures]:
+    """Dead letters and retries, the largest group first. Errors that differ in numbers only are one reason."""
+    some = union(
+        f"SELECT state, id, dest, lane, attempts, SUBSTR(error, 1, 500) AS error, error_at FROM {one.rows}"
+        f" ORDER BY id DESC LIMIT {SAMPLE}"
+        for one in ranges(connection)
+        if one.state in ("DEAD", "RETRY")
+    )
+    sql = text(
+        "SELECT w.*, e.event_id, e.event_type, e.destination, e.more_destinations, e.recorded_at"
+        f" FROM ({some}) w LEFT JOIN outbox_event e ON e.id = w.id"
+    )
+    groups: dict[tuple[str, ...], list[Any]] = defaultdict(list)
+    for row in connection.execute(sql.columns(error_at=DateTime, recorded_at=DateTime)):
+        to = destination_of(row.dest, row.destination, None, row.more_destinations).name
+        outage = row.state == "RETRY" and row.error.startswith(("destination-outage", "every event is refused"))
+        if outage or row.attempts or row.state == "DEAD":
+            groups["OUTAGE" if outage else row.state, to, row.event_type or "", _NUMBERS.sub("", row.error)].append(row)
+    found = []
+    for (state, to, event_type, _), rows in groups.items():
+        since = min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows)
+        one, keys = rows[0], len({row.lane for row in rows})
+        found.append(Failures(state, to, event_type, one.error, len(rows), keys, aware(since), one.event_id, one.id))
+    return sorted(found, key=lambda one: -one.events)
+
+
+def written(connection: Connection, now: datetime) -> float:
+    """Events a second in the last ten seconds, or in as much of them as the newest 10,000 took."""
+    newest = select(outbox_event.c.recorded_at).order_by(outbox_event.c.id.desc()).limit(10 * SAMPLE).subquery()
+    recent = select(func.count(), func.min(newest.c.recorded_at)).where(newest.c.recorded_at > now - timedelta(seconds=10))
+    count, first = connection.execute(recent).one()
+    return float(count / (10.0 if count < 10 * SAMPLE else max(0.1, (now - aware(first)).total_seconds())))
+
+
+def consumers(connection: Connection, within: float | None) -> tuple[list[SetAside], list[InDoubt]]:
+    """What the consumers of this database gave up (``within`` so many seconds), and their effects in doubt."""
+    if not has_table(connection, inbox_effect.name):
+        return [], []
+    c, now = inbox_effect.c, clock.read(connection)
+
+    def newest(state: str, *conditions: Any) -> Any:
+        columns = c.consumer, c.event_id, c.answer, c.started_at, func.substr(c.error, 1, 500).label("error")
+        return select(*columns).where(c.state == state, *conditions).order_by(c.started_at.desc()).limit(SAMPLE)
+
+    dead = newest("dead", *([] if within is None else [c.started_at > now - timedelta(seconds=within)])).subquery()
+    marks = dead.outerjoin(inbox_event, (inbox_event.c.consumer == dead.c.consumer) & (inbox_event.c.event_id == dead.c.event_id))
+    aside: dict[tuple[str, str], list[Any]] = defaultdict(list)
+    for row in connection.execute(select(dead).select_from(marks).where(inbox_event.c.event_id.is_(None)).order_by(dead.c.started_at)):
+        aside[row.consumer, row.answer].append(row)
+    doubts: dict[str, list[datetime]] = defaultdict(list)
+    for query in (newest("unknown"), newest("started", c.started_at < now - _CALL)):
+        for row in connection.execute(query):
+            doubts[row.consumer].append(aware(row.started_at))
+    return (
+        [SetAside(*place, len(rows), aware(rows[0].started_at), rows[-1].error) for place, rows in aside.items()],
+        [InDoubt(name, len(begun), min(begun)) for name, begun in doubts.items()],
+    )

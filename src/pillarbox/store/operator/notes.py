@@ -1,0 +1,55 @@
+"""Notes: what relays noticed and what people said. Read by the index (kind, noted_at)."""
+
+from __future__ import annotations
+
+from typing import Final
+from uuid import uuid4
+
+from sqlalchemy import Connection, delete, insert, select, text, update
+
+from ...ports.facts import Note
+from ..connections import clock
+from ..tables.limits import storable
+from ..tables.schema import outbox_note
+
+WENT_BACK: Final = "went-back"
+"""Row ids that the database has lost; the subject is the moment from which to reconcile."""
+ORPHANS: Final = "orphans"
+"""Row ids among which there are orphans."""
+SWEPT: Final = "swept"
+"""Up to which row id relays have looked for orphans."""
+ACK: Final = "ack"
+"""Somebody is on the cause that the subject names."""
+SETTLED: Final = "settled"
+"""Somebody has dealt with all that there was of the cause that the subject names."""
+
+_C: Final = outbox_note.c
+
+
+def write(
+    connection: Connection,
+    kind: str,
+    *,
+    by: str,
+    subject: str = "",
+    body: str = "",
+    ids: tuple[int, int] = (0, 0),
+    note_id: str | None = None,
+) -> None:
+    """Add a note; with the ``note_id`` of one that is there, correct that, which keeps its time."""
+    values = {"subject": storable(subject)[:255], "body": storable(body), "first_id": ids[0], "last_id": ids[1]}
+    if note_id and connection.execute(update(outbox_note).where(_C.note_id == note_id).values(values)).rowcount:
+        return
+    new = {"note_id": note_id or str(uuid4()), "kind": kind, "noted_by": storable(by)[:255]}
+    connection.execute(insert(outbox_note).values(noted_at=text(clock.now(connection)), **values, **new))
+
+
+def newest(connection: Connection, kind: str, limit: int = 50) -> list[Note]:
+    """The newest first."""
+    rows = connection.execute(select(outbox_note).where(_C.kind == kind).order_by(_C.noted_at.desc()).limit(limit))
+    return [Note(*row)._replace(noted_at=clock.aware(row.noted_at)) for row in rows]
+
+
+def remove(connection: Connection, note_id: str) -> None:
+    """It does not hold any more."""
+    connection.execute(delete(outbox_note).where(_C.note_id == note_id))

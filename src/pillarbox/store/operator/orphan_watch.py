@@ -1,0 +1,77 @@
+"""Noticing orphans without walking all events at each look.
+
+Each look covers the newest events. One relay follows behind the backlog, a window at a time, and notes the windows
+in which it found some, so that they are not forgotten when newer events come.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sqlalchemy import Connection, select, text
+
+from ...ports.facts import Orphans
+from ..connections import clock
+from ..tables.schema import outbox_event, outbox_meta
+from . import notes
+from .backlog import ranges, union
+
+WINDOW: Final = 5_000
+"""Row ids that one statement covers."""
+
+_NOTED: Final = 4  # windows that one look reads again
+
+
+def known_orphans(connection: Connection) -> Orphans | None:
+    """Among the newest events and in some of the noted windows: there may be more."""
+    if not _has_ready_rows(connection):
+        return None
+    last = _edge(connection, "MAX")
+    windows = [(one.first_id, one.last_id) for one in notes.newest(connection, notes.ORPHANS, _NOTED)]
+    found = {row for window in [*windows, (last - WINDOW + 1, last)] for row in _among(connection, *window)}
+    since = connection.scalar(select(outbox_event.c.recorded_at).where(outbox_event.c.id == min(found))) if found else None
+    return None if since is None else Orphans(len(found), min(found), max(found), clock.aware(since))
+
+
+def sweep(connection: Connection, by: str) -> bool:
+    """Look at the next window below all that is ready. Returns whether there are more."""
+    if not _has_ready_rows(connection):
+        return False
+    last = _edge(connection, "MAX")
+    heads = union(f"SELECT id FROM {one.rows} ORDER BY id LIMIT 1" for one in ranges(connection) if one.state == "READY")
+    end = min(connection.scalars(text(heads)), default=last + 1) - 1
+    swept = next((one.last_id for one in notes.newest(connection, notes.SWEPT, 1)), 0)
+    first = connection.scalar(text(f"SELECT MIN(id) FROM outbox_event WHERE id > {swept:d}"))
+    if first is None or first > min(end, last - WINDOW // 2):  # each look sees these anyway
+        return False
+    to = min(end, first + WINDOW - 1)
+    if found := _among(connection, first, to):
+        notes.write(connection, notes.ORPHANS, by=by, ids=(min(found), max(found)), note_id=f"orphans-{first}")
+    notes.write(connection, notes.SWEPT, by=by, ids=(0, to), note_id=notes.SWEPT)
+    return to < end
+
+
+def forget_mended(connection: Connection) -> None:
+    """Remove the notes of windows whose orphans were put back."""
+    for one in notes.newest(connection, notes.ORPHANS, _NOTED):
+        if not _among(connection, one.first_id, one.last_id):
+            notes.remove(connection, one.note_id)
+
+
+def _has_ready_rows(connection: Connection) -> bool:
+    return bool(connection.scalar(select(outbox_meta.c.mode)) == "polling")
+
+
+def _edge(connection: Connection, which: str) -> int:
+    return connection.scalar(text(f"SELECT {which}(id) FROM outbox_event")) or 0
+
+
+def _among(connection: Connection, first: int, last: int) -> list[int]:
+    """One snapshot, and index ranges only."""
+    within = f"id BETWEEN {first:d} AND {last:d}"
+    parts = [
+        f"SELECT id, 0 AS known FROM outbox_event WHERE {within}",
+        f"SELECT id, 1 FROM outbox_receipt WHERE {within}",
+        *(f"SELECT id, 1 FROM {one.rows} AND {within}" for one in ranges(connection)),
+    ]
+    return [*connection.scalars(text(f"SELECT id FROM ({' UNION ALL '.join(parts)}) a GROUP BY id HAVING MAX(known) = 0"))]
