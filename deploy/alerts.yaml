@@ -1,30 +1,81 @@
-# Prometheus alerts for `pillarbox relay --http`; docs/metrics.md has the metrics. Load it by `rule_files`.
+# Prometheus alerts; docs/metrics.md has the metrics. Load it by `rule_files`, and scrape one `pillarbox watch` beside the
+# relays: it goes on telling when they are all dead. After a change: promtool test rules alerts.test.yaml
 groups:
   - name: pillarbox
     rules:
       - alert: OutboxLate
-        expr: max by (outbox) (pillarbox_outbox_oldest_seconds) > 60
+        expr: max by (outbox) (pillarbox_outbox_oldest_seconds) > 5
         for: 2m
+        labels: {severity: page}
         annotations:
           summary: An event of outbox {{ $labels.outbox }} has waited for {{ $value | humanizeDuration }}
-      - alert: OutboxDead
-        expr: max by (outbox) (pillarbox_outbox_deliveries{state="DEAD"}) > 0
-        annotations:
-          summary: "{{ $value }} deliveries of outbox {{ $labels.outbox }} were given up, see `pillarbox dead list`"
-      - alert: OutboxHeldByDead
-        expr: max by (outbox) (pillarbox_outbox_holds{reason="dead"}) > 0
-        annotations:
-          summary: "{{ $value }} keys of outbox {{ $labels.outbox }} wait behind a dead letter, see `pillarbox held list`"
-      - alert: OutboxRefused
-        expr: max by (outbox) (pillarbox_outbox_holds{reason="outage"}) > 0
-        for: 5m
-        annotations:
-          summary: A destination of outbox {{ $labels.outbox }} refuses its events, see `pillarbox status`
+          runbook: pillarbox status
       - alert: OutboxWithoutRelay
-        expr: max by (outbox) (pillarbox_outbox_partitions_unowned) > 0 or max by (outbox) (pillarbox_outbox_relays) == 0
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"no-relay|relay-stalled"})
         for: 2m
+        labels: {severity: page}
         annotations:
           summary: Events of outbox {{ $labels.outbox }} are taken up by no relay
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxBlocked
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|access-refused|database-away|lock"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: Outbox {{ $labels.outbox }} cannot deliver ({{ $labels.cause }})
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxRefused
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"destination-missing|too-few-replicas|destination-refuses"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A destination of outbox {{ $labels.outbox }} refuses its events
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxCrashLoop
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"crash-loop"})
+        labels: {severity: page}
+        annotations:
+          summary: Relays of outbox {{ $labels.outbox }} keep dying while they send
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxOrphans
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"orphans"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: Events of outbox {{ $labels.outbox }} will never be sent
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxWentBack
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"went-back"})
+        labels: {severity: page}
+        annotations:
+          summary: The database of outbox {{ $labels.outbox }} has lost commits
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxHeldByDead
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"held-keys"})
+        labels: {severity: page}
+        annotations:
+          summary: Events of outbox {{ $labels.outbox }} wait behind a dead letter
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxDead
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"dead-letters"})
+        labels: {severity: ticket}
+        annotations:
+          summary: Events of outbox {{ $labels.outbox }} were given up
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxConsumerWaits
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-dead-letters|effects-in-doubt"})
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: A consumer of outbox {{ $labels.outbox }} waits for a decision
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxPartlySeen
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"partial-view"})
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: A part of outbox {{ $labels.outbox }} cannot be read
+          runbook: pillarbox runbook {{ $labels.cause }}
       # A dead relay takes its figures with it, and no comparison rings on what is not there. So: who was seen within a
       # week and is not now; and, for a Prometheus that has never seen any, nobody at all.
       - alert: OutboxGone
@@ -32,9 +83,11 @@ groups:
           max by (outbox) (max_over_time(pillarbox_outbox_relays[7d])) unless max by (outbox) (pillarbox_outbox_relays)
             or absent(max_over_time(pillarbox_outbox_relays[7d]))
         for: 2m
+        labels: {severity: page}
         annotations:
           summary: No relay of outbox {{ $labels.outbox }} answers Prometheus any more
       - alert: OutboxBlind
         expr: max by (outbox) (pillarbox_outbox_look_age_seconds) > 300
+        labels: {severity: page}
         annotations:
           summary: The relays of outbox {{ $labels.outbox }} could not count its events for {{ $value | humanizeDuration }}

@@ -30,7 +30,7 @@ class Shown:
     def snapshots(self) -> Sequence[Snapshot]:
         return self._snapshots
 
-    def backlogs(self) -> Mapping[str, BacklogReading]:
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
         return self._backlogs
 
 

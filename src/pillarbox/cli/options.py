@@ -117,3 +117,8 @@ def positive_seconds(value: float | None) -> float | None:
     if value is not None and not 0 < value <= 86_400:
         raise typer.BadParameter(f"{value:g} is not between 0 and 86400 seconds")
     return value
+
+
+Inboxes = Annotated[
+    list[str] | None, option("--inbox URL", "A further database with the inbox of consumers; repeatable.")
+]

@@ -8,11 +8,11 @@ from typing import Final
 from sqlalchemy.exc import SQLAlchemyError
 
 from ..effects.idempotency import MAX_NAME, OURS, effect_of, idempotency_key
+from ..errors import PillarboxError
 from ..event.cloudevents import to_plain
 from ..event.message import ID
-from ..store.tables.limits import storable
 from ..store.consumer.effects import EffectKey, count_attempt, note_dead
-from ..errors import PillarboxError
+from ..store.tables.limits import storable
 from . import dead_letters
 from .decisions import SetAside, reason_of
 from .handlers import Prepared

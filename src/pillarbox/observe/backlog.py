@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from ..clock import Clock, SystemClock
 from ..errors import PillarboxError
-from ..ports import Backlog
+from ..policy.waiting import Waiting
+from ..ports.facts import Backlog, Finding
 
 log = logging.getLogger("pillarbox.observe")
 
@@ -27,6 +28,7 @@ class BacklogReading(NamedTuple):
     age: float
     took: float
     errors: int
+    findings: Sequence[Finding] = ()
 
 
 class BacklogCache:
@@ -50,13 +52,17 @@ class BacklogCache:
         self._next_at = self._looked_at
         self._took = 0.0
         self._errors = 0
+        self._findings: Sequence[Finding] = ()
+        self._waiting = Waiting(log, "the look at the backlog", "the database", self._clock.monotonic)
 
-    def latest(self) -> BacklogReading:
+    def latest(self, *, wait: bool = True) -> BacklogReading:
         """What is known now. Starts a look when it is time for one; at most one is under way."""
         self._start_if_due()
-        if not self._done.is_set():
+        if wait:
             self._done.wait(self._patience)
-        return BacklogReading(self._backlog, self._clock.monotonic() - self._looked_at, self._took, self._errors)
+        return BacklogReading(
+            self._backlog, self._clock.monotonic() - self._looked_at, self._took, self._errors, self._findings
+        )
 
     def _start_if_due(self) -> None:
         with self._lock:
@@ -71,9 +77,15 @@ class BacklogCache:
             found = self._look()
         except PillarboxError as error:
             self._errors += 1
-            log.warning("the backlog cannot be looked at: %s", error)
+            self._waiting.pause(error, 0.0)
         else:
-            self._backlog, self._looked_at = found, self._clock.monotonic()
+            self._findings = found.findings
+            if found.findings and not found.states:  # they say why there are no figures
+                self._errors += 1
+                self._waiting.pause(" ".join(found.findings[0].evidence), 0.0)
+            else:
+                self._backlog, self._looked_at = found, self._clock.monotonic()
+                self._waiting.over()
         finally:
             self._took = self._clock.monotonic() - began
             self._next_at = began + max(self._pace, SHARE * self._took)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
@@ -61,6 +62,10 @@ OUTBOX_GAUGES: Final[Mapping[str, str]] = {
     "deliveries": "Deliveries that are not sent, by state",
     "oldest_seconds": "Age of the oldest delivery that is neither sent nor given up; 0 when none waits",
     "holds": "Keys and destinations whose later events wait, by reason",
+    "destination_waiting": "Deliveries that could have been sent, by destination",
+    "destination_oldest_seconds": "Age of the oldest of them",
+    "finding": "2 while a finding of this cause is critical, 1 for a warning, 0.5 for a notice",
+    "finding_events": "Events that the findings of this cause affect",
     "relays": "Relays that live, by the database",
     "partitions_unowned": "Partitions that no relay owns",
     "look_age_seconds": "How old these figures are",
@@ -91,7 +96,15 @@ def names() -> list[str]:
 # Exposition -------------------------------------------------------------------------------------------------------
 
 _RELAY = ("outbox", "process")
-_BY: dict[str, tuple[str, tuple[str, ...]]] = {"deliveries": ("state", STATES), "holds": ("reason", HOLDS)}
+_BY: dict[str, tuple[str, tuple[str, ...]]] = {
+    "deliveries": ("state", STATES),
+    "holds": ("reason", HOLDS),
+    "destination_waiting": ("destination", ()),
+    "destination_oldest_seconds": ("destination", ()),
+    "finding": ("cause", ()),
+    "finding_events": ("cause", ()),
+}
+_SEVERITY: Final = {"critical": 2.0, "warning": 1.0, "notice": 0.5}
 
 
 Render = Callable[[str], tuple[bytes, str]]
@@ -173,11 +186,19 @@ def _outboxes(backlogs: Mapping[str, BacklogReading]) -> Iterator[Family]:
 
 def _figures(seen: BacklogReading, known: Sequence[str]) -> Mapping[str, Mapping[str, float]]:
     """Gauge -> (label or nothing) -> value. Nothing at all before the first look: no figure is not zero."""
+    events: Counter[str] = Counter()
+    for one in seen.findings:
+        events[one.cause] += one.events or 0
+    gravest = {one.cause: _SEVERITY[one.severity] for one in reversed(seen.findings)}
+    findings: dict[str, Mapping[str, float]] = {"finding": gravest, "finding_events": events}
     found = seen.backlog
     if found is None:
-        return {}
+        return findings
     empty = dict.fromkeys(known, 0)
     return {
+        **findings,
+        "destination_waiting": {one.name: one.waiting for one in found.destinations},
+        "destination_oldest_seconds": {one.name: one.oldest_age for one in found.destinations},
         "deliveries": empty | dict(found.states),
         "holds": empty | dict(found.holds),
         "oldest_seconds": {"": found.oldest_age or 0.0},

@@ -95,19 +95,32 @@ def _pages(observed: Observed, render: Render) -> dict[str, Page]:
 
     return {
         "/health": lambda _accept: _verdict(observed.snapshots(), lambda one: one.health.live),
-        "/ready": lambda _accept: _verdict(observed.snapshots(), lambda one: one.health.ready),
+        "/ready": lambda _accept: _verdict(
+            observed.snapshots(), lambda one: one.health.ready, findings=_findings(observed)
+        ),
         "/metrics": metrics,
     }
 
 
-def _verdict(snapshots: Sequence[Snapshot], is_well: Callable[[Snapshot], bool]) -> Answer:
+def _findings(observed: Observed) -> list[dict[str, Any]]:
+    """Of the last look. They do not decide readiness: no dead letter may hold up a rolling update."""
+    if any(one.health.details.get("moved_seconds_ago") is None for one in observed.snapshots()):
+        return []  # a look now would miss the relay that is just starting
+    return [
+        {"outbox": name, "cause": one.cause, "severity": one.severity, "title": one.title, "since": one.since}
+        for name, seen in observed.backlogs(wait=False).items()
+        for one in seen.findings
+    ]
+
+
+def _verdict(snapshots: Sequence[Snapshot], is_well: Callable[[Snapshot], bool], **more: object) -> Answer:
     """200 when it holds of every relay, else 503; the body says why."""
-    well = bool(snapshots) and all(map(is_well, snapshots))
+    well = all(map(is_well, snapshots))
     relays = [
         {"relay": s.relay, "outbox": s.outbox, "process": s.process, **s.health._asdict(), "restarts": s.restarts}
         for s in snapshots
     ]
-    body = json.dumps({"ok": well, "relays": relays}, default=str) + "\n"
+    body = json.dumps({"ok": well, "relays": relays, **more}, default=str) + "\n"
     return Answer(200 if well else 503, "application/json; charset=utf-8", body.encode())
 
 

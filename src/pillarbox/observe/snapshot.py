@@ -42,6 +42,6 @@ class Observed(Protocol):
         """Every relay that should run."""
         ...
 
-    def backlogs(self) -> Mapping[str, BacklogReading]:
-        """By the outbox's name."""
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        """By the outbox's name. ``wait``: a moment for the very first look."""
         ...

@@ -89,9 +89,11 @@ class Monitor:
         """Findings and counts."""
         look = _Look(self._engine)
         found = self._facts(look)
-        counts = look.part("counts", lambda connection: _counts(connection, found.backlog), {})
+        counts: dict[str, int] = look.part("counts", lambda connection: _counts(connection, found.backlog), {})
         found = replace(found, unread={**found.unread, **look.unread})
-        estimated = {"PENDING" if one == "READY" else one for one in found.backlog.estimated} if found.backlog else set()
+        estimated = (
+            {"PENDING" if one == "READY" else one for one in found.backlog.estimated} if found.backlog else set()
+        )
         estimated |= {"SENT"} if counts.get("SENT", 0) > COUNTED else set()
         return Status(diagnose(found), counts, frozenset(estimated), found)
 
@@ -134,7 +136,7 @@ class Monitor:
             other.part(name, lambda connection: check_schema(connection, "inbox"), None)
             places |= {} if name in look.unread else {name: other}
         for name, place in places.items():
-            aside, doubts = place.part(name, lambda connection: facts.consumers(connection, within), ([], []))
+            aside, doubts = place.part(name, lambda connection: facts.consumers(connection, within), None) or ([], [])
             found = replace(found, set_aside=[*found.set_aside, *aside], in_doubt=[*found.in_doubt, *doubts])
         return found
 
@@ -148,7 +150,13 @@ class _Look:
         self._error = ""
         self.unread = {} if unread is None else unread
 
-    def part(self, name: str, read: Callable[[Connection], T], otherwise: T, bears: type[DatabaseUnavailable] = DatabaseUnavailable) -> T:
+    def part(
+        self,
+        name: str,
+        read: Callable[[Connection], T],
+        otherwise: T,
+        bears: type[DatabaseUnavailable] = DatabaseUnavailable,
+    ) -> T:
         if self._lost < PATIENCE:
             began = time.monotonic()
             try:

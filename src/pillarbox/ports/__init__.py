@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from .consuming import Incoming, Source
+from .facts import Backlog
 from .outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from .publishing import PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
-from .facts import Backlog
 from .reading import DeadLetter, Overview
 from .store import (
     EVERY_KEY,

@@ -77,7 +77,7 @@ class PartitionFacts(NamedTuple):
 
 
 class DestinationFacts(NamedTuple):
-    """Deliveries that could have been sent, the age of the oldest in seconds, and the keys that were seen among them."""
+    """Deliveries that could have been sent, the age of the oldest in seconds, and the keys seen among them."""
 
     name: str
     waiting: int

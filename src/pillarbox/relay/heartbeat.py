@@ -23,7 +23,13 @@ class Heartbeat:
     """
 
     def __init__(
-        self, store: Ownership, lease: float, monotonic: Callable[[], float], stats: RelayStats, waiting: Waiting, report: Callable[[bool], None] = lambda last: None
+        self,
+        store: Ownership,
+        lease: float,
+        monotonic: Callable[[], float],
+        stats: RelayStats,
+        waiting: Waiting,
+        report: Callable[[bool], None] = lambda last: None,
     ) -> None:
         self._report = report
         self._store = store

@@ -16,11 +16,10 @@ from typing import Final
 from .. import faultpoints
 from ..clock import Clock
 from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
-from ..ports import Confirmed, Outcome, Publisher, Settlement, Store
 from ..policy.health import SLOW
+from ..ports import Confirmed, Outcome, Publisher, Settlement, Store
 from ..ports.journal import Journal, RelayState
 from . import crash_loop
-from .reporter import Reporter
 from .batch import Batch
 from .health import Health
 from .heartbeat import Heartbeat
@@ -31,6 +30,7 @@ from .outcomes import Decided, Rules, decide
 from .owned import OrderingKeys, OwnedPartition, OwnedPartitions
 from .reader import Reader
 from .rebalancing import Rebalancing
+from .reporter import Reporter
 from .sender import Finished, Sender
 from .settings import RelaySettings
 from .settling import HANDED_AHEAD, Patience, Settler
@@ -84,7 +84,9 @@ class Relay(Lifecycle):
         self._ordering_keys = OrderingKeys()
         self._owned = OwnedPartitions()
         self._sender = Sender(publisher)
-        self._heartbeat = Heartbeat(store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write)
+        self._heartbeat = Heartbeat(
+            store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write
+        )
         self._rebalancing = Rebalancing(store, self._owned, self._heartbeat, self.settings, self.stats)
         self._housekeeping = Housekeeping(store, self._owned, self.settings, self.stats)
         self._reader = Reader(
@@ -109,7 +111,11 @@ class Relay(Lifecycle):
             broker_reachable=self.broker_reachable and state.name != "broker-away",
             owned=len(self._owned),
             entitled=self._rebalancing.entitled,
-            details={"held_keys": sum(len(one.holds) for one in list(self._owned)), "waits_for": reasons, "state": state.name},
+            details={
+                "held_keys": sum(len(one.holds) for one in list(self._owned)),
+                "waits_for": reasons,
+                "state": state.name,
+            },
         )
 
     def _state(self) -> RelayState:

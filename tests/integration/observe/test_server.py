@@ -26,7 +26,7 @@ class Shown:
     def snapshots(self) -> list[Snapshot]:
         return [Snapshot(0, "default", "r1", {"sent": 3}, self.health)]
 
-    def backlogs(self) -> dict[str, BacklogReading]:
+    def backlogs(self, *, wait: bool = True) -> dict[str, BacklogReading]:
         return {}
 
 

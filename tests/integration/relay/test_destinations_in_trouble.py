@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import pytest
 
+from pillarbox.ops.status import Monitor
 from pillarbox.publish.registry import make_publisher
 from pillarbox.store.insert import insert
-from pillarbox.store.operator.holds import in_trouble
 from pillarbox.testing.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic
@@ -125,10 +125,10 @@ def test_a_destination_that_refuses_everything_costs_no_event(
             place.harm()
             add(80)
             wait_until(lambda: one.stats.outages and one.stats.retried > 3, 40, f"the trouble, {one.stats}")
-            with lab.world.engine.connect() as connection:
-                (trouble,) = in_trouble(connection)
-            assert trouble.destination == place.destination
-            assert place.says in trouble.reason.lower()
+            (trouble,) = [it for it in Monitor(lab.world.engine).status().findings if it.subject == place.destination]
+            assert place.says in trouble.evidence[0].lower()
+            causes = {"authori": "access-refused", "clock": "destination-refuses"}
+            assert trouble.cause == causes.get(place.says, "destination-missing")
             assert lab.one("SELECT MAX(attempts) FROM outbox_parked") == 0
             place.mend()
             wait_until(lambda: lab.waiting() == 0, 40, f"the end, {one.stats}")

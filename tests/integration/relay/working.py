@@ -35,7 +35,7 @@ def relay(
     """A relay at work."""
     chosen = settings(lease, **given)
     store = DatabaseStore(relay_engine(url, timeouts=Timeouts(lock=locks)), relay_id=name, lease=lease)
-    with running(Relay(store, publisher, chosen), name) as one:
+    with running(Relay(store, publisher, chosen, journal=store.journal), name) as one:
         yield one
 
 

@@ -15,7 +15,9 @@ def ack(
     given: Given,
     cause: Annotated[str, typer.Argument(metavar="CAUSE", help="The name of the finding's runbook.")],
     reason: Reason,
-    settled: Annotated[bool, option("--settled", "It is dealt with: close went-back or consumer-dead-letters.")] = False,
+    settled: Annotated[
+        bool, option("--settled", "It is dealt with: close went-back or consumer-dead-letters.")
+    ] = False,
     by: By = "",
 ) -> Result:
     """Tell the others that you are on a finding; `status` shows it for four hours. Silences no alert."""
@@ -23,4 +25,7 @@ def ack(
 
     with given.outbox_tables() as tables:
         tables.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, settled=settled))
-    return Result({"cause": cause, "by": by, "settled": settled}, lambda: f"{cause} is settled." if settled else f"{by} is on {cause}.")
+    return Result(
+        {"cause": cause, "by": by, "settled": settled},
+        lambda: f"{cause} is settled." if settled else f"{by} is on {cause}.",
+    )

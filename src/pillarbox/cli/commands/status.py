@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-import typer
 import time
 from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn
+
+import typer
 
 from ...errors import DatabaseUnavailable
 from ..command import ONE_OUTBOX, Given, Result, command
@@ -57,7 +58,9 @@ def _watch(monitor: Monitor, pause: float, *, json: bool) -> NoReturn:
 def _plain(now: Status) -> dict[str, object]:
     facts = now.facts
     return {
-        "findings": [asdict(one) | {"ack": one.ack and one.ack._asdict(), "runbook": one.cause} for one in now.findings],
+        "findings": [
+            asdict(one) | {"ack": one.ack and one.ack._asdict(), "runbook": one.cause} for one in now.findings
+        ],
         "counts": now.counts,
         "estimated": sorted(now.estimated),
         "waiting": now.waiting if now.counts else None,
@@ -88,7 +91,9 @@ def _finding(one: Finding, facts: Facts) -> Iterator[str]:
     if one.since:
         yield f"  since   {one.since:%F %T} UTC ({age(max(0.0, facts.age(one.since)))})"
     if one.events:
-        yield f"  affects {counted(one.events, 'event')}" + (f", at least {counted(one.keys, 'key')}" if one.keys else "")
+        yield f"  affects {counted(one.events, 'event')}" + (
+            f", at least {counted(one.keys, 'key')}" if one.keys else ""
+        )
     yield from (f"  why     {line}" for line in one.evidence)
     if one.ack:
         yield f"  on it   {one.ack.noted_by}, since {one.ack.noted_at:%T} UTC: {one.ack.body}"

@@ -62,8 +62,8 @@ class RelayGroup:
     def snapshots(self) -> Sequence[Snapshot]:
         return [runner.snapshot() for runner in self.runners]
 
-    def backlogs(self) -> Mapping[str, BacklogReading]:
-        return {runner.planned.outbox: runner.backlog.latest() for runner in self.runners}
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        return {runner.planned.outbox: runner.backlog.latest(wait=wait) for runner in self.runners}
 
     def reports(self, *, until_empty: bool) -> list[dict[str, Any]]:
         """What each relay has done; after ``until_empty`` also what is left."""

@@ -114,8 +114,8 @@ class Supervisor:
         outboxes = [one.planned.outbox for one in self._outboxes.runners]
         return [snapshot for worker in self.workers for snapshot in worker.snapshots(outboxes)]
 
-    def backlogs(self) -> Mapping[str, BacklogReading]:
-        return self._outboxes.backlogs()
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        return self._outboxes.backlogs(wait=wait)
 
     def _after(self, worker: WorkerHandle, code: int) -> None:
         if self._stopping.is_set() or self._until_empty:

@@ -14,7 +14,9 @@ def unreachable(error: str) -> Finding:
     """For a database that gave nothing at all."""
     if REFUSED.search(error):
         advice = "Correct the password or the rights. Relays with the same login are refused, too."
-        return Finding("access-refused", "critical", "The database refuses this login", advice, ["pillarbox config show"], [error])
+        return Finding(
+            "access-refused", "critical", "The database refuses this login", advice, ["pillarbox config show"], [error]
+        )
     advice = "Bring the database back, or correct the URL. Relays go on by themselves."
     return Finding("database-away", "critical", "The outbox cannot be read", advice, ["pillarbox config show"], [error])
 
@@ -42,7 +44,9 @@ def locks(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "lock",
             "critical",
-            f"Session {lock.session} ({lock.who}) holds a lock on the outbox" if known else "A table of the outbox is locked",
+            f"Session {lock.session} ({lock.who}) holds a lock on the outbox"
+            if known
+            else "A table of the outbox is locked",
             "Have its owner commit or roll back. Or end it in an SQL client, which undoes its work:"
             if known
             else "This server does not show this user who holds it. Look in an SQL client:",
@@ -62,7 +66,9 @@ def went_back(facts: Facts) -> Iterator[Finding]:
         return
     lost = [one for one in notes if one.first_id <= one.last_id]
     first, last = min((one.first_id for one in lost), default=1), max((one.last_id for one in lost), default=0)
-    begun = min(datetime.fromisoformat(one.subject) if one.subject else one.noted_at - timedelta(days=1) for one in notes)
+    begun = min(
+        datetime.fromisoformat(one.subject) if one.subject else one.noted_at - timedelta(days=1) for one in notes
+    )
     yield Finding(
         "went-back",
         "critical" if lost else "warning",
@@ -70,7 +76,10 @@ def went_back(facts: Facts) -> Iterator[Finding]:
         "Consumers may have events whose business rows are gone. List them, redo or undo each, then close this:"
         if lost
         else "Some events are sent again, and inboxes drop them. Check that this is all, then close this:",
-        [f"pillarbox reconcile --since {math.ceil(facts.age(begun) / 60) + 5}m", "pillarbox ack went-back --settled --reason TEXT"],
+        [
+            f"pillarbox reconcile --since {math.ceil(facts.age(begun) / 60) + 5}m",
+            "pillarbox ack went-back --settled --reason TEXT",
+        ],
         [f"relay {one.noted_by} {one.body}" for one in notes[:3]],
         min(one.noted_at for one in notes),
         last - first + 1 or None,

@@ -16,7 +16,9 @@ MOST: Final = 5
 _DESTINATIONS: Final = (
     (REFUSED, "access-refused", "The relay may not write to {!r}", "Give the relay's user the right."),
     (
-        re.compile(r"unknown[_ ](topic|partition)|no (such topic|exchange|queue|stream)|not exist|no_route|not_found", re.I),
+        re.compile(
+            r"unknown[_ ](topic|partition)|no (such topic|exchange|queue|stream)|not exist|no_route|unroutable|not_found", re.I
+        ),
         "destination-missing",
         "The broker has no place for events to {!r}",
         "Create the topic, the stream, or the exchange with a queue bound to it.",
@@ -37,7 +39,9 @@ def destinations(facts: Facts) -> Iterator[Finding]:
     troubles = {one.destination: (one.error, one.since) for one in facts.failures if one.state == "OUTAGE"}
     troubles |= {one.destination: (one.reason, one.since) for one in facts.holds if one.mode == "outage"}
     for name, (reason, since) in [*troubles.items()][:MOST]:
-        cause, title, advice = next(rest for words, *rest in _DESTINATIONS if words.search(reason.replace(f"'{name}'", "")))
+        cause, title, advice = next(
+            rest for words, *rest in _DESTINATIONS if words.search(reason.replace(f"'{name}'", ""))
+        )
         size = waiting.get(name)
         yield Finding(
             cause,
@@ -64,14 +68,33 @@ def dead_letters(facts: Facts) -> Iterator[Finding]:
             title, advice = f"{title} without an event", "The events were deleted by hand. Bury what is left:"
             commands = [f"pillarbox dead bury row:{one.row} --reason TEXT"]
         else:
-            title, advice = f"{title} of type {one.event_type!r} for {one.destination!r}", "Look at one, remove the cause, then replay:"
+            title, advice = (
+                f"{title} of type {one.event_type!r} for {one.destination!r}",
+                "Look at one, remove the cause, then replay:",
+            )
             which = join(["--destination", one.destination, "--type", one.event_type])
-            commands = [join(["pillarbox", "dead", "show", one.event_id]), f"pillarbox dead replay {which} --reason TEXT"]
-        yield Finding("dead-letters", "warning", title, advice, commands, [one.error], one.since, events, one.keys, one.destination)
+            commands = [
+                join(["pillarbox", "dead", "show", one.event_id]),
+                f"pillarbox dead replay {which} --reason TEXT",
+            ]
+        yield Finding(
+            "dead-letters",
+            "warning",
+            title,
+            advice,
+            commands,
+            [one.error],
+            one.since,
+            events,
+            one.keys,
+            one.destination,
+        )
     if rest := groups[MOST:]:
         title = f"Dead letters of {counted(len(rest), 'more kind')}"
         events = round(sum(one.events for one in rest) * scale)
-        yield Finding("dead-letters", "warning", title, "List them:", ["pillarbox dead list --by reason"], events=events)
+        yield Finding(
+            "dead-letters", "warning", title, "List them:", ["pillarbox dead list --by reason"], events=events
+        )
 
 
 def held_keys(facts: Facts) -> Iterator[Finding]:

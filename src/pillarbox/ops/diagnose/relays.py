@@ -83,7 +83,9 @@ def missing(facts: Facts) -> Iterator[Finding]:
     if evidence:
         advice = "The other relays take over when its lease has ended. Watch that they do:"
         title = "A relay stands still, and its partitions wait"
-        yield _sized(Finding("relay-stalled", "critical", title, advice, ["pillarbox status --watch 2"], evidence, since), facts)
+        yield _sized(
+            Finding("relay-stalled", "critical", title, advice, ["pillarbox status --watch 2"], evidence, since), facts
+        )
 
 
 def crash_loop(facts: Facts) -> Iterator[Finding]:
@@ -98,7 +100,11 @@ def crash_loop(facts: Facts) -> Iterator[Finding]:
         f"Relays keep dying while they send: {hit[0].crashes} times in a row",
         "Keep starting the relay: it narrows the batch down, and makes a dead letter of an event that kills it.",
         ["pillarbox relay", "pillarbox dead list --error crash-loop"],
-        [f"partition {one.number}: {one.crashes} crashes with rows {one.first_id or 1:,} to {one.careful_to:,} under way" for one in hit[:4]],
+        [
+            f"partition {one.number}: {one.crashes} crashes with rows {one.first_id or 1:,} to"
+            f" {one.careful_to:,} under way"
+            for one in hit[:4]
+        ],
         hit[0].oldest,
         facts.count("READY"),
     )
@@ -112,12 +118,17 @@ def backlog(facts: Facts) -> Iterator[Finding]:
     recent = [one for one in facts.minutes if facts.age(one.at) <= 120]
     running = max((facts.age(one.state_since) for one in _living(facts)), default=1.0)
     sent = sum(one.sent for one in recent) / max(1.0, min(running, facts.age(recent[0].at))) if recent else 0.0
-    evidence = [f"about {facts.written:,.0f} events a second are written, and {sent:,.0f} sent by {counted(len(_living(facts)), 'relay')}"]
+    evidence = [
+        f"about {facts.written:,.0f} events a second are written, and {sent:,.0f} sent by"
+        f" {counted(len(_living(facts)), 'relay')}"
+    ]
     if facts.written > sent > 0:
         advice = "Add relays, unless the database or the broker is at its limit."
         found = Finding("backlog", "warning", "Writers are faster than the relays", advice, ["pillarbox relay"])
     else:
-        found = Finding("backlog", "notice", "The relays are behind", "Watch the backlog shrink:", ["pillarbox status --watch 2"])
+        found = Finding(
+            "backlog", "notice", "The relays are behind", "Watch the backlog shrink:", ["pillarbox status --watch 2"]
+        )
     yield _sized(replace(found, evidence=evidence, since=since), facts)
 
 
@@ -128,4 +139,6 @@ def _living(facts: Facts) -> list[RelayFacts]:
 def _sized(finding: Finding, facts: Facts) -> Finding:
     if facts.backlog is None:
         return finding
-    return replace(finding, events=facts.count("READY", "RETRY", "HELD"), keys=sum(one.keys for one in facts.backlog.destinations))
+    return replace(
+        finding, events=facts.count("READY", "RETRY", "HELD"), keys=sum(one.keys for one in facts.backlog.destinations)
+    )

@@ -11,7 +11,8 @@ LATE: Final = 5.0
 """Seconds from which an event that waits needs an explanation."""
 
 REFUSED: Final = re.compile(
-    r"PB-008|refused (the user|user|access)|access[_ ]refused|(authori[sz]|authentic)ation[_ ]failed|not authori[sz]ed", re.I
+    r"PB-008|refused (the user|user|access)|access[_ ]refused|(authori[sz]|authentic)ation[_ ]failed|not authori[sz]ed",
+    re.I,
 )
 """How databases, brokers and our publishers say that a login or a right is missing."""
 

@@ -125,7 +125,9 @@ def leave(connection: Connection, effect_id: str, claim: str, state: State, erro
 def note_dead(connection: Connection, effect: EffectKey, source: str, attempts: int, error: str) -> None:
     """Record that an event is set aside, for operators: the state ``dead``, with its topic or queue as the answer."""
     count_attempt(connection, effect, attempts, error)
-    connection.execute(update(inbox_effect).where(inbox_effect.c.effect_id == effect.id).values(state="dead", answer=source))
+    connection.execute(
+        update(inbox_effect).where(inbox_effect.c.effect_id == effect.id).values(state="dead", answer=source)
+    )
 
 
 def count_attempt(connection: Connection, effect: EffectKey, at_least: int, error: str) -> int:

@@ -84,7 +84,8 @@ class _Edge(NamedTuple):
 
 def _edges(connection: Connection, among: Sequence[Range], order: str) -> dict[Range, _Edge]:
     sql = " UNION ALL ".join(
-        f"SELECT {n}, COUNT(*), MIN(id), MAX(id) FROM (SELECT id FROM {one.rows} ORDER BY id {order} LIMIT {one.edge}) e"
+        f"SELECT {n}, COUNT(*), MIN(id), MAX(id) FROM (SELECT id FROM {one.rows} ORDER BY id {order}"
+        f" LIMIT {one.edge}) e"
         for n, one in enumerate(among)
     )
     return {among[n]: _Edge(*edge) for n, *edge in (connection.execute(text(sql)) if among else ()) if edge[0]}
@@ -108,7 +109,9 @@ def _destinations(connection: Connection, sizes: dict[Range, int]) -> list[Desti
     late = [one for one in sizes if one.state in ("READY", *WAITING)]
     if not late:
         return []
-    heads = union(f"SELECT {n} AS n, id, dest, lane FROM {one.rows} ORDER BY id LIMIT {_SAMPLE}" for n, one in enumerate(late))
+    heads = union(
+        f"SELECT {n} AS n, id, dest, lane FROM {one.rows} ORDER BY id LIMIT {_SAMPLE}" for n, one in enumerate(late)
+    )
     sql = (
         f"SELECT w.n, w.dest, w.lane, e.destination, e.more_destinations, {clock.age(connection, 'e.recorded_at')}"
         f" FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id"

@@ -46,7 +46,11 @@ def relays(connection: Connection) -> list[RelayFacts]:
 
 def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     """Each with the first row of its range in ``outbox_ready``."""
-    heads = union(f"SELECT partition_no, id FROM {one.rows} ORDER BY id LIMIT 1" for one in ranges(connection) if one.state == "READY")
+    heads = union(
+        f"SELECT partition_no, id FROM {one.rows} ORDER BY id LIMIT 1"
+        for one in ranges(connection)
+        if one.state == "READY"
+    )
     sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")
     first = {n: (row, at and aware(at)) for n, row, at in connection.execute(sql.columns(recorded_at=DateTime))}
     return [
@@ -59,14 +63,15 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
 
 
 def holds(connection: Connection) -> list[HoldFacts]:
-    """By mode and destination, the oldest first. Those of whole destinations come first in the key, so none is missed."""
+    """By mode and destination, the oldest first. Those of whole destinations come first in the key."""
     some = union(
         "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_lane"
         f" WHERE partition_no = {n} ORDER BY lane LIMIT {SAMPLE // 2}"
         for n in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
     )
     sql = text(
-        "SELECT g.mode, g.destination, g.n, g.since, g.reason, e.event_key FROM (SELECT mode, destination, COUNT(*) AS n,"
+        "SELECT g.mode, g.destination, g.n, g.since, g.reason, e.event_key FROM (SELECT mode,"
+        " destination, COUNT(*) AS n,"
         f" MIN(since) AS since, MIN(reason) AS reason, MIN(head_id) AS id FROM ({some}) h GROUP BY mode, destination) g"
         " LEFT JOIN outbox_event e ON e.id = g.id ORDER BY g.since LIMIT 200"
     )
@@ -102,7 +107,9 @@ def failures(connection: Connection) -> list[Failures]:
 def written(connection: Connection, now: datetime) -> float:
     """Events a second in the last ten seconds, or in as much of them as the newest 10,000 took."""
     newest = select(outbox_event.c.recorded_at).order_by(outbox_event.c.id.desc()).limit(10 * SAMPLE).subquery()
-    recent = select(func.count(), func.min(newest.c.recorded_at)).where(newest.c.recorded_at > now - timedelta(seconds=10))
+    recent = select(func.count(), func.min(newest.c.recorded_at)).where(
+        newest.c.recorded_at > now - timedelta(seconds=10)
+    )
     count, first = connection.execute(recent).one()
     return float(count / (10.0 if count < 10 * SAMPLE else max(0.1, (now - aware(first)).total_seconds())))
 
@@ -118,9 +125,13 @@ def consumers(connection: Connection, within: float | None) -> tuple[list[SetAsi
         return select(*columns).where(c.state == state, *conditions).order_by(c.started_at.desc()).limit(SAMPLE)
 
     dead = newest("dead", *([] if within is None else [c.started_at > now - timedelta(seconds=within)])).subquery()
-    marks = dead.outerjoin(inbox_event, (inbox_event.c.consumer == dead.c.consumer) & (inbox_event.c.event_id == dead.c.event_id))
+    marks = dead.outerjoin(
+        inbox_event, (inbox_event.c.consumer == dead.c.consumer) & (inbox_event.c.event_id == dead.c.event_id)
+    )
     aside: dict[tuple[str, str], list[Any]] = defaultdict(list)
-    for row in connection.execute(select(dead).select_from(marks).where(inbox_event.c.event_id.is_(None)).order_by(dead.c.started_at)):
+    for row in connection.execute(
+        select(dead).select_from(marks).where(inbox_event.c.event_id.is_(None)).order_by(dead.c.started_at)
+    ):
         aside[row.consumer, row.answer].append(row)
     doubts: dict[str, list[datetime]] = defaultdict(list)
     for query in (newest("unknown"), newest("started", c.started_at < now - _CALL)):

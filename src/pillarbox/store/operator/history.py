@@ -33,7 +33,10 @@ def add_counts(connection: Connection, sent: Mapping[str, int], dead: Mapping[st
 
 def add_waiting(connection: Connection, destinations: Sequence[DestinationFacts]) -> None:
     """The highest figures of a minute stay."""
-    _merge(connection, {one.name: {"waiting": one.waiting, "oldest_ms": round(one.oldest_age * 1000)} for one in destinations})
+    _merge(
+        connection,
+        {one.name: {"waiting": one.waiting, "oldest_ms": round(one.oldest_age * 1000)} for one in destinations},
+    )
 
 
 def remove_old(connection: Connection) -> None:
@@ -52,7 +55,10 @@ def _merge(connection: Connection, figures: Mapping[str, Mapping[str, int]]) -> 
     rows = [{**empty, "destination": name, **figures[name]} for name in sorted(figures)]  # all lock in one order
     dialect: Any = {"postgresql": postgresql, "sqlite": sqlite}.get(connection.dialect.name, mysql)
     insert = dialect.insert(outbox_minute).values(rows)
-    new, higher = insert.inserted if dialect is mysql else insert.excluded, func.max if dialect is sqlite else func.greatest
+    new, higher = (
+        insert.inserted if dialect is mysql else insert.excluded,
+        func.max if dialect is sqlite else func.greatest,
+    )
     merged = {name: _C[name] + new[name] for name in ("sent", "dead")}
     merged |= {name: higher(_C[name], new[name]) for name in ("waiting", "oldest_ms")}
     if dialect is mysql:

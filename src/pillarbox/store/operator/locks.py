@@ -15,7 +15,9 @@ log = logging.getLogger("pillarbox.store")
 LONG: Final = 2
 """Seconds from which a lock counts."""
 
-_TABLES: Final = ", ".join(f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "lane", "relay", "receipt", "meta"))
+_TABLES: Final = ", ".join(
+    f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "lane", "relay", "receipt", "meta")
+)
 
 # Who shuts writers out of a table, and whom a session waits for that works on one. Of other users' sessions the server
 # shows statement and times only to members of pg_read_all_stats.
@@ -25,18 +27,22 @@ _POSTGRES: Final = (
     " AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
     " SELECT pid, usename || COALESCE(' from ' || host(client_addr), '') || COALESCE(', ' || state, ''),"
     f" COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - xact_start), {LONG}), LEFT(query, 500) FROM pg_stat_activity"
-    " WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM (SELECT DISTINCT pid FROM ours) o UNION SELECT pid FROM ours"
+    " WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM (SELECT DISTINCT pid FROM ours) o UNION"
+    " SELECT pid FROM ours"
     " WHERE granted AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))"
     " AND cardinality(pg_blocking_pids(pid)) = 0"
 )
 
-_SESSIONS: Final = "SELECT id, CONCAT(user, ' from ', host), time, info, state, db = DATABASE() FROM information_schema.processlist"
+_SESSIONS: Final = (
+    "SELECT id, CONCAT(user, ' from ', host), time, info, state, db = DATABASE() FROM information_schema.processlist"
+)
 _OURS: Final = f"object_schema = DATABASE() AND object_name IN ({_TABLES})"
 _HOLDERS: Final = (
     # Tables: MySQL 8, and others where the instrument is on.
     "SELECT t.processlist_id FROM performance_schema.metadata_locks l"
     " JOIN performance_schema.threads t ON t.thread_id = l.owner_thread_id WHERE lock_status = 'GRANTED' AND"
-    f" ((object_type = 'GLOBAL' AND lock_type = 'SHARED') OR {_OURS} AND (lock_type NOT IN ('SHARED_READ', 'SHARED_WRITE', 'SHARED_UPGRADABLE')"
+    f" ((object_type = 'GLOBAL' AND lock_type = 'SHARED') OR {_OURS} AND (lock_type NOT IN"
+    f" ('SHARED_READ', 'SHARED_WRITE', 'SHARED_UPGRADABLE')"
     " OR object_name IN (SELECT object_name FROM performance_schema.metadata_locks"
     f" WHERE {_OURS} AND lock_status = 'PENDING' AND lock_type IN ('EXCLUSIVE', 'SHARED_NO_READ_WRITE'))))",
     # Rows: MySQL 8.
@@ -61,7 +67,9 @@ def locks(connection: Connection) -> list[Lock]:
     if connection.dialect.name == "sqlite":
         return []
     found = _of_postgres(connection) if connection.dialect.name == "postgresql" else _of_mysql(connection)
-    return sorted((one for one in found if one.seconds >= LONG or one.session is None), key=lambda one: -one.seconds)[:5]
+    return sorted((one for one in found if one.seconds >= LONG or one.session is None), key=lambda one: -one.seconds)[
+        :5
+    ]
 
 
 def _of_postgres(connection: Connection) -> list[Lock]:
@@ -73,7 +81,11 @@ def _of_postgres(connection: Connection) -> list[Lock]:
 
 def _of_mysql(connection: Connection) -> list[Lock]:
     sessions = _if_shown(connection, _SESSIONS)
-    waiting = [row for row in sessions if row[5] and "outbox_" in (row[3] or "") and (row[4] or "").endswith(" lock") and row[4].startswith("Waiting")]
+    waiting = [
+        row
+        for row in sessions
+        if row[5] and "outbox_" in (row[3] or "") and (row[4] or "").endswith(" lock") and row[4].startswith("Waiting")
+    ]
     holders = {row[0] for sql in _HOLDERS for row in _if_shown(connection, sql)} - {row[0] for row in waiting}
     last = dict(_if_shown(connection, _LAST_STATEMENTS)) if holders else {}
     found = [
@@ -81,7 +93,9 @@ def _of_mysql(connection: Connection) -> list[Lock]:
         for number, who, seconds, running, _, _ in sessions
         if number in holders
     ]
-    return found or [Lock(None, "", float(row[2]), f"{row[4]}: {row[3][:200]}", "SHOW FULL PROCESSLIST;") for row in waiting[:1]]
+    return found or [
+        Lock(None, "", float(row[2]), f"{row[4]}: {row[3][:200]}", "SHOW FULL PROCESSLIST;") for row in waiting[:1]
+    ]
 
 
 def _if_shown(connection: Connection, sql: str) -> Sequence[Any]:

@@ -29,7 +29,9 @@ def known_orphans(connection: Connection) -> Orphans | None:
     last = _edge(connection, "MAX")
     windows = [(one.first_id, one.last_id) for one in notes.newest(connection, notes.ORPHANS, _NOTED)]
     found = {row for window in [*windows, (last - WINDOW + 1, last)] for row in _among(connection, *window)}
-    since = connection.scalar(select(outbox_event.c.recorded_at).where(outbox_event.c.id == min(found))) if found else None
+    since = (
+        connection.scalar(select(outbox_event.c.recorded_at).where(outbox_event.c.id == min(found))) if found else None
+    )
     return None if since is None else Orphans(len(found), min(found), max(found), clock.aware(since))
 
 
@@ -38,7 +40,9 @@ def sweep(connection: Connection, by: str) -> bool:
     if not _has_ready_rows(connection):
         return False
     last = _edge(connection, "MAX")
-    heads = union(f"SELECT id FROM {one.rows} ORDER BY id LIMIT 1" for one in ranges(connection) if one.state == "READY")
+    heads = union(
+        f"SELECT id FROM {one.rows} ORDER BY id LIMIT 1" for one in ranges(connection) if one.state == "READY"
+    )
     end = min(connection.scalars(text(heads)), default=last + 1) - 1
     swept = next((one.last_id for one in notes.newest(connection, notes.SWEPT, 1)), 0)
     first = connection.scalar(text(f"SELECT MIN(id) FROM outbox_event WHERE id > {swept:d}"))
@@ -48,7 +52,7 @@ def sweep(connection: Connection, by: str) -> bool:
     if found := _among(connection, first, to):
         notes.write(connection, notes.ORPHANS, by=by, ids=(min(found), max(found)), note_id=f"orphans-{first}")
     notes.write(connection, notes.SWEPT, by=by, ids=(0, to), note_id=notes.SWEPT)
-    return to < end
+    return bool(to < end)
 
 
 def forget_mended(connection: Connection) -> None:
@@ -74,4 +78,6 @@ def _among(connection: Connection, first: int, last: int) -> list[int]:
         f"SELECT id, 1 FROM outbox_receipt WHERE {within}",
         *(f"SELECT id, 1 FROM {one.rows} AND {within}" for one in ranges(connection)),
     ]
-    return [*connection.scalars(text(f"SELECT id FROM ({' UNION ALL '.join(parts)}) a GROUP BY id HAVING MAX(known) = 0"))]
+    return [
+        *connection.scalars(text(f"SELECT id FROM ({' UNION ALL '.join(parts)}) a GROUP BY id HAVING MAX(known) = 0"))
+    ]

@@ -55,7 +55,9 @@ class KeptConnection:
     when another one of its engine met an error, which has given the engine a new pool, and after ``FRESH`` seconds.
     """
 
-    def __init__(self, engine: Engine, rules: Transactions, check: Check | None = None, last_words: LastWords | None = None) -> None:
+    def __init__(
+        self, engine: Engine, rules: Transactions, check: Check | None = None, last_words: LastWords | None = None
+    ) -> None:
         self._last_words = last_words
         self._check = check
         self._engine = engine

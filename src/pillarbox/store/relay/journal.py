@@ -59,7 +59,8 @@ class DatabaseJournal:
         """The time first: MySQL assigns from left to right."""
         self._written = None
         sql = (
-            f"UPDATE outbox_relay SET state_since = CASE WHEN state = :state THEN state_since ELSE {clock.now(connection)} END,"
+            f"UPDATE outbox_relay SET state_since = CASE WHEN state = :state THEN state_since ELSE"
+            f" {clock.now(connection)} END,"
             " state = :state, reason = :reason WHERE relay_id = :relay"
         )
         values = {"state": state.name, "reason": storable(state.reason)[:_REASON], "relay": self._relay_id}

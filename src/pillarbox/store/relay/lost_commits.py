@@ -81,7 +81,9 @@ class NewestRead:
         row, event_id, _ = self.newest
         if certain:
             self.lost = self.newest
-            log.error("the database went back in time, behind event %s in row %d: see `pillarbox status`", event_id, row)
+            log.error(
+                "the database went back in time, behind event %s in row %d: see `pillarbox status`", event_id, row
+            )
         else:
             log.warning("event %s is not in row %d any more (pruned?): the partitions are taken anew", event_id, row)
         self.newest, self.receipt = Landmark(), None
@@ -118,7 +120,9 @@ def report(connection: Connection, lost: Landmark, by: str) -> None:
         notes.WENT_BACK,
         by=by,
         subject=clock.aware(last.recorded_at).isoformat() if last else "",
-        body=gone if first <= lost.row else f"misses the last receipt that it wrote; events up to row {lost.row} go out again",
+        body=gone
+        if first <= lost.row
+        else f"misses the last receipt that it wrote; events up to row {lost.row} go out again",
         ids=(first, lost.row),
         note_id=f"lost-{lost.event_id}",
     )

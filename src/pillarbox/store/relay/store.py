@@ -24,6 +24,7 @@ from ...ports import (
     Span,
     WorkKey,
 )
+from ...ports.journal import RelayState
 from ..connections.failures import shown
 from ..connections.lock_holders import silent_holder
 from ..connections.server import Capabilities, look_at
@@ -32,7 +33,6 @@ from ..prune.with_settlement import AtOnce
 from . import has_work, holds, moving, ownership
 from .connection import Check, Database, KeptConnection, LastWords
 from .holds import Place, Unheld
-from ...ports.journal import RelayState
 from .journal import DatabaseJournal
 from .lost_commits import NewestRead
 from .mysql import MysqlStatements
@@ -300,7 +300,9 @@ def _statements(dialect: str) -> Statements:
     return _STATEMENTS[dialect]()
 
 
-def _database(engine: Engine, pause: Callable[[float], None], check: Check | None = None, last_words: LastWords | None = None) -> Database:
+def _database(
+    engine: Engine, pause: Callable[[float], None], check: Check | None = None, last_words: LastWords | None = None
+) -> Database:
     """SQLite keeps no connection: its reads cost no round trip, and its transactions have kinds of their own."""
     rules = Transactions(engine, pause=pause)
     return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules, check, last_words)

@@ -1,0 +1,94 @@
+# promtool test rules alerts.test.yaml
+rule_files: [alerts.yaml]
+evaluation_interval: 15s
+tests:
+  - name: all is well
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 4x120}
+    promql_expr_test:
+      - expr: &rang group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples: []
+  - name: the last relay dies, and watch tells
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x20 0x100}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="no-relay"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxWithoutRelay"}', value: 1}]
+  - name: the last relay dies, and nobody tells
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x20 stale}
+      - {series: 'pillarbox_outbox_relays{outbox="billing"}', values: 1x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxGone"}', value: 1}]
+  - name: nobody has ever told
+    interval: 15s
+    input_series: []
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxGone"}', value: 1}]
+  - name: a rolling update, with a minute without any relay, is silent
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop",instance="a"}', values: 2x20 stale _x5 2x95}
+      - {series: 'pillarbox_outbox_relays{outbox="shop",instance="b"}', values: 2x22 stale _x5 2x95}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="no-relay"}', values: _x22 2x4 stale}
+      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 0x22 0+15x4 0x95}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: []
+  - name: lag above 5 s
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_oldest_seconds{outbox="shop"}', values: 0x20 6x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxLate"}', value: 1}]
+  - name: dead letters
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="dead-letters"}', values: _x20 1x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxDead"}', value: 1}]
+  - name: a crash loop
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="crash-loop"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxCrashLoop"}', value: 1}]
+  - name: orphans
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_finding{outbox="shop",cause="orphans"}', values: _x20 2x100}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxOrphans"}', value: 1}]
+  - name: the figures are old
+    interval: 15s
+    input_series:
+      - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
+      - {series: 'pillarbox_outbox_look_age_seconds{outbox="shop"}', values: 0+15x120}
+    promql_expr_test:
+      - expr: *rang
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="OutboxBlind"}', value: 1}]
