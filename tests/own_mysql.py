@@ -34,6 +34,7 @@ class OwnMySQL:
     def __init__(self, folder: Path, options: Sequence[str] = ()) -> None:
         self._small = folder / "small"
         self._mounted = False
+        self.data = folder / "data"
         shared = Place.of_checkout()
         found = mysql9(shared)
         place = Place(shared.checkout, folder, shared.cache, _free_port() - found.port_offset)

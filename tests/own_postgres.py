@@ -32,6 +32,7 @@ class OwnPostgres:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self.data = folder / "data"
         self._user = user_for("postgres")
         self._port = _free_port()
         self._process: subprocess.Popen[bytes] | None = None

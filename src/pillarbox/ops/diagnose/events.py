@@ -8,7 +8,8 @@ from shlex import join
 from typing import Final
 
 from ...ports.facts import Facts, Finding
-from .wording import LATE, REFUSED, counted
+from ...wording import counted
+from .wording import LATE, REFUSED
 
 MOST: Final = 5
 """Findings of one cause; the commands list the rest."""
@@ -17,7 +18,8 @@ _DESTINATIONS: Final = (
     (REFUSED, "access-refused", "The relay may not write to {!r}", "Give the relay's user the right."),
     (
         re.compile(
-            r"unknown[_ ](topic|partition)|no (such topic|exchange|queue|stream)|not exist|no_route|unroutable|not_found", re.I
+            r"unknown[_ ](topic|partition)|no (such topic|exchange|queue|stream)|not exist|no_route|unroutable|not_found",
+            re.I,
         ),
         "destination-missing",
         "The broker has no place for events to {!r}",

@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import Final
 
 from ...ports.facts import Facts, Finding, RelayFacts
-from .wording import LATE, REFUSED, counted, runs
+from ...wording import counted
+from .wording import LATE, REFUSED, runs
 
 SILENT: Final = 7.0
 """Seconds in which a relay with work has settled some, or has said why not."""

@@ -17,11 +17,6 @@ REFUSED: Final = re.compile(
 """How databases, brokers and our publishers say that a login or a right is missing."""
 
 
-def counted(number: int, thing: str) -> str:
-    """``1 event``, ``2,000 events``."""
-    return f"{number:,} {thing}{'' if number == 1 else 's'}"
-
-
 def runs(numbers: Iterable[int]) -> str:
     """Ascending numbers in short.
 
