@@ -361,6 +361,18 @@ class PartitionsUnfit(PillarboxError, code="PB-072"):
     fix = "Partition outbox_event and outbox_receipt by RANGE (id), see the retention chapter of docs/operations.md."
 
 
+class OutOfTime(PillarboxError, code="PB-075"):
+    """The doctor's time was over before every server had been asked."""
+
+    fix = "Raise --deadline, or run fewer checks with --only."
+
+
+class PrometheusUnavailable(PillarboxError, code="PB-076"):
+    """Prometheus does not answer the doctor."""
+
+    fix = "Give the address of Prometheus itself, as in --prometheus http://host:9090."
+
+
 # The lab ----------------------------------------------------------------------------------------------------------
 
 

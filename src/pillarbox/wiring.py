@@ -50,7 +50,7 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
 @contextmanager
 def open_checked_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None = None) -> Iterator[Engine]:
     """`open_engine`, tables checked: TablesMissing (PB-006) or SchemaMismatch (PB-007) when they do not fit."""
-    _refuse_missing_file(url_of(database_of(config)))
+    refuse_missing_file(url_of(database_of(config)))
     with open_engine(config, pool_size=pool_size, timeouts=timeouts) as engine:
         Transactions(engine).read(check_schema)
         yield engine
@@ -203,7 +203,7 @@ def _relay(
     from .store.relay.store import DatabaseStore
 
     if engine.dialect.name == "sqlite":
-        event.listen(engine, "do_connect", lambda *_: _refuse_missing_file(str(engine.url)))
+        event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))
     store = DatabaseStore(
         engine,
         relay_id=relay_id or new_relay_id(),
@@ -326,7 +326,7 @@ def _needed(value: str | None, key: str, example: str) -> str:
     )
 
 
-def _refuse_missing_file(url: str | URL) -> None:
+def refuse_missing_file(url: str | URL) -> None:
     """SQLite creates a missing file on connect; a mistyped path would leave an empty database behind."""
     if not str(url).startswith("sqlite") or dialect_name(url) != "sqlite":
         return

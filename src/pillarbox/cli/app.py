@@ -12,7 +12,7 @@ from .command import CommandGroup
 COMMANDS: Final = (
     *("init", "relay", "consume", "status", "dead", "held", "prune"),
     *("watch", "ack", "runbook"),
-    *("inbox", "effects", "dead-letters", "demo", "lab", "config"),
+    *("inbox", "effects", "dead-letters", "doctor", "demo", "lab", "config"),
 )
 """In the order of the help. Each is a file in ``commands/``, with a function of its name or a group called ``app``."""
 

@@ -30,6 +30,8 @@ class ExitCode(IntEnum):
     """The tables are missing or of another version: run `pillarbox init`."""
     REFUSED = 6
     """User, password or permission was refused."""
+    WARNED = 7
+    """`doctor`: no check fails, and one warns."""
     INTERRUPTED = 130
     """Ended by Ctrl-C."""
 
@@ -52,6 +54,8 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.SourceMissing: ExitCode.FAILED,
     errors.DatabaseUnavailable: ExitCode.UNAVAILABLE,
     errors.BrokerUnavailable: ExitCode.UNAVAILABLE,
+    errors.OutOfTime: ExitCode.UNAVAILABLE,
+    errors.PrometheusUnavailable: ExitCode.UNAVAILABLE,
     errors.InitBusy: ExitCode.UNAVAILABLE,
     errors.PrunerElsewhere: ExitCode.UNAVAILABLE,
     errors.CannotListen: ExitCode.UNAVAILABLE,

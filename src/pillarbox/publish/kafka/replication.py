@@ -105,7 +105,7 @@ def observe(client: Client, topics: Iterable[str], *, seconds: float) -> tuple[T
         asked = {name: _ask(admin, name, seconds) for name in found}
     except KafkaException as error:
         raise BrokerUnavailable(f"Kafka does not answer: {client.reason(error)}.") from error
-    return tuple(_seen(name, metadata, _answer(asked[name], seconds)) for name, metadata in found.items())
+    return tuple(replication_of(name, metadata, _answer(asked[name], seconds)) for name, metadata in found.items())
 
 
 def min_in_sync(admin: AdminClient, topic: str, seconds: float) -> int | None:
@@ -149,7 +149,7 @@ class Watch:
                     return
             asked = [(name, metadata, _ask(admin, name, _ANSWER_SECONDS)) for name, metadata in batch]
             for name, metadata, future in asked:
-                _tell(_seen(name, metadata, _answer(future, _ANSWER_SECONDS + 1)))
+                _tell(replication_of(name, metadata, _answer(future, _ANSWER_SECONDS + 1)))
 
 
 def _tell(seen: TopicReplication) -> None:
@@ -173,7 +173,8 @@ def _answer(future: Future[Any], seconds: float) -> int | None:
         return None
 
 
-def _seen(name: str, metadata: TopicMetadata, min_in_sync: int | None) -> TopicReplication:
+def replication_of(name: str, metadata: TopicMetadata, min_in_sync: int | None) -> TopicReplication:
+    """Out of what the brokers say of a topic."""
     partitions = metadata.partitions
     return TopicReplication(
         name,

@@ -57,6 +57,15 @@ def inspect(url: str, destinations: Sequence[Destination], *, deadline: float = 
     return [_facts(api, destination) for destination in destinations]
 
 
+def published_within(url: str, destinations: Sequence[Destination], seconds: int, *, deadline: float = 10.0) -> int:
+    """How many messages their exchanges took in the last ``seconds`` (600 at most), by statistics that lag a little.
+
+    The default exchange is everybody's, and is left out. Raises as :func:`inspect` does.
+    """
+    api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=deadline), time.monotonic() + deadline)
+    return sum(api.published(name, seconds) for name in {one.name for one in destinations} if name)
+
+
 def _facts(api: ManagementApi, destination: Destination) -> DestinationFacts:
     if not destination.name:  # the default exchange leads to the queue of the routing key's name
         queue = _queue(api, destination.routing_key or "")
@@ -166,6 +175,13 @@ class ManagementApi:
     def get(self, kind: str, name: str, more: str = "") -> Any:
         """The answer, or None where there is no such thing."""
         return self._get(f"{kind}/{self._vhost}/{quote(name, safe='')}" + (f"/{more}" if more else ""))
+
+    def published(self, exchange: str, seconds: int) -> int:
+        """By how much the exchange's counter rose in the last ``seconds``."""
+        path = f"exchanges/{self._vhost}/{quote(exchange, safe='')}?msg_rates_age={seconds}&msg_rates_incr=5"
+        samples = ((self._get(path) or {}).get("message_stats") or {}).get("publish_in_details", {}).get("samples", ())
+        counts = [int(one["sample"]) for one in samples] or [0]
+        return max(counts) - min(counts)
 
     def arguments(self, kind: str) -> Mapping[str, Mapping[str, Any]]:
         """The names of all ``queues`` or ``exchanges``, and their arguments."""

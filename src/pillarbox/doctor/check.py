@@ -1,0 +1,81 @@
+"""What a check is made of: a function that yields evidence. Without evidence there is no verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from .report import Evidence, Result, Skipped, Verdict
+
+if TYPE_CHECKING:
+    from .installation import Installation
+
+Seen = Iterator[Evidence]
+Look = Callable[["Installation"], Seen]
+
+
+class NotVisible(Exception):
+    """Ends a check that cannot read on; what it has seen so far stays."""
+
+    def __init__(self, why: str, fix: str = "") -> None:
+        super().__init__(why)
+        self.evidence = hidden(why, fix)
+
+
+class DoesNotApply(Exception):
+    """Ends a check that is about something else."""
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """``points``: its numbers in the checklists. ``why``: what goes wrong without it, in a sentence."""
+
+    name: str
+    points: tuple[str, ...]
+    title: str
+    why: str
+    look: Look
+
+    def run(self, installation: Installation) -> Result | Skipped:
+        """Look, and judge by the worst that was seen."""
+        evidence: list[Evidence] = []
+        try:
+            for one in self.look(installation):
+                evidence.append(one)
+        except NotVisible as error:
+            evidence.append(error.evidence)
+        except DoesNotApply as error:
+            return Skipped(self.name, self.points, str(error))
+        evidence = sorted(evidence or [hidden("nothing was there to read")], key=lambda e: [*Verdict].index(e.verdict))
+        return Result(self.name, self.points, self.title, self.why, evidence[0].verdict, tuple(evidence))
+
+
+def check(*points: str, title: str, why: str) -> Callable[[Look], Check]:
+    """Make a function a check of its name."""
+    return lambda look: Check(look.__name__.replace("_", "-"), points, title, why, look)
+
+
+def passed(text: str) -> Evidence:
+    """Read, and as it should be."""
+    return Evidence(Verdict.PASS, text)
+
+
+def built_in(text: str) -> Evidence:
+    """Pillarbox sees to it; no server was asked."""
+    return Evidence(Verdict.BUILT_IN, text)
+
+
+def hidden(text: str, fix: str = "") -> Evidence:
+    """It could not be read."""
+    return Evidence(Verdict.NOT_VISIBLE, text, fix)
+
+
+def warned(text: str, fix: str) -> Evidence:
+    """A risk, or something that may be meant so."""
+    return Evidence(Verdict.WARN, text, fix)
+
+
+def failed(text: str, fix: str) -> Evidence:
+    """Events are, or can be, lost, stuck, out of order or applied twice."""
+    return Evidence(Verdict.FAIL, text, fix)

@@ -1,0 +1,24 @@
+"""MySQL and MariaDB: row ids come from one counter."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ...store.doctor import settings
+from ..check import DoesNotApply, Seen, check, passed, warned
+from ..installation import Installation
+
+_STEP: Final = "auto_increment_increment"
+
+
+@check(
+    "X-4",
+    title="Row ids come from one server",
+    why="A step above 1 is the sign of several primaries, whose ids say nothing about the order of events.",
+)
+def auto_increment(at: Installation) -> Seen:
+    if at.outbox.kind != "mysql":
+        raise DoesNotApply("only for MySQL and MariaDB")
+    step = at.outbox.ask(settings.variables, _STEP)[_STEP]
+    fix = f"{at.outbox.setting(_STEP, 1)} -- only once all write to one primary"
+    yield passed(f"{_STEP} = 1") if step == "1" else warned(f"{_STEP} = {step}", fix)

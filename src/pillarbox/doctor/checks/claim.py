@@ -1,0 +1,12 @@
+"""Which claim relays choose on this server."""
+
+from __future__ import annotations
+
+from ..check import Seen, built_in, check
+from ..installation import Installation
+
+
+@check("S0-9", title="The claim fits the server", why="MySQL before 8.0 and MariaDB before 10.6 have no SKIP LOCKED.")
+def claim(at: Installation) -> Seen:
+    how = "FOR UPDATE SKIP LOCKED" if at.outbox.server.skip_locked else "a conditional UPDATE"
+    yield built_in(f"on {at.outbox.server} relays claim partitions with {how}")

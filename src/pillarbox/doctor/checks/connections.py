@@ -1,0 +1,30 @@
+"""Room for connections, which relays and the application share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ...store.doctor import settings
+from ..check import Seen, built_in, check, passed, warned
+from ..installation import Installation
+
+_CROWDED: Final = 0.8
+
+
+@check(
+    "S0-14",
+    title="Relays leave room for the application",
+    why="When the server is out of connections, requests fail and no new relay can take over.",
+)
+def connections(at: Installation) -> Seen:
+    yield built_in("a relay has its own threads and its own small pool")
+    if at.outbox.kind == "sqlite":
+        return
+    used, most = at.outbox.ask(settings.connections)
+    text = f"{used:,} of {most:,} connections are in use"
+    restart = " -- and restart the server" if at.outbox.kind == "postgresql" else ""
+    yield (
+        passed(text)
+        if used < most * _CROWDED
+        else warned(text, at.outbox.setting("max_connections", 2 * most) + restart)
+    )

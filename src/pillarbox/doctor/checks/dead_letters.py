@@ -1,0 +1,24 @@
+"""Dead letters that wait, and whether one would ring."""
+
+from __future__ import annotations
+
+from ...store.doctor import rows
+from ...wording import counted
+from ..check import Seen, check, passed, warned
+from ..installation import Installation
+from ..prometheus import alert_on
+
+
+@check(
+    "S0-18",
+    title="Dead letters reach a person",
+    why="An event that was given up stays unsent, and holds its key, until somebody replays or buries it.",
+)
+def dead_letters(at: Installation) -> Seen:
+    if dead := at.outbox.read(rows.dead_letters):
+        yield warned(
+            f"{'at least ' if dead == rows.SAMPLE else ''}{counted(dead, 'dead letter')}", "pillarbox dead list"
+        )
+    else:
+        yield passed("no dead letter waits")
+    yield from alert_on(at, "pillarbox_outbox_deliveries", "DEAD")

@@ -1,0 +1,24 @@
+"""Sessions that hold locks and say nothing: they wait for something else, or their client is gone."""
+
+from __future__ import annotations
+
+from ...wording import age, counted
+from ..check import Seen, check, passed, warned
+from ..installation import Installation
+
+
+@check(
+    "S0-11",
+    title="No lock is held across the network",
+    why="Who waits for a broker or a person with rows locked makes writers and relays wait, too.",
+)
+def idle_locks(at: Installation) -> Seen:
+    at.outbox.needs_a_server()
+    silent = [one for one in at.transactions if one.silent_for >= at.options.slow]
+    for one in silent[:5]:
+        text = f"session {one.session} ({one.user}) holds locks and has been silent for {age(one.silent_for)}"
+        yield warned(text, f"{one.kill} -- rolls it back")
+    if not silent:
+        yield passed(
+            f"{counted(len(at.transactions), 'transaction')} with locks, none silent for {age(at.options.slow)}"
+        )

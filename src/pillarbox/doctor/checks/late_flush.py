@@ -1,0 +1,15 @@
+"""Nothing to read: the inbox sees to it."""
+
+from __future__ import annotations
+
+from ..check import Seen, built_in, check
+from ..installation import Installation
+
+
+@check(
+    "S0-20",
+    title="Only the mark's own conflict is a duplicate",
+    why="An ORM that flushes late can pass any broken constraint off as a duplicate, and the event is dropped.",
+)
+def late_flush(_at: Installation) -> Seen:
+    yield built_in("the mark is inserted at once, before the handler; any other conflict fails the event")

@@ -1,0 +1,28 @@
+"""Partitions without an owner, and those whose owners keep dying."""
+
+from __future__ import annotations
+
+from ...store.doctor import rows
+from ...wording import counted
+from ..check import Seen, check, failed, passed, warned
+from ..installation import Installation
+
+
+@check(
+    "S0-12",
+    title="A dead relay's work is taken over",
+    why="The events of a partition that nobody owns wait, without any error.",
+)
+def leases(at: Installation) -> Seen:
+    at.needs_polling()
+    partitions = at.outbox.read(rows.partitions)
+    leased = sum(one.leased for one in partitions)
+    text = f"{leased} of {counted(len(partitions), 'partition')} have an owner whose lease runs"
+    if not leased:
+        yield failed(text, "pillarbox relay" if partitions else "pillarbox init")
+    elif leased < len(partitions):
+        yield warned(text, "pillarbox status  # a handover takes a second or two")
+    else:
+        yield passed(text)
+    if crashing := [str(one.number) for one in partitions if one.crashes > 1]:
+        yield warned(f"relays have died several times in a row in partition {', '.join(crashing)}", "pillarbox status")

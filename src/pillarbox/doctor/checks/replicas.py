@@ -1,0 +1,32 @@
+"""Whether a commit waits for a replica."""
+
+from __future__ import annotations
+
+from ...store.doctor import settings
+from ..check import Seen, check, passed, warned
+from ..database import Database
+from ..installation import Installation
+
+
+@check(
+    "X-2",
+    title="Commits survive a failover",
+    why="A replica that takes over without the last commits turns their events into ghosts.",
+)
+def replicas(at: Installation) -> Seen:
+    at.outbox.needs_a_server()
+    names, waits = at.outbox.watch(settings.replication)
+    if not names:
+        yield passed("no replica is connected that could take over with less")
+    elif waits:
+        yield passed(f"commits wait for a replica: {', '.join(names[:5])}")
+    else:
+        yield warned(f"commits wait for no reader of the log: {', '.join(names[:5])}", _synchronous(at.outbox))
+
+
+def _synchronous(database: Database) -> str:
+    if database.kind == "postgresql":
+        fix = database.setting("synchronous_standby_names", "'ANY 1 (*)'")
+        return f"{fix} -- with synchronous_commit = on; commits then stop while no replica is there"
+    side = "source" if database.server.server == "MySQL" and database.server.version >= (8, 0, 26) else "master"
+    return f"{database.setting(f'rpl_semi_sync_{side}_enabled', 'ON')} -- with the semisync plugin on both sides"

@@ -1,0 +1,24 @@
+"""PostgreSQL: row ids are drawn one by one."""
+
+from __future__ import annotations
+
+from ...store.doctor import definitions
+from ..check import DoesNotApply, NotVisible, Seen, check, failed, passed
+from ..installation import Installation
+
+
+@check(
+    "X-3",
+    title="Row ids rise with time",
+    why="Sessions that cache ids give a later event a lower one, and it overtakes the earlier ones of its key.",
+)
+def sequence_cache(at: Installation) -> Seen:
+    if at.outbox.kind != "postgresql":
+        raise DoesNotApply("only for PostgreSQL")
+    found = at.outbox.read(definitions.sequence)
+    if found is None:
+        column = f"{at.outbox.table('outbox_event')}.id"
+        raise NotVisible(f"no sequence belongs to {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")
+    name, cache = found
+    text = f"{name} has CACHE {cache}"
+    yield passed(text) if cache == 1 else failed(text, f"ALTER SEQUENCE {name} CACHE 1;")

@@ -1,0 +1,67 @@
+"""Whether Prometheus has a metric, and an alert on it."""
+
+from __future__ import annotations
+
+import urllib.request
+from http.client import HTTPException
+from typing import Final, Generic, TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+
+from ..errors import PrometheusUnavailable
+from .check import NotVisible, Seen, passed, warned
+from .installation import Installation
+from .patience import ANSWER_SECONDS
+
+T = TypeVar("T")
+
+_MOST_BYTES: Final = 32 * 1024 * 1024
+
+
+class _Rule(msgspec.Struct):
+    name: str
+    query: str
+
+
+class _Group(msgspec.Struct):
+    rules: list[_Rule]
+
+
+class _Rules(msgspec.Struct):
+    groups: list[_Group]
+
+
+class _Series(msgspec.Struct):
+    result: list[object]
+
+
+class _Answer(msgspec.Struct, Generic[T]):
+    data: T
+
+
+def alert_on(at: Installation, metric: str, label: str = "") -> Seen:
+    """Looks for a rule that names ``metric`` and ``label``, and for a fresh sample."""
+    groups = _get(at, "rules?type=alert", _Answer[_Rules]).groups
+    alerts = [rule.name for group in groups for rule in group.rules if metric in rule.query and label in rule.query]
+    if not alerts:
+        yield warned(
+            f"Prometheus has no alert on {metric} {label}".strip(), "Add deploy/alerts.yaml to its rule_files."
+        )
+    elif not _get(at, f"query?{urlencode({'query': f'count({metric})'})}", _Answer[_Series]).result:
+        yield warned(f"Prometheus has no fresh sample of {metric}", "pillarbox relay --http HOST:PORT  # and scrape it")
+    else:
+        yield passed(f"Prometheus scrapes {metric} and has the alert {alerts[0]}")
+
+
+def _get(at: Installation, path: str, kind: type[_Answer[T]]) -> T:
+    address = at.options.prometheus
+    if address is None:
+        raise NotVisible("whether an alert would ring is not known", "pillarbox doctor --prometheus http://HOST:9090")
+    at.patience.before_asking(address)
+    try:
+        with urllib.request.urlopen(f"{address.rstrip('/')}/api/v1/{path}", timeout=ANSWER_SECONDS) as answer:
+            return msgspec.json.decode(answer.read(_MOST_BYTES), type=kind).data
+    except (OSError, ValueError, HTTPException, msgspec.DecodeError) as error:
+        away = PrometheusUnavailable(f"Prometheus at {address} does not answer as it should: {error}.")
+        raise at.patience.give_up(address, away) from error

@@ -1,0 +1,111 @@
+"""`pillarbox doctor`: what it prints, how it ends, and what it makes of bad input and absent servers."""
+
+import re
+import socket
+import time
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from pillarbox.doctor.checks import CHECKS
+from pillarbox.lab.results import save_run
+from tests.unit.lab_samples import ghosts, sample_run, surprise
+
+from .events import Shop
+from .processes import Inline
+
+
+def verdicts(report: dict) -> dict[str, str]:
+    return {one["name"]: one["verdict"] for one in report["results"]}
+
+
+def test_each_point_has_one_check_and_each_check_its_file_and_its_section() -> None:
+    root = Path(__file__).parents[2]
+    points = [f"{name}-{n + 1}" for name, count in (("S0", 22), ("S4", 8), ("X", 6)) for n in range(count)]
+    assert sorted(point for one in CHECKS for point in one.points) == sorted(points)
+    files = (root / "src/pillarbox/doctor/checks").glob("[a-z]*.py")
+    assert {one.stem.replace("_", "-") for one in files} == {one.name for one in CHECKS}
+    sections = re.findall(r"^### (.+)\n\n\*\*(.+?):", (root / "docs/doctor.md").read_text(encoding="utf-8"), re.M)
+    assert sections == [(one.name, ", ".join(one.points)) for one in CHECKS]
+
+
+def test_the_worst_is_printed_last_with_evidence_fix_and_reason(inline: Inline, shop: Shop) -> None:
+    done = inline.run("doctor", env=shop.env)
+    assert done.code == 1
+    assert all(f" {one.name}: " in done.out for one in CHECKS)
+    assert re.search(r"FAIL .*\n +found  no relay is alive\n +fix  pillarbox relay\n +why  \w", done.out)
+    assert done.out.rindex("not visible  ") < done.out.index("FAIL")
+
+
+@pytest.mark.parametrize(("name", "value"), [("JITTER", "false"), ("BASE", "60"), ("MAX_ATTEMPTS", "30000")])
+def test_a_warning_has_its_own_exit_code(inline: Inline, shop: Shop, name: str, value: str) -> None:
+    assert inline.run("doctor", "--only", "retry", env=shop.env).code == 0
+    assert inline.run("doctor", "--only", "s4-6", env=shop.env | {f"PILLARBOX_RELAY__RETRY__{name}": value}).code == 7
+
+
+def test_a_lab_run_counts_unless_it_is_old_or_surprised(inline: Inline, shop: Shop, tmp_path: Path) -> None:
+    run = sample_run()
+    for started, cell, code in ((time.time(), ghosts(), 0), (0.0, ghosts(), 7), (time.time(), surprise(), 7)):
+        save_run(
+            tmp_path / "lab", replace(run, facts=replace(run.facts, started=started), cells=(cell,), complete=True)
+        )
+        assert inline.run("doctor", "--only", "S0-4", "--lab-report", "lab", env=shop.env).code == code
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "code"),
+    [
+        ("--only", "S0-23", 3),
+        ("--role", "king=me", 3),
+        ("--role", "writer", 2),
+        ("--binlog-from", "binlog.1", 3),
+        ("--prometheus", "file:///etc/passwd", 3),
+        ("--lab-report", "nowhere", 3),
+        ("--broker", "pigeon://roof", 3),
+        ("--inbox", "no url", 3),
+        ("--deadline", "nan", 2),
+    ],
+)
+def test_bad_input_is_refused(inline: Inline, shop: Shop, option: str, value: str, code: int) -> None:
+    done = inline.run("doctor", option, value, env=shop.env).says()
+    assert (done.code, done.out) == (code, "")
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "mysql"])
+def test_a_database_that_is_away_is_named_once_and_nothing_passes(inline: Inline, scheme: str) -> None:
+    done = inline.run("doctor", "--database", f"{scheme}://shop:s3cret@127.0.0.1:1/shop").says()
+    assert (done.code, done.out.count("PB-004"), "s3cret" in done.out) == (4, 1, False)
+    assert re.search(r" 0 pass.*The report is partial", done.out)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("database", "broker"), [("postgresql", "kafka://{}"), ("mysql", "amqp://h?management=http://{}")]
+)
+def test_servers_that_listen_and_never_answer_are_waited_for_once(inline: Inline, database: str, broker: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        there = f"127.0.0.1:{silent.getsockname()[1]}"
+        urls = ("--database", f"{database}://a@{there}/b", "--broker", broker.format(there))
+        done = inline.run("doctor", *urls, "--destination", "orders", "--json")
+    assert [one["code"] for one in done.json["unanswered"]] == ["PB-004", "PB-005"]  # and no PB-075
+
+
+def test_an_older_schema_leaves_what_needs_none_of_its_tables(inline: Inline, shop: Shop) -> None:
+    shop.execute("UPDATE outbox_meta SET schema_version = 2")
+    done = inline.run("doctor", "--json", env=shop.env)
+    assert (done.code, [one["code"] for one in done.json["unanswered"]]) == (5, ["PB-007"])
+    assert (verdicts(done.json)["relays"], verdicts(done.json)["unique-mark"]) == ("not visible", "pass")
+
+
+def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
+    assert inline.run("doctor", "--database", "sqlite:///typo.db").code == 5
+    assert not (tmp_path / "typo.db").exists()
+
+
+@pytest.mark.parametrize(
+    ("option", "code"), [("--deadline=1e-9", "PB-075"), ("--prometheus=http://127.0.0.1:1", "PB-076")]
+)
+def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, option: str, code: str) -> None:
+    done = inline.run("doctor", "--only", "backlog", option, "--json", env=shop.env)
+    assert (done.code, done.json["unanswered"][0]["code"], verdicts(done.json)) == (4, code, {"backlog": "not visible"})

@@ -1,0 +1,102 @@
+"""Settings of a whole server, on servers of the tests' own."""
+
+import struct
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+from pymysql.constants import COMMAND
+from services.apt import unpack
+
+from pillarbox.store.doctor import binlog
+from services.place import Place, port_is_free
+from services.postgres import BINARIES
+from tests.acceptance.processes import COMMAND as PILLARBOX
+from tests.own_mysql import own_mysql
+from tests.own_postgres import OPTIONS, own_postgres
+
+from .patient import Patient, on
+
+pytestmark = pytest.mark.services
+
+
+@contextmanager
+def running(*command: object) -> Iterator[None]:
+    with subprocess.Popen([*map(str, command)], stderr=subprocess.DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def test_a_postgres_that_can_lose_commits_is_found_and_cured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(OPTIONS, "fsync")  # a command line's word cannot be altered
+    with own_postgres() as server:
+        patient = Patient(server.url)
+        patient.turns("durable-commits", "fail", "ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()", within=30)
+        patient.turns("durable-commits", "fail", "CREATE USER shop", "ALTER USER shop SET synchronous_commit = off")
+        patient.turns("durable-commits", "fail", "ALTER DATABASE postgres SET synchronous_commit = off")
+        patient.turns("durable-commits", "fail", "ALTER TABLE outbox_ready SET UNLOGGED")
+        patient.has("connections", "pass")
+        patient.has("replicas", "pass", "no replica")
+        with running(
+            BINARIES / "pg_receivewal", "--synchronous", "-D", tmp_path, "-d", server.url.replace("+psycopg", "")
+        ):
+            patient.cure(patient.has("replicas", "warn", "async", within=30))
+            patient.has("replicas", "pass", "commits wait", within=30)
+        patient.engine.dispose()
+
+
+def test_a_mysql_that_is_set_wrongly_is_found_and_cured(monkeypatch: pytest.MonkeyPatch) -> None:
+    with own_mysql() as server, ExitStack() as held:
+        patient = Patient(server.url)
+        held.callback(patient.engine.dispose)
+        since = patient.from_now()
+        patient.order(0, apart=True)
+        patient.order(*range(1, 100))
+        patient.has("one-transaction", "warn", "99 transactions")
+        monkeypatch.setattr(binlog, "_TAIL", 20_000)
+        monkeypatch.setattr(binlog, "_STEP", 50)
+        patient.has("one-transaction", "pass")  # of a long file, only the end
+        patient.execute("FLUSH BINARY LOGS")
+        patient.order(100)
+        patient.has("one-transaction", "warn", "100 transactions", **since)
+        patient.has("one-transaction", "not visible", binlog_from="nothing.000001:4")
+
+        patient.cure(patient.has("durable-commits", "fail", "innodb_flush_log_at_trx_commit = 2"))
+        patient.turns("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
+        patient.turns("auto-increment", "warn", "SET GLOBAL auto_increment_increment = 2")
+        reader, *_ = [held.enter_context(patient.engine.connect()) for _ in range(10)]
+        patient.turns("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
+
+        patient.has("replicas", "pass", "no replica")
+        end = binlog.end(reader)
+        reader.exec_driver_sql("SET @source_binlog_checksum = @@binlog_checksum")
+        request = struct.pack("<IHI", end.offset, 0, 99) + end.file.encode()
+        reader.connection.driver_connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)
+        held.callback(reader.invalidate)
+        patient.has("replicas", "warn", "pillarbox@", within=30)
+
+
+@pytest.mark.long
+@on("sqlite")
+def test_prometheus_needs_the_alerts_and_their_samples(patient: Patient, tmp_path: Path) -> None:
+    program = unpack(Place.of_checkout(), ["prometheus"], "prometheus") / "usr" / "bin" / "prometheus"
+    own, relay = [f"127.0.0.1:{port}" for port in range(25_400, 25_500) if port_is_free(port)][:2]
+    file, there = tmp_path / "prometheus.yml", {"prometheus": f"http://{own}", "within": 60}
+    command = (program, f"--config.file={file}", f"--storage.tsdb.path={tmp_path}/data", f"--web.listen-address={own}")
+    file.write_text(
+        f"scrape_configs: [{{job_name: a, scrape_interval: 3s, static_configs: [{{targets: ['{relay}']}}]}}]"
+    )
+    with running(*command):
+        patient.has("backlog", "warn", "no alert", **there)
+    file.write_text(f"{file.read_text()}\nrule_files: [{Path(__file__).parents[3] / 'deploy' / 'alerts.yaml'}]")
+    with running(*command):
+        patient.has("backlog", "warn", "no fresh sample", **there)
+        with running(
+            *PILLARBOX, "relay", "--database", patient.url, "--broker", f"embedded:///{tmp_path}/log", "--http", relay
+        ):
+            patient.has("backlog", "pass", **there)
+            patient.has("dead-letters", "pass", **there)
