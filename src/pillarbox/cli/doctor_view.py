@@ -60,7 +60,7 @@ def _result(result: Result, evidence: list[Evidence]) -> Iterator[Text]:
         if result.verdict in _WELL:
             yield _line("", f"  {one.text}")
         else:
-            yield _line("fine" if one.verdict in _WELL else "found" if one.verdict in _BAD else "because", one.text)
+            yield _line("fine" if one.verdict in _WELL else "found" if one.verdict in _BAD else "unknown", one.text)
         for number, command in enumerate(one.fix.splitlines()):
             yield _line("" if number else "fix" if one.verdict in _BAD else "to see it", command)
     if bad:

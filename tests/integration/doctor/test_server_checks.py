@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from pymysql.constants import COMMAND
-from services.apt import unpack
 
 from pillarbox.store.doctor import binlog
+from services.apt import unpack
 from services.place import Place, port_is_free
 from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
