@@ -1,6 +1,7 @@
 """The list of servers: a new one is a file beside this one and a line here."""
 
 from services.kafka import Kafka
+from services.mosquitto import Mosquitto
 from services.mysql import mariadb, mariadb102, mysql9, mysql57
 from services.mysqldb import MySQLdb
 from services.nats import Nats
@@ -23,6 +24,7 @@ def servers(place: Place) -> list[Server]:
         mariadb102(place),
         Postgres(place),
         Nats(place),
+        Mosquitto(place),
         MySQLdb(place),
         PgBouncer(place),
     ]

@@ -26,12 +26,14 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from pika.exceptions import AMQPError
 from sqlalchemy import URL, make_url
 
+from services import mosquitto
+
 ENV_FILE = Path(__file__).resolve().parent.parent / ".services" / "env"
 PREFIX = "PILLARBOX_TEST_"
 DATABASES = ("postgres", "mysql", "mysql57", "mariadb", "mariadb102")
 BROKERS = ("kafka", "rabbitmq")
 RABBITMQS = ("rabbitmq", "rabbitmq4")
-SERVERS = (*DATABASES, *BROKERS, "rabbitmq4", "nats")
+SERVERS = (*DATABASES, *BROKERS, "rabbitmq4", "nats", "mosquitto")
 
 
 def read_settings() -> dict[str, str]:
@@ -153,11 +155,19 @@ def _version(name: str, url: str) -> str:
         return _rabbitmq_version(url)
     if name == "nats":
         return _nats_version(url)
+    if name == "mosquitto":
+        return _mqtt_version(make_url(url))
     with _connect(make_url(url)) as connection, connection.cursor() as cursor:
         cursor.execute("SHOW server_version" if name == "postgres" else "SELECT version()")
         row = cursor.fetchone()
         assert row is not None
         return str(row[0])
+
+
+def _mqtt_version(url: URL) -> str:
+    if not mosquitto.answers(url.host or "", url.port or 1883):
+        raise ConnectionError("no MQTT 5 client is accepted")
+    return "MQTT 5"
 
 
 def _nats_version(url: str) -> str:

@@ -149,6 +149,12 @@ def nats_url(request: pytest.FixtureRequest) -> str:
     return _need(request, "nats").url
 
 
+@pytest.fixture
+def mosquitto_url(request: pytest.FixtureRequest) -> str:
+    """`mqtt://host:port`. It is shared: begin topics with a name of your own."""
+    return _need(request, "mosquitto").url
+
+
 @pytest.fixture(params=BROKERS)
 def broker_name(request: pytest.FixtureRequest) -> str:
     return str(request.param)
