@@ -8,13 +8,17 @@ import threading
 import time
 from pathlib import Path
 
-from .backlog import Watch, plot
+from examples.harness.backlog import Watch, waiting
+from examples.harness.processes import Processes, free_port, listens
+from examples.harness.report import print_account
+from services.process import wait_until
+
 from .balance import Balance, balance, undecided
 from .customers import Answers, send, wishes
 from .environment import make_environment
-from .processes import Processes
 
 SETTLE_SECONDS = 60.0
+WAITING = "events waiting in the outboxes"
 
 
 def main() -> int:
@@ -30,13 +34,18 @@ def main() -> int:
     wanted = list(wishes(options.orders, short=options.short, refused=options.refused))
     folder = Path(options.out or tempfile.mkdtemp(prefix="pillarbox-orders-"))
     folder.mkdir(parents=True, exist_ok=True)
-    with Processes(folder) as processes, Watch(orders.engine, stock.engine) as watch:
-        processes.wait_until_up()
+    port = free_port()
+    gauges = {
+        WAITING: lambda: waiting(orders.engine) + waiting(stock.engine),
+        "orders without an answer": lambda: undecided(orders.engine),
+    }
+    with Processes(_commands(port), folder) as processes, Watch(gauges) as watch:
+        wait_until(lambda: listens(port), 60, "the order service", log=folder / "orders.log")
         begun = watch.seconds
         done = threading.Event()
         striker = threading.Thread(target=_strike, args=(processes, watch, done, options.kills, options.kill_every))
         striker.start()
-        answers = send(processes.port, wanted, customers=8, per_second=options.rate)
+        answers = send(port, wanted, customers=8, per_second=options.rate)
         sent_after = watch.seconds - begun
         done.set()
         striker.join()
@@ -45,10 +54,20 @@ def main() -> int:
             time.sleep(0.05)
         drained_after = watch.seconds - begun - sent_after
     found = balance(orders.engine, stock.engine, pieces)
-    (folder / "backlog.svg").write_text(plot(watch.samples, watch.kills))
+    (folder / "backlog.svg").write_text(watch.plot())
     kills = {name: sum(one == name for _, one in watch.kills) for name in processes.services}
-    _tell(found, answers, kills, watch.peak.waiting, sent_after, drained_after, folder)
+    _tell(found, answers, kills, watch.peak(WAITING), sent_after, drained_after, folder)
     return 0 if found.holds else 1
+
+
+def _commands(port: int) -> dict[str, list[str]]:
+    """What a person would type, by service."""
+    uvicorn = ["uvicorn", "examples.orders.orders:app", "--port", str(port), "--log-level", "warning"]
+    return {
+        "orders": [sys.executable, "-m", *uvicorn, "--timeout-graceful-shutdown", "10"],
+        "decisions": [sys.executable, "-m", "pillarbox", "consume", "examples.orders.orders:consumer"],
+        "stock": [sys.executable, "-m", "examples.orders.stock"],
+    }
 
 
 def _options() -> argparse.Namespace:
@@ -92,10 +111,7 @@ def _tell(
         "all orders sent after, s": round(sent, 1),
         "all decided after, s more": round(drained, 1),
     }
-    width = max(map(len, rows))
-    for name, value in rows.items():
-        sys.stdout.write(f"{name:{width}}  {value:>8}\n")
-    sys.stdout.write(f"\n{folder}/backlog.svg shows the backlog; the services' logs are beside it.\n")
+    print_account("orders", {"stock": found.account}, kills, rows, folder)
 
 
 if __name__ == "__main__":

@@ -4,13 +4,15 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, Engine, text
 
+from pillarbox.demo.tally import Tally, tally
+
 
 class Balance(NamedTuple):
     """Counts of orders. All of ``ghosts``, ``lost``, ``twice`` and ``wrong`` must be 0.
 
     ``ghosts``: the stock service heard of an order that does not exist. ``lost``: an order whose fate is not known when
     all is drained. ``twice``: reserved more than once. ``wrong``: confirmed without goods, cancelled with goods, or
-    pieces that are neither on the shelf nor reserved.
+    pieces that are neither on the shelf nor reserved. ``account``: the stock service's answers, by event id.
     """
 
     orders: int
@@ -20,11 +22,12 @@ class Balance(NamedTuple):
     lost: int
     twice: int
     wrong: int
+    account: Tally
 
     @property
     def holds(self) -> bool:
         """Whether nothing is amiss."""
-        return not (self.ghosts or self.lost or self.twice or self.wrong)
+        return self.account.balanced and not (self.ghosts or self.lost or self.twice or self.wrong)
 
 
 def undecided(orders: Engine) -> int:
@@ -37,14 +40,16 @@ def balance(orders: Engine, stock: Engine, pieces: int) -> Balance:
     """Compare both databases; ``pieces``: how many there were on all shelves at the beginning."""
     with orders.connect() as ours:
         states = _pairs(ours, "SELECT number, state FROM orders")
-        events = _pairs(ours, "SELECT event_id, aggregate_id FROM outbox_event")
+        events = _pairs(ours, "SELECT aggregate_id, event_id FROM outbox_event")
     with stock.connect() as theirs:
-        heard = set(theirs.execute(text("SELECT event_id FROM inbox_event WHERE consumer = 'stock'")).scalars())
+        heard = list(theirs.execute(text("SELECT event_id FROM inbox_event WHERE consumer = 'stock'")).scalars())
         reserved = list(theirs.execute(text("SELECT number FROM reservations")).scalars())
+        answered = list(theirs.execute(text("SELECT aggregate_id FROM outbox_event")).scalars())
         on_shelves = _number(theirs, "SELECT SUM(free) FROM shelves")
-    told = {events.get(event_id) for event_id in heard}
+    placed, applied = ([events.get(number, number) for number in numbers] for numbers in (states, answered))
+    account = tally(placed, len(events), heard, applied, None)
     with_goods = set(reserved)
-    ghosts = len([number for number in told if number not in states]) + len(with_goods - states.keys())
+    ghosts = account.ghosts + len(with_goods - states.keys())
     amiss = [n for n, state in states.items() if state != "placed" and (state == "confirmed") != (n in with_goods)]
     return Balance(
         orders=len(states),
@@ -54,6 +59,7 @@ def balance(orders: Engine, stock: Engine, pieces: int) -> Balance:
         lost=_count(states, "placed"),
         twice=len(reserved) - len(with_goods),
         wrong=len(amiss) + abs(pieces - on_shelves - len(reserved)),
+        account=account,
     )
 
 

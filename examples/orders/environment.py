@@ -5,8 +5,9 @@ import urllib.error
 import urllib.request
 from base64 import b64encode
 
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import make_url
 
+from examples.harness.databases import fresh_database
 from services import control
 
 NAME = "pillarbox_example"
@@ -25,18 +26,6 @@ def make_environment() -> None:
         broker, management = servers["PILLARBOX_TEST_RABBITMQ"], servers["PILLARBOX_TEST_RABBITMQ_MANAGEMENT"]
         fresh_virtual_host(management)
         os.environ["ORDERS_BROKER"] = broker.removesuffix("%2F") + NAME
-
-
-def fresh_database(server: str, name: str) -> str:
-    """An empty database of this name beside the one that the URL names; returns its URL."""
-    url = make_url(server)
-    engine = create_engine(url, isolation_level="AUTOCOMMIT")
-    with engine.connect() as connection:
-        force = " WITH (FORCE)" if url.get_backend_name() == "postgresql" else ""
-        connection.execute(text(f"DROP DATABASE IF EXISTS {name}{force}"))
-        connection.execute(text(f"CREATE DATABASE {name}"))
-    engine.dispose()
-    return url.set(database=name).render_as_string(hide_password=False)
 
 
 def fresh_virtual_host(management: str) -> None:

@@ -30,7 +30,8 @@ def run(options: DemoOptions) -> int:
     with _ended_by_signals(), live(screen) as show:
         for way in options.ways:
             tallies[way], kills[way] = run_way(way, options, show)
-    report(screen, tallies, kills)
+    killed = {TITLES[way]: sum(kills[way].values()) for way in kills}
+    report(screen, {TITLES[way]: tallies[way] for way in tallies}, killed)
     if options.json:
         result = {way: {**tallies[way].as_dict(), "kills": kills[way]} for way in tallies}
         json.dump({"ways": result, "titles": dict(TITLES)}, sys.stdout, indent=2)

@@ -57,21 +57,23 @@ def _progress(rows: Mapping[Way, Glance]) -> Table:
     return table
 
 
-def report(console: Console, tallies: Mapping[Way, Tally], kills: Mapping[Way, Mapping[str, int]]) -> None:
-    """The two tables: what there is, and what is wrong with it."""
+def report(
+    console: Console, tallies: Mapping[str, Tally], kills: Mapping[str, int], *, by: str = "way", of: str = "orders"
+) -> None:
+    """The two tables: what there is, and what is wrong with it. ``by`` names the rows, ``of`` what was counted."""
     counts = Table(title="By event id", title_justify="left")
     faults = Table(title="What went wrong", title_justify="left")
     for table in (counts, faults):
-        table.add_column("way")
-    for column in ("orders", "events", "published", "applied", "processes killed"):
+        table.add_column(by)
+    for column in (of, "events", "published", "applied", "processes killed"):
         counts.add_column(column, justify="right")
     for column in ("ghosts", "losses", "duplicates delivered", "applied twice"):
         faults.add_column(column, justify="right")
-    for way, b in tallies.items():
-        killed = str(sum(kills[way].values()))
-        counts.add_row(TITLES[way], str(b.orders), str(b.events or "-"), str(b.published), str(b.applied), killed)
-        bad = [_mark(n) for n in (b.ghosts, b.losses)]
-        faults.add_row(TITLES[way], *bad, str(b.duplicates_delivered), _mark(b.applied_twice))
+    for title, b in tallies.items():
+        killed = str(kills.get(title, "-"))
+        counts.add_row(title, str(b.orders), str(b.events or "-"), str(b.published), str(b.applied), killed)
+        again = "-" if b.duplicates_delivered is None else str(b.duplicates_delivered)
+        faults.add_row(title, _mark(b.ghosts), _mark(b.losses), again, _mark(b.applied_twice))
     console.print(counts)
     console.print(faults)
 

@@ -12,7 +12,8 @@ class Tally:
     """What one way came to.
 
     A ghost is an event that the broker or the stock service has, without an order. A loss is an order whose event never
-    arrived. ``duplicates_delivered`` counts what the consumer was handed again; ``applied_twice`` what it did again.
+    arrived. ``duplicates_delivered`` counts what the consumer was handed again (None: nobody counted);
+    ``applied_twice`` what it did again.
     """
 
     orders: int
@@ -21,7 +22,7 @@ class Tally:
     applied: int
     ghosts: int
     losses: int
-    duplicates_delivered: int
+    duplicates_delivered: int | None
     applied_twice: int
 
     @property
@@ -29,13 +30,13 @@ class Tally:
         """True when the promise holds."""
         return self.ghosts == 0 and self.losses == 0 and self.applied_twice == 0
 
-    def as_dict(self) -> dict[str, int]:
+    def as_dict(self) -> dict[str, int | None]:
         """By name, for JSON."""
         return asdict(self)
 
 
 def tally(
-    orders: Collection[str], events: int, published: Sequence[str], applied: Sequence[str], deliveries: int
+    orders: Collection[str], events: int, published: Sequence[str], applied: Sequence[str], deliveries: int | None
 ) -> Tally:
     """Compare event ids: of the orders in the database, in the broker, and of the stock movements that were made."""
     ordered, told, done = set(orders), set(published), Counter(applied)
@@ -46,6 +47,6 @@ def tally(
         applied=len(done),
         ghosts=len((told | set(done)) - ordered),
         losses=len(ordered - set(done)),
-        duplicates_delivered=max(0, deliveries - len(done)),
+        duplicates_delivered=None if deliveries is None else max(0, deliveries - len(done)),
         applied_twice=sum(1 for times in done.values() if times > 1),
     )

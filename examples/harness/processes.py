@@ -1,48 +1,52 @@
 """The services' processes, which come back whenever they die, as systemd or Kubernetes would bring them back."""
 
-import contextlib
 import os
+import random
 import signal
 import socket
 import subprocess
-import sys
 import threading
-import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self
+
+from services.place import port_is_free
 
 PAUSE_SECONDS = 0.5
 
 
 def free_port() -> int:
-    """A port that nobody listens on just now."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
+    """A port that is free just now, below those that an outgoing connection could take while its server is dead."""
+    return next(filter(port_is_free, random.sample(range(30_000, 32_768), 100)))
 
 
-def commands(port: int) -> dict[str, list[str]]:
-    """What a person would type, by service."""
-    uvicorn = ["uvicorn", "examples.orders.orders:app", "--port", str(port), "--log-level", "warning"]
-    return {
-        "orders": [sys.executable, "-m", *uvicorn, "--timeout-graceful-shutdown", "10"],
-        "decisions": [sys.executable, "-m", "pillarbox", "consume", "examples.orders.orders:consumer"],
-        "stock": [sys.executable, "-m", "examples.orders.stock"],
-    }
+def listens(port: int) -> bool:
+    """Whether a server accepts connections there."""
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 class Service:
     """One service's process, and the thread that starts it again. ``starts`` counts."""
 
-    def __init__(self, name: str, command: Sequence[str], log: Path) -> None:
+    def __init__(self, name: str, command: Sequence[str], log: Path, environment: Mapping[str, str]) -> None:
         self.name = name
         self.starts = 0
         self._command = list(command)
         self._log = log
+        self._environment = {**os.environ, **environment}
         self._process: subprocess.Popen[bytes] | None = None
         self._ending = threading.Event()
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._keep, name=f"keep-{name}", daemon=True)
+
+    @property
+    def pid(self) -> int | None:
+        """None while it is dead."""
+        process = self._process
+        return process.pid if process is not None and process.returncode is None else None
 
     def start(self) -> None:
         """Start it, and keep it running."""
@@ -69,35 +73,27 @@ class Service:
     def _keep(self) -> None:
         while not self._ending.is_set():
             with self._lock, self._log.open("ab") as log:
-                self._process = subprocess.Popen(self._command, stdout=log, stderr=log, env=dict(os.environ))
+                self._process = subprocess.Popen(self._command, stdout=log, stderr=log, env=self._environment)
                 self.starts += 1
             self._process.wait()
             self._ending.wait(PAUSE_SECONDS)
 
 
 class Processes:
-    """All processes, from entering the block to leaving it."""
+    """All processes, from entering the block to leaving it; each logs to a file of its name in ``folder``."""
 
-    def __init__(self, folder: Path) -> None:
-        self.port = free_port()
-        self.folder = folder
-        made = {name: Service(name, line, folder / f"{name}.log") for name, line in commands(self.port).items()}
-        self.services: Mapping[str, Service] = made
+    def __init__(
+        self, commands: Mapping[str, Sequence[str]], folder: Path, environment: Mapping[str, str] | None = None
+    ) -> None:
+        self.services: Mapping[str, Service] = {
+            name: Service(name, line, folder / f"{name}.log", environment or {}) for name, line in commands.items()
+        }
 
     def __enter__(self) -> Self:
         for service in self.services.values():
             service.start()
         return self
 
-    def wait_until_up(self, seconds: float = 60) -> None:
-        """Until the API answers; raises TimeoutError."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
-            with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), timeout=1):
-                return
-            time.sleep(0.1)
-        raise TimeoutError(f"the order service is not up after {seconds:g} s: see {self.folder}/orders.log")
-
     def __exit__(self, *_: object) -> None:
-        for service in self.services.values():
-            service.end()
+        with ThreadPoolExecutor(len(self.services)) as pool:
+            list(pool.map(Service.end, self.services.values()))

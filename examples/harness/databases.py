@@ -1,0 +1,21 @@
+"""Databases for one run of an example."""
+
+from sqlalchemy import NullPool, create_engine, make_url, text
+
+
+def fresh_database(server: str, name: str) -> str:
+    """An empty database of this name beside the one that the URL names; returns its URL."""
+    drop_database(server, name)
+    _execute(server, f"CREATE DATABASE {name}")
+    return make_url(server).set(database=name).render_as_string(hide_password=False)
+
+
+def drop_database(server: str, name: str) -> None:
+    """Drop it, if it is there."""
+    force = " WITH (FORCE)" if make_url(server).get_backend_name() == "postgresql" else ""
+    _execute(server, f"DROP DATABASE IF EXISTS {name}{force}")
+
+
+def _execute(server: str, sql: str) -> None:
+    with create_engine(server, isolation_level="AUTOCOMMIT", poolclass=NullPool).connect() as connection:
+        connection.execute(text(sql))
