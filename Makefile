@@ -1,6 +1,6 @@
 # `make help` lists the targets. PYTHON=/path/to/python picks the interpreter, ARGS="..." goes to pytest or to the bench.
 .DEFAULT_GOAL := help
-.PHONY: help demo example test check services services-down bench long lock venv clean
+.PHONY: help demo example alarms telemetry test check services services-down bench long lock venv clean
 VENV := .venv
 PY := $(VENV)/bin/python
 
@@ -15,6 +15,12 @@ test: $(VENV)/.dev  ## every test; starts the real servers it can, and stops tho
 
 example: $(VENV)/.dev  ## orders and stock: two services under load and kill -9, and the balance
 	@$(PY) -m services run mysql postgres rabbitmq -- $(PY) -m examples.orders $(ARGS)
+
+alarms: $(VENV)/.dev  ## devices, alarms and three consumers, live in a browser; ARGS=--kill kills them at random
+	@$(PY) -m services run mysql kafka mosquitto -- $(PY) -m examples.alarms $(ARGS)
+
+telemetry: $(VENV)/.dev  ## readings past the outbox and through it; rewrites the figures of docs/telemetry.md
+	@$(PY) -m services run mysql kafka mosquitto -- $(PY) -m examples.alarms.experiment.telemetry $(ARGS)
 
 check: $(VENV)/.dev  ## lint, format, types and layers, in seconds; needs no server
 	@$(VENV)/bin/ruff check .

@@ -1,0 +1,67 @@
+"""What the installation has used up so far, by the counters of MySQL and of the kernel."""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from services.place import Place
+from services.registry import servers
+
+from .system import System
+
+SIMULATED = ("devices", "sms")
+ROWS_WRITTEN = (
+    "SELECT SUM(count_write) FROM performance_schema.table_io_waits_summary_by_table WHERE object_schema = DATABASE()"
+)
+
+
+class Costs(NamedTuple):
+    """Counters. Log bytes and the servers' CPU seconds include whoever else uses those servers."""
+
+    sent: float
+    handled: float
+    rows: float
+    binlog: float
+    redo: float
+    python_cpu: float
+    server_cpu: float
+
+    def since(self, before: "Costs") -> "Costs":
+        """What came on top."""
+        return Costs(*(now - then for now, then in zip(self, before, strict=True)))
+
+
+def sent(system: System) -> int:
+    """Readings that devices have sent."""
+    return int(system.world("SELECT readings FROM counters")[0][0])
+
+
+def handled(system: System) -> int:
+    """Readings that the recorder has stored or rejected; not by COUNT(*), whose cost would be measured, too."""
+    rejected = system.number("SELECT SUM(times) FROM rejections WHERE reason LIKE '%reading%'")
+    return rejected + system.number(f"{ROWS_WRITTEN} AND object_name = 'readings'")
+
+
+def costs(system: System) -> Costs:
+    """Now. The servers' CPU time is NaN unless this checkout has started them."""
+    used = [one for one in servers(Place.of_checkout()) if one.name in ("mysql", "kafka", "mosquitto")]
+    return Costs(
+        sent=sent(system),
+        handled=handled(system),
+        rows=system.number(ROWS_WRITTEN),
+        binlog=sum(row[1] for row in system.rows("SHOW BINARY LOGS")),
+        redo=int(system.rows("SHOW GLOBAL STATUS LIKE 'Innodb_os_log_written'")[0][1]),
+        python_cpu=_cpu(one.pid for name, one in system.processes.items() if name not in SIMULATED),
+        server_cpu=_cpu(part.pid() for one in used for part in one.parts().values()),
+    )
+
+
+def _cpu(pids: Iterable[int | None]) -> float:
+    """User and system seconds: fields 14 and 15 of proc_pid_stat(5)."""
+    ticks = 0
+    for pid in pids:
+        if pid is None:
+            return float("nan")
+        ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
+    return ticks / os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,30 @@
+"""What not to do: a bridge that sends readings through the alarms' outbox, to the same topic and the same recorder.
+
+It is given every advantage: up to a thousand readings to a transaction, no ordering key, no inbox at the other end.
+"""
+
+import time
+
+from pillarbox import Event, Outbox
+
+from .. import settings
+from ..bridge import LINGER_SECONDS
+from ..mqtt import Mqtt
+
+BATCH = 1_000
+
+
+def main() -> None:
+    """Run until killed."""
+    engine, mqtt = settings.engine(), Mqtt(settings.named("detour"))
+    outbox = Outbox(bind=engine, routes={"reading": settings.named("readings")})
+    while True:
+        if messages := mqtt.receive(BATCH):
+            with engine.begin() as connection:
+                outbox.add_all(connection, [Event(bytes(one.payload), type="reading") for one in messages])
+        if len(messages) < BATCH:
+            time.sleep(LINGER_SECONDS)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,93 @@
+"""The live picture: one page, the state that it asks for every second, and its buttons. For this machine only."""
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import uvicorn
+from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException
+from fastapi.middleware.trustedhost import TrustedHostMiddleware
+from fastapi.responses import FileResponse
+
+from examples.harness.backlog import Watch
+from examples.harness.processes import free_port
+from services.process import wait_until
+
+from .progress import Stage, latency, stages, unnotified
+from .system import System
+
+LATEST = """
+SELECT device, id, id IN (SELECT id FROM notified)
+FROM (SELECT device, id, hot, max(number) FROM reports GROUP BY device), controls WHERE hot AND device < devices
+"""
+
+
+def state(system: System, watch: Watch) -> dict[str, Any]:
+    """All that the page shows."""
+    ((devices, twice),) = system.world("SELECT devices, twice FROM controls")
+    ((readings, repeats),) = system.world("SELECT readings, repeats FROM counters")
+    recent = "SELECT COUNT(*) / 5 FROM readings WHERE at BETWEEN UNIX_TIMESTAMP() - 12 AND UNIX_TIMESTAMP() - 7"
+    progress = stages(system) | {"bridge": Stage(readings, 0), "recorder": Stage(system.number(recent), 0)}
+    escalated = {key for (key,) in system.rows("SELECT alarm FROM decisions WHERE escalated")}
+    return {
+        "devices": devices,
+        "hot": {
+            device: "escalated" if key in escalated else "notified" if notified else "pending"
+            for device, key, notified in system.world(LATEST)
+        },
+        "processes": {
+            name: {**progress[name]._asdict(), "up": one.pid is not None, "restarts": one.starts - 1}
+            for name, one in system.processes.items()
+        },
+        "latency": latency(system, time.time() - 30)._asdict(),
+        "unnotified": unnotified(system),
+        "repeats": repeats,
+        "notified_twice": system.world("SELECT count(*) - count(DISTINCT id) FROM notified")[0][0],
+        "twice": bool(twice),
+        "texts": [tuple(row) for row in system.world("SELECT at, text FROM texts ORDER BY number DESC LIMIT 4")],
+        "rejections": [tuple(row) for row in system.rows("SELECT reason, times, latest FROM rejections")],
+        "plot": watch.plot(last=90),
+    }
+
+
+def _from_our_page(x_alarms: Annotated[str, Header()]) -> None:
+    """Another site's page cannot send a header of its own to us, so it cannot press a button."""
+
+
+def _app(system: System, watch: Watch) -> FastAPI:
+    app, buttons = FastAPI(openapi_url=None), APIRouter(dependencies=[Depends(_from_our_page)])
+    app.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1", "localhost"])
+    app.get("/")(lambda: FileResponse(Path(__file__).with_suffix(".html")))
+    app.get("/state")(lambda: state(system, watch))
+
+    @buttons.post("/kill/{name}")
+    def kill(name: str) -> None:
+        if name not in system.processes:
+            raise HTTPException(404, f"no such process; there are {', '.join(system.processes)}")
+        if system.kill(name):
+            watch.note_kill(name)
+
+    @buttons.post("/switch/{control}")
+    def switch(control: Literal["twice", "storm"], on: bool = True) -> None:
+        system.steer(**{str(control): on})
+
+    app.include_router(buttons)
+    return app
+
+
+@contextmanager
+def served(system: System, watch: Watch, port: int | None = None) -> Iterator[str]:
+    """Serve it inside the block; gives its URL."""
+    port = port or free_port()
+    server = uvicorn.Server(uvicorn.Config(_app(system, watch), port=port, log_config=None, ws="none"))
+    thread = threading.Thread(target=server.run, name="picture", daemon=True)
+    thread.start()
+    try:
+        wait_until(lambda: server.started, 30, f"the picture on port {port}", still=thread.is_alive)
+        yield f"http://127.0.0.1:{port}"
+    finally:
+        server.should_exit = True
+        thread.join(10)

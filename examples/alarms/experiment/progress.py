@@ -1,0 +1,88 @@
+"""How far each stage has come, and how long alarms take."""
+
+import math
+import time
+from typing import NamedTuple
+
+from examples.harness.backlog import waiting
+
+from .system import System, within
+
+ACCEPTED = "coalesce(answer, 'stored') = 'stored'"
+
+
+class Stage(NamedTuple):
+    """What a process has done, and what is on its way to it."""
+
+    done: int
+    waiting: int
+
+
+class Latency(NamedTuple):
+    """From the reading on the device to the text at the gateway, in milliseconds."""
+
+    samples: int
+    p50: int
+    p99: int
+
+
+def stages(system: System) -> dict[str, Stage]:
+    """By process. Earlier stages are read first, so when devices are quiet, "nothing waits" is final."""
+    ((reports, unanswered),) = system.world("SELECT count(*), count(*) - count(answer) FROM reports")
+    ((alarms, raised),) = system.rows("SELECT COUNT(*), COUNT(NULLIF(state, 'recovered')) FROM alarms")
+    unsent = waiting(system.engine)
+    ((decided, escalated),) = system.rows("SELECT COUNT(*), COUNT(NULLIF(escalated, 0)) FROM decisions")
+    counted = system.number("SELECT SUM(times) FROM totals")
+    requested = system.number("SELECT COUNT(*) FROM sms_outbox_event")
+    ((notified, texts),) = system.world("SELECT count(*), count(DISTINCT key) FROM notified")
+    return {
+        "devices": Stage(reports, 0),
+        "service": Stage(alarms, unanswered),
+        "relay": Stage(max(0, alarms - unsent), unsent),
+        "rules": Stage(decided, max(0, raised - decided)),
+        "statistics": Stage(counted, max(0, alarms - counted)),
+        "notification": Stage(notified, max(0, alarms + escalated - notified)),
+        "sms": Stage(texts, max(0, requested - texts)),
+    }
+
+
+def unnotified(system: System) -> int:
+    """Reports that were not rejected and have not reached the phone."""
+    sql = f"SELECT count(*) FROM reports WHERE {ACCEPTED} AND id NOT IN (SELECT id FROM notified)"
+    return int(system.world(sql)[0][0])
+
+
+def latency(system: System, since: float = 0, until: float = math.inf) -> Latency:
+    """Of reports made between two Unix times. One that is still on its way counts with its age."""
+    found = system.world(
+        "SELECT 1000 * (coalesce(notified.at, ?) - reports.at) FROM reports LEFT JOIN notified USING (id)"
+        f" WHERE {ACCEPTED} AND reports.at BETWEEN ? AND ? ORDER BY 1",
+        *(time.time(), since, until),
+    )
+    p50, p99 = (round(found[math.ceil(share * len(found)) - 1][0]) if found else 0 for share in (0.5, 0.99))
+    return Latency(len(found), p50, p99)
+
+
+def warm_up(system: System, seconds: float = 90) -> None:
+    """Send a trickle until it has come through every stage; raises TimeoutError."""
+
+    def idle() -> list[str]:
+        recorder = [] if system.rows("SELECT 1 FROM readings LIMIT 1") else ["recorder"]
+        return [name for name, stage in stages(system).items() if not stage.done] + recorder
+
+    system.steer(alarms=2, readings=20)
+    if not within(seconds, lambda: not idle()):
+        raise TimeoutError(
+            f"Nothing came through {', '.join(idle())} in {seconds:g} s: see the logs in {system.folder}"
+        )
+
+
+def drain(system: System, seconds: float = 120) -> bool:
+    """Let devices measure nothing new, and wait until no alarm is on its way; False if time ran out."""
+
+    def drained() -> bool:
+        ((quiet,),) = system.world("SELECT quiet FROM counters")
+        return bool(quiet) and not any(stage.waiting for stage in stages(system).values())
+
+    system.steer(quiet=True)
+    return within(seconds, drained)

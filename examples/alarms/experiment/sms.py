@@ -1,0 +1,45 @@
+"""An SMS gateway as providers have them: one text for each idempotency key. It knows nothing of alarms."""
+
+import sqlite3
+import time
+from contextlib import closing
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from urllib.parse import urlsplit
+
+import msgspec
+
+from .. import settings
+from ..events import SmsRequested
+from . import world
+
+
+def deliver(phone: sqlite3.Connection, key: str, body: bytes) -> HTTPStatus:
+    """Ring, unless the key is known. A known key with another body is the caller's mistake."""
+    sms, now = msgspec.json.decode(body, type=SmsRequested), time.time()
+    with phone:
+        ((calls, first),) = phone.execute(
+            "INSERT INTO texts (key, body, text, calls, at) VALUES (?, ?, ?, 1, ?)"
+            " ON CONFLICT (key) DO UPDATE SET calls = calls + 1 RETURNING calls, body",
+            (key, body, sms.text, now),
+        )
+        if calls > 1:
+            return HTTPStatus.OK if first == body else HTTPStatus.UNPROCESSABLE_ENTITY
+        phone.executemany("INSERT INTO notified (id, key, at) VALUES (?, ?, ?)", [(one, key, now) for one in sms.about])
+    return HTTPStatus.CREATED
+
+
+class Gateway(BaseHTTPRequestHandler):
+    """``POST /`` with the header ``Idempotency-Key``."""
+
+    timeout = 5
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        with closing(world.connect()) as phone:
+            self.send_response(deliver(phone, self.headers["Idempotency-Key"], body))
+        self.end_headers()
+
+
+if __name__ == "__main__":
+    HTTPServer(("127.0.0.1", urlsplit(settings.sms()).port or 80), Gateway).serve_forever()

@@ -1,0 +1,136 @@
+"""The whole installation for one run: a database and topics of its own, all processes, and the means to steer them."""
+
+import secrets
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+from confluent_kafka.admin import AdminClient
+from sqlalchemy import Engine, text
+
+import services
+from examples.harness.backlog import waiting
+from examples.harness.databases import drop_database, fresh_database
+from examples.harness.processes import Processes, Service, free_port
+
+from .. import settings
+from ..prepare import OUTBOXES, prepare_database, prepare_topics
+from . import world
+
+MODULES = {
+    "devices": "examples.alarms.experiment.fleet",
+    "service": "examples.alarms.service",
+    "relay": "examples.alarms.experiment.liar",
+    "notification": "examples.alarms.notification",
+    "rules": "examples.alarms.rules",
+    "statistics": "pillarbox consume examples.alarms.statistics:consumer",
+    "sms": "examples.alarms.experiment.sms",
+    "bridge": "examples.alarms.bridge",
+    "recorder": "examples.alarms.recorder",
+}
+"""What follows ``python -m``, by the name of the process."""
+
+
+@dataclass(frozen=True, slots=True)
+class Servers:
+    """URLs."""
+
+    mysql: str
+    kafka: str
+    mosquitto: str
+
+    @classmethod
+    def find(cls) -> Self:
+        """Those of this checkout, or of the environment; exits if one is missing."""
+        urls = services.urls()
+        try:
+            return cls(*(urls[f"PILLARBOX_TEST_{name}"] for name in ("MYSQL", "KAFKA", "MOSQUITTO")))
+        except KeyError as missing:
+            sys.exit(f"No server for {missing}. Start it: python -m services up mysql kafka mosquitto")
+
+
+@dataclass(frozen=True, slots=True)
+class System:
+    """A running installation."""
+
+    name: str
+    servers: Servers
+    engine: Engine
+    folder: Path
+    processes: Mapping[str, Service]
+
+    def rows(self, sql: str) -> list[Any]:
+        """Ask the services' database."""
+        with self.engine.connect() as connection:
+            return list(connection.execute(text(sql)))
+
+    def number(self, sql: str) -> int:
+        """Ask it for one number."""
+        return int(self.rows(sql)[0][0] or 0)
+
+    def world(self, sql: str, *values: object) -> list[Any]:
+        """Ask, or change, the world outside."""
+        with closing(world.connect(self.folder / f"{self.name}.db")) as connection, connection:
+            return connection.execute(sql, values).fetchall()
+
+    def steer(self, **controls: object) -> None:
+        """``alarms`` and ``readings`` a second, the readings' ``route``; ``twice``, ``storm``, ``quiet``."""
+        self.world(f"UPDATE controls SET {', '.join(f'{name} = ?' for name in controls)}", *controls.values())
+
+    def in_outboxes(self) -> int:
+        """Events that wait for a relay."""
+        return sum(waiting(self.engine, prefix) for prefix in OUTBOXES)
+
+    def kill(self, name: str) -> bool:
+        """kill -9, after which it comes back; False if it is dead just now."""
+        return self.processes[name].kill()
+
+
+@contextmanager
+def running(servers: Servers, folder: Path, devices: int, modules: Mapping[str, str] = MODULES) -> Iterator[System]:
+    """The devices are silent until steered. Database and topics are removed afterwards; the logs stay in ``folder``."""
+    name = f"alarms_{secrets.token_hex(4)}"
+    admin = AdminClient({**settings.kafka_config(servers.kafka), "log_level": 0})
+    folder.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as stack:
+        prepare_topics(admin, name)
+        stack.callback(_delete_topics, admin, name)
+        database = fresh_database(servers.mysql, name)
+        stack.callback(drop_database, servers.mysql, name)
+        engine = settings.engine(database)
+        stack.callback(engine.dispose)
+        prepare_database(engine, devices)
+        outside = stack.enter_context(closing(world.connect(folder / f"{name}.db")))
+        outside.executescript(f"{world.SCHEMA} INSERT INTO controls (devices) VALUES ({devices});")
+        environment = {
+            "ALARMS_NAME": name,
+            "ALARMS_DATABASE": database,
+            "ALARMS_KAFKA": servers.kafka,
+            "ALARMS_MQTT": servers.mosquitto,
+            "ALARMS_SMS": f"http://127.0.0.1:{free_port()}",
+            "ALARMS_WORLD": str(folder / f"{name}.db"),
+        }
+        commands = {process: [sys.executable, "-m", *line.split()] for process, line in modules.items()}
+        processes = stack.enter_context(Processes(commands, folder, environment))
+        yield System(name, servers, engine, folder, processes.services)
+
+
+def within(seconds: float, condition: Callable[[], object]) -> bool:
+    """Wait for the condition; False if time ran out. It is asked seldom, since asking costs the database."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.25)
+    return True
+
+
+def _delete_topics(admin: AdminClient, name: str) -> None:
+    """The consumers' retry and dead-letter topics, too."""
+    ours = [topic for topic in admin.list_topics(timeout=30).topics if topic.startswith(f"{name}.")]
+    for deleted in admin.delete_topics(ours, operation_timeout=30).values():
+        deleted.result(60)

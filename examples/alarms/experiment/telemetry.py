@@ -1,0 +1,128 @@
+"""The same readings past the outbox and through it, at rising rates, while alarms go on. Rewrites a page's figures."""
+
+import argparse
+import math
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.machine import busy
+from examples.harness.plot import plot
+
+from .costs import Costs, costs, handled, sent
+from .progress import Latency, drain, latency, warm_up
+from .system import MODULES, Servers, System, running, within
+
+ROUTES = {"readings": "past the outbox", "detour": "through the outbox"}
+DEVICES, ALARMS_A_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 40
+BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One rate on one route. Readings were sent for ``sending`` seconds, and the last was in after ``seconds``."""
+
+    route: str
+    rate: int
+    sending: float
+    seconds: float
+    used: Costs
+    alarms: Latency
+    load: float
+
+
+def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[Step]:
+    """First without readings. It ends early when the steps together have fallen too far behind."""
+    plan = [("readings", 0), *((route, rate) for route in ROUTES for rate in rates)]
+    deadline = time.time() + len(plan) * seconds + SECONDS_TO_CATCH_UP
+    for route, rate in plan:
+        if time.time() + seconds > deadline:
+            print(f"No time left for {rate:,} a second {ROUTES[route]}: the machine is too far behind.")
+            continue
+        print(f"{rate:,} a second {ROUTES[route]} ...", flush=True)
+        yield _step(system, route, rate, seconds, deadline)
+
+
+def _step(system: System, route: str, rate: int, seconds: float, deadline: float) -> Step:
+    before, began = costs(system), time.time()
+    system.steer(route=route, readings=rate, alarms=ALARMS_A_SECOND, quiet=False)
+    time.sleep(seconds)
+    system.steer(readings=0)
+    stopped = time.time()
+    within(deadline - stopped, lambda: handled(system) - before.handled >= sent(system) - before.sent)
+    used, ended = costs(system).since(before), time.time()
+    drain(system, deadline - ended)
+    return Step(route, rate, stopped - began, ended - began, used, latency(system, began, ended), os.getloadavg()[0])
+
+
+def _cells(step: Step) -> dict[str, str]:
+    used = step.used
+
+    def each(total: float, digits: int = 0) -> str:
+        return f"{total / used.handled:,.{digits}f}" if step.rate and used.handled and not math.isnan(total) else "-"
+
+    return {
+        "route": ROUTES[step.route] if step.rate else "no readings",
+        "sent/s": f"{used.sent / step.sending:,.0f}",
+        "last one in after, s": f"{step.seconds - step.sending:.1f}",
+        "missing": f"{max(0, used.sent - used.handled):,.0f}",
+        "rows": each(used.rows, 1),
+        "binlog, B": each(used.binlog),
+        "redo, B": each(used.redo),
+        "Python CPU, µs": each(1e6 * used.python_cpu),
+        "server CPU, µs": each(1e6 * used.server_cpu),
+        "cores": f"{(used.python_cpu + used.server_cpu) / step.seconds:.2f}".replace("nan", "-"),
+        "alarm p50 / p99, ms (n)": f"{step.alarms.p50:,} / {step.alarms.p99:,} ({step.alarms.samples})",
+        "load": f"{step.load:.1f}",
+    }
+
+
+def table(steps: Sequence[Step]) -> str:
+    """Markdown."""
+    rows = [_cells(step) for step in steps]
+    lines = [list(rows[0]), ["---"] * len(rows[0]), *(list(row.values()) for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def write_page(page: Path, steps: Sequence[Step], machine: str) -> None:
+    """Replace what is between the page's two marks, and the plots in ``figures/`` beside it."""
+    figures: dict[str, tuple[str, Callable[[Step], float]]] = {
+        "latency": ("alarm to SMS, p99, ms", lambda step: step.alarms.p99),
+        "log": ("binlog and redo, MB in a step", lambda step: (step.used.binlog + step.used.redo) / 1e6),
+    }
+    (page.parent / "figures").mkdir(parents=True, exist_ok=True)
+    parts = [machine]
+    for name, (title, value) in figures.items():
+        curves = {
+            label: [(one.used.sent / one.sending, value(one)) for one in steps if one.route == route or not one.rate]
+            for route, label in ROUTES.items()
+        }
+        (page.parent / f"figures/telemetry-{name}.svg").write_text(plot(curves, "readings sent a second", title))
+        parts.append(f"![{title}](figures/telemetry-{name}.svg)")
+    old = page.read_text() if page.exists() else ""
+    page.write_text("\n\n".join([old.partition(BEGIN)[0] + BEGIN, *parts, table(steps), END + old.partition(END)[2]]))
+
+
+def main() -> None:
+    """Under two minutes with the defaults."""
+    parser = argparse.ArgumentParser(prog="python -m examples.alarms.experiment.telemetry", description=__doc__)
+    parser.add_argument("--rates", type=int, nargs="+", default=[1_000, 2_500, 5_000], help="default: %(default)s")
+    parser.add_argument("--seconds", type=float, default=8, help="of each step (default: %(default)s)")
+    parser.add_argument("--page", type=Path, default=Path("docs/telemetry.md"), help="default: %(default)s")
+    options = parser.parse_args()
+    machine = f"{os.cpu_count()} cores for everything, {busy(1):.0%} busy before the run"
+    folder = Path(tempfile.mkdtemp(prefix="pillarbox-telemetry-"))
+    with running(Servers.find(), folder, DEVICES, MODULES | {"detour": "examples.alarms.experiment.detour"}) as system:
+        warm_up(system)
+        ((version,),) = system.rows("SELECT VERSION()")
+        steps = list(measure(system, sorted(options.rates), options.seconds))
+    setting = f"Measured on {time.strftime('%Y-%m-%d')}: {machine}; MySQL {version}; steps of {options.seconds:g} s."
+    write_page(options.page, steps, setting)
+    print(f"\n{setting}\n\n{table(steps)}\n\n{options.page} has the curves; logs are in {folder}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,107 @@
+"""The alarms example, whole: Mosquitto, MySQL, Kafka and nine processes."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from examples.alarms.experiment.account import account
+from examples.alarms.experiment.picture import served
+from examples.alarms.experiment.progress import drain, warm_up
+from examples.alarms.experiment.system import MODULES, Servers, System, running, within
+from examples.harness.backlog import Watch
+from tests.docs.test_documentation import ROOT
+
+
+@pytest.fixture
+def servers(mysql_url: str, kafka_url: str, mosquitto_url: str, monkeypatch: pytest.MonkeyPatch) -> Servers:
+    monkeypatch.chdir(ROOT)
+    return Servers(mysql_url, kafka_url, mosquitto_url)
+
+
+def run(module: str, *arguments: str | Path) -> str:
+    done = subprocess.run([sys.executable, "-m", module, *arguments], capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.mark.timeout(360)
+def test_every_alarm_is_notified_once_and_in_order_whatever_buttons_are_pressed(
+    servers: Servers, tmp_path: Path
+) -> None:
+    with (
+        running(servers, tmp_path, devices=100) as system,
+        served(system, Watch({})) as url,
+        httpx.Client(base_url=url, headers={"X-Alarms": "1"}, timeout=60, trust_env=False) as page,
+    ):
+        assert "<canvas" in page.get("/").text
+        assert httpx.post(f"{url}/kill/relay", timeout=60, trust_env=False).is_client_error  # as another site would
+        page.post("/switch/twice").raise_for_status()
+        warm_up(system)
+        system.steer(alarms=100)
+        for name in ("service", "notification", "devices"):
+            _wait_for_more_alarms(system)
+            page.post(f"/kill/{name}").raise_for_status()
+        assert within(60, lambda: system.number("SELECT SUM(escalated) FROM decisions"))
+        assert drain(system)
+
+        found, shown = account(system), page.get("/state").json()
+        assert found.holds, found
+        assert found.tallies["notification"].duplicates_delivered
+        assert found.tallies["escalations"].applied
+        assert shown["processes"]["service"]["done"] == found.tallies["service"].applied
+        assert shown["processes"]["service"]["restarts"]
+        _the_account_notices_forgery(system)
+
+
+def _wait_for_more_alarms(system: System) -> None:
+    before = system.number("SELECT COUNT(*) FROM alarms")
+    assert within(60, lambda: system.number("SELECT COUNT(*) FROM alarms") > before)
+
+
+def _the_account_notices_forgery(system: System) -> None:
+    ((device,),) = system.rows("SELECT device FROM decisions WHERE escalated LIMIT 1")
+    (first,), (second,) = system.rows(f"SELECT id FROM alarms WHERE device = {device} ORDER BY number LIMIT 2")
+    system.world("INSERT INTO notified (id) VALUES (?)", first)
+    system.world("UPDATE notified SET id = 'no alarm' WHERE id = ?", second)
+    with system.engine.begin() as connection:
+        connection.exec_driver_sql("UPDATE totals SET times = times + 1 ORDER BY device, state LIMIT 1")
+    found = account(system)
+    told = found.tallies["notification"]
+    assert (told.ghosts, told.losses, told.applied_twice, found.out_of_order) == (1, 1, 1, 1)
+    assert found.tallies["statistics"].applied_twice == 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_storm_of_ten_thousand_alarms_is_told_in_groups_and_whole(servers: Servers, tmp_path: Path) -> None:
+    with running(servers, tmp_path, devices=10_000) as system:
+        warm_up(system)
+        system.steer(storm=True)
+        assert within(60, lambda: system.world("SELECT 1 FROM controls WHERE NOT storm"))
+        assert drain(system)
+        found = account(system)
+        assert found.holds, found
+        assert found.tallies["rules"].applied >= 10_000
+        assert len(system.world("SELECT key FROM texts")) < 1_000
+
+
+@pytest.mark.long
+@pytest.mark.fault
+@pytest.mark.timeout(600)
+def test_the_account_holds_after_minutes_of_kills(servers: Servers, tmp_path: Path) -> None:
+    said = run("examples.alarms", "--kill", "--seconds", "120", "--out", tmp_path)
+    assert set(re.findall(r"kill -9 of (\w+)", said)) >= set(MODULES)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_the_telemetry_page_shows_that_the_outbox_writes_four_more_rows(servers: Servers, tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    run("examples.alarms.experiment.telemetry", "--rates", "1000", "--seconds", "3", "--page", page)
+    past, through = (float(line.split("|")[5]) for line in page.read_text().splitlines() if "the outbox |" in line)
+    assert round(through - past) == 4
+    assert (tmp_path / "figures/telemetry-latency.svg").read_text().count("<polyline") == 2

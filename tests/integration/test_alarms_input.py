@@ -1,0 +1,83 @@
+"""What the alarms example makes of repeated and bad input, in a real MySQL."""
+
+import json
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import Engine, insert, text
+
+from examples.alarms import settings
+from examples.alarms.recorder import record
+from examples.alarms.service import take
+from examples.alarms.tables import devices, metadata
+from pillarbox import Outbox, install
+
+GARBAGE = [b"", b"\xff\x00", b"[]", b'{"id":"\xff"}', b'{"x":' + b"[" * 100_000]
+
+
+@pytest.fixture
+def engine(mysql_url: str) -> Iterator[Engine]:
+    engine = settings.engine(mysql_url)
+    metadata.create_all(engine)
+    install(engine, ["outbox"])
+    with engine.begin() as connection:
+        connection.execute(insert(devices).values(id=1, max_temperature=60))
+    yield engine
+    engine.dispose()
+
+
+def message(**changes: object) -> bytes:
+    """Good as a report and as a reading."""
+    good = {"id": str(uuid4()), "device": 1, "at": time.time(), "temperature": 80, "voltage": 48, "charge": 50}
+    return json.dumps(good | changes).encode()
+
+
+def hear(engine: Engine, *bodies: bytes) -> list[str]:
+    with engine.begin() as connection:
+        return take(connection, Outbox(bind=engine, routes={"alarm.changed": "alarms"}), bodies)
+
+
+def rows(engine: Engine, sql: str) -> list[Any]:
+    with engine.connect() as connection:
+        return list(connection.execute(text(sql)))
+
+
+def test_a_report_sent_again_is_answered_again_and_stored_once(engine: Engine) -> None:
+    """From two gateways in one batch, at several services at once, and long after the device has recovered."""
+    hot, cool = message(), message(temperature=30)
+    with ThreadPoolExecutor(4) as services:
+        assert list(services.map(lambda _: hear(engine, hot, hot), range(4))) == [["stored", "stored"]] * 4
+    assert hear(engine, cool) + hear(engine, hot) == ["stored", "stored"]
+
+    first, second = (json.loads(one)["id"] for one in (hot, cool))
+    assert rows(engine, "SELECT id, state FROM alarms ORDER BY number") == [(first, "raised"), (second, "recovered")]
+    assert rows(engine, "SELECT event_id FROM outbox_event ORDER BY id") == [(first,), (second,)]
+
+
+def test_bad_reports_are_answered_and_counted_and_an_alarm_from_1970_gets_through(engine: Engine) -> None:
+    unreadable = [*GARBAGE, message(temperature=float("nan")), message(temperature=1e300), message(device=2**70)]
+    *refusals, unknown, stored = hear(engine, *unreadable, message(device=2), message(at=12))
+
+    assert {one.partition(":")[0] for one in refusals} == {"unreadable report"}
+    assert (unknown, stored) == ("report from an unknown device: add 2 to the table devices", "stored")
+    counted = dict(rows(engine, "SELECT reason, times FROM rejections"))
+    assert counted == {"unreadable report": len(unreadable), "report from an unknown device": 1}
+    assert rows(engine, "SELECT device_clock, at > UNIX_TIMESTAMP() - 3600 FROM alarms") == [(12, True)]
+
+
+def test_bad_readings_are_counted_and_a_good_one_is_stored_once(engine: Engine) -> None:
+    good = message()
+    for bodies in ([*GARBAGE, message(voltage=float("nan")), good, message(device=2), message(at=12)], [good, b""]):
+        with engine.begin() as connection:
+            record(connection, [(body, time.time()) for body in bodies])
+
+    assert rows(engine, "SELECT device, voltage, temperature, charge FROM readings") == [(1, 48, 80, 50)]
+    assert dict(rows(engine, "SELECT reason, times FROM rejections")) == {
+        "unreadable reading": len(GARBAGE) + 2,
+        "reading from an unknown device": 1,
+        "reading with a wrong clock": 1,
+    }
