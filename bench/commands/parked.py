@@ -15,7 +15,7 @@ from bench.bulk import Bulk, bulk, hold, show
 from bench.commands.relays import until_confirmed, until_empty, until_shared
 from bench.processes.child import started
 from bench.servers import BROKERS, DATABASES, fresh_broker, fresh_database, installed, servers_of, tell
-from pillarbox.ops import dead_letters
+from pillarbox.ops import replay
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator.dead import DeadFilter
@@ -88,8 +88,9 @@ def _replay(url: str) -> None:
     """What ``pillarbox dead replay`` does."""
     engine = relay_engine(url)
     try:
-        order = dead_letters.ReplayOrder(DeadFilter(), by="bench", reason="measuring")
-        if sum(dead_letters.replay(Transactions(engine), order)) != 1:
+        tables = Transactions(engine)
+        letters = tables.read(lambda connection: replay.count(connection, DeadFilter()))
+        if sum(replay.replay(tables, letters, by="bench", reason="measuring")) != 1:
             raise RuntimeError("there was not one dead letter")
     finally:
         engine.dispose()

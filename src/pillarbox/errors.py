@@ -373,6 +373,27 @@ class PrometheusUnavailable(PillarboxError, code="PB-076"):
     fix = "Give the address of Prometheus itself, as in --prometheus http://host:9090."
 
 
+# Finding and reconciling ------------------------------------------------------------------------------------------
+
+
+class BadEventId(PillarboxError, code="PB-077"):
+    """What was given as an event id is not a UUID."""
+
+    fix = "Give the whole UUID; `pillarbox find --aggregate ID` or `--key KEY` finds it."
+
+
+class BadFile(PillarboxError, code="PB-078"):
+    """A file of `reconcile` cannot be read or written."""
+
+    fix = "Check the path, its rights and the room on its disk; `pillarbox reconcile --out FILE` writes a new one."
+
+
+class BadQuery(PillarboxError, code="PB-079"):
+    """The database refused a query that was given to `reconcile`."""
+
+    fix = "Give one SELECT whose first column is an event id; :since is its only parameter."
+
+
 # The lab ----------------------------------------------------------------------------------------------------------
 
 

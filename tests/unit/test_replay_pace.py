@@ -8,7 +8,8 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.ops.dead_letters import BATCH, DeadFilter, ReplayOrder, matching, replay
+from pillarbox.ops.dead_letters import DeadFilter
+from pillarbox.ops.replay import BATCH, count, replay
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.relay.store import DatabaseStore
@@ -55,41 +56,50 @@ def graveyard(tmp_path: Path) -> Iterator[Graveyard]:
     engine.dispose()
 
 
+def replay_all(tables: Transactions, which: DeadFilter, **how: object) -> Iterator[int]:
+    return replay(tables, tables.read(lambda c: count(c, which)), by="me", reason="", **how)
+
+
 def test_a_rate_of_100_takes_5_seconds_for_500(graveyard: Graveyard) -> None:
     clock = StillClock()
-    order = ReplayOrder(DeadFilter(), "me", "", rate=100)
-    assert list(replay(graveyard[0], order, clock=clock, pause=clock.wait)) == [100, 100, 100, 100, 100]
+    assert list(replay_all(graveyard[0], DeadFilter(), rate=100, clock=clock, pause=clock.wait)) == [
+        100,
+        100,
+        100,
+        100,
+        100,
+    ]
     assert clock.seconds == pytest.approx(5)
 
 
 def test_without_a_rate_nothing_waits_and_batches_are_bounded(graveyard: Graveyard) -> None:
     clock = StillClock()
-    moved = list(replay(graveyard[0], ReplayOrder(DeadFilter(), "me", "", rate=0), clock=clock, pause=clock.wait))
+    moved = list(replay_all(graveyard[0], DeadFilter(), rate=0, clock=clock, pause=clock.wait))
     assert (sum(moved), max(moved), clock.waits) == (500, BATCH, [])
 
 
 def test_letters_that_die_again_meanwhile_are_not_taken_twice(graveyard: Graveyard) -> None:
     tables, die = graveyard
     moved = 0
-    for batch in replay(tables, ReplayOrder(DeadFilter(event_type="a"), "me", "", rate=0)):
+    for batch in replay_all(tables, DeadFilter(event_type="a"), rate=0):
         moved += batch
         die()
     assert moved == 250
     twice = "SELECT 1 FROM outbox_replay GROUP BY id HAVING COUNT(*) > 1"
     assert tables.read(lambda c: c.execute(text(twice)).all()) == []
-    assert tables.read(lambda c: matching(c, DeadFilter())) == 500
+    assert tables.read(lambda c: len(count(c, DeadFilter()))) == 500
 
 
 def test_ending_it_early_leaves_the_rest_dead(graveyard: Graveyard) -> None:
     tables, _ = graveyard
-    batches = replay(tables, ReplayOrder(DeadFilter(), "me", "", rate=0))
+    batches = replay_all(tables, DeadFilter(), rate=0)
     assert next(batches) == BATCH
     batches.close()
-    assert tables.read(lambda c: matching(c, DeadFilter())) == 500 - BATCH
+    assert tables.read(lambda c: len(count(c, DeadFilter()))) == 500 - BATCH
 
 
 def test_a_rate_below_one_still_moves_one_at_a_time(graveyard: Graveyard) -> None:
     clock = StillClock()
-    batches = replay(graveyard[0], ReplayOrder(DeadFilter(), "me", "", rate=0.5), clock=clock, pause=clock.wait)
+    batches = replay_all(graveyard[0], DeadFilter(), rate=0.5, clock=clock, pause=clock.wait)
     assert [next(batches) for _ in range(3)] == [1, 1, 1]
     assert clock.seconds == pytest.approx(4)

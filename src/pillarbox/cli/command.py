@@ -117,6 +117,14 @@ class Given:
             return found
         return only_outbox(found) if self.outbox is None else of_outbox(found, self.outbox)
 
+    def each_outbox(self) -> dict[str, Config]:
+        """The settings of each outbox by its name, for a command that looks at all unless one is chosen."""
+        from ..config.outboxes import each_outbox
+
+        if self.outbox is None and self.database is None:
+            return each_outbox(self.load().config)
+        return {self.outbox or "outbox": self.settings()}
+
     def outbox_tables(self) -> AbstractContextManager[Transactions]:
         """The tables of the outbox that was chosen."""
         from ..wiring import open_tables

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import getpass
 import os
+import re
 import socket
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -93,6 +95,11 @@ RETENTION: Final = {
 EventType = Annotated[str | None, option("--type NAME", "Only events of this type.")]
 Destination = Annotated[str | None, option("--destination NAME", "Only for this topic or exchange.")]
 ErrorText = Annotated[str | None, option("--error TEXT", "Only those whose error contains this text.")]
+Key = Annotated[str | None, option("--key KEY", "Only for this ordering key.")]
+Since = Annotated[
+    str | None, option("--since TIME", "Only events recorded since then: 90m, 2d, or 2026-03-01T14:00 (UTC).")
+]
+ReconcileFile = Annotated[Path | None, option("--file FILE", "Those in this file of `reconcile --out`.")]
 Limit = Annotated[int, option("--limit N", "At most so many.", min=1, max=10_000)]
 DryRun = Annotated[bool, option("--dry-run", "Only count, and change nothing.")]
 Yes = Annotated[bool, option("--yes", "Do not ask; needed where nobody can answer.")]
@@ -122,3 +129,17 @@ def positive_seconds(value: float | None) -> float | None:
 Inboxes = Annotated[
     list[str] | None, option("--inbox URL", "A further database with the inbox of consumers; repeatable.")
 ]
+
+
+def when(text: str, name: str) -> datetime | timedelta:
+    """The value of the option ``name``: how long ago, or a moment in ISO 8601, in UTC unless it names its zone."""
+    units = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
+    try:
+        if found := re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([smhdw])", text):
+            return min(timedelta(**{units[found[2]]: float(found[1])}), timedelta(days=50 * 365))
+        moment = datetime.fromisoformat(text)
+    except (ValueError, OverflowError) as error:
+        raise typer.BadParameter(f"{text!r} is not like 90m, 2d or 2026-03-01T14:00", param_hint=name) from error
+    if not 1971 <= moment.year <= 9000:
+        raise typer.BadParameter(f"no event is of the year {moment.year}", param_hint=name)
+    return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)

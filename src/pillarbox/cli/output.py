@@ -10,7 +10,9 @@ import io
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, TextIO
 
@@ -60,6 +62,27 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: st
     for row in rows:
         made.add_row(*map(_cell, row))
     return made
+
+
+@contextmanager
+def progress(doing: str) -> Iterator[Callable[[int, int | None], None]]:
+    """A function to tell how much is done of how much: a bar on a terminal, elsewhere a line every ten seconds."""
+    from rich.progress import Progress
+
+    screen, told_at = console(stderr=True), time.monotonic()
+
+    def line(done: int, total: int | None) -> None:
+        nonlocal told_at
+        if time.monotonic() - told_at >= 10:
+            told_at = time.monotonic()
+            print(f"{doing}: {done:,}" + (f" of {total:,}" if total else ""), file=sys.stderr)
+
+    if not screen.is_terminal:
+        yield line
+        return
+    with Progress(*Progress.get_default_columns(), "{task.completed:,}", console=screen, transient=True) as bar:
+        task = bar.add_task(doing, total=None)
+        yield lambda done, total: bar.update(task, completed=done, total=total)
 
 
 def _cell(value: object) -> str:

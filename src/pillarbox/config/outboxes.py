@@ -38,6 +38,14 @@ def only_outbox(config: Config) -> Config:
     return of_outbox(config, *config.outboxes)
 
 
+def each_outbox(config: Config) -> dict[str, Config]:
+    """The tree as each outbox sees it; the common ``database`` is called ``outbox``, unless it is one of the others."""
+    named = {name: of_outbox(config, name) for name in config.outboxes}
+    if named and config.database in (None, *(one.database for one in named.values())):
+        return named
+    return {"outbox": config, **named}
+
+
 def alone(config: Config, name: str) -> Config:
     """The tree with this one of ``[outboxes]`` and no other, for a relay that keeps its name. ConfigError (PB-001)."""
     of_outbox(config, name)

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, cast, runtime_checkable
 
 from ..errors import BadConsumer
 from ..ports import Source
+from ..ports.browsing import Browser
 from ..publish.clients import known_scheme, load
 from ..publish.subjects import takes
 from .dead_letters import DeadLetterQueue
@@ -24,6 +25,11 @@ SOURCES: Final[Mapping[str, str]] = MappingProxyType(
 )
 """Scheme -> module of this package : a Source that is made with ``(url, consumer, sources, **options)``, and whose
 ``dead_letters(url, consumer, source, **options)`` makes a DeadLetterQueue."""
+
+BROWSERS: Final[Mapping[str, str]] = MappingProxyType(
+    {"kafka": "kafka.browser:KafkaBrowser", "nats": "nats.browser:NatsBrowser", "embedded": "embedded:EmbeddedBrowser"}
+)
+"""The same for brokers that keep what they have delivered: a Browser that is made with ``(url, deadline=seconds)``."""
 
 
 def _by_subject(destination: str, source: str) -> bool:
@@ -99,6 +105,12 @@ def open_dead_letters(broker: str | Broker, consumer: str, source: str, **option
         yield queue
     finally:
         queue.close()
+
+
+def browser_class(broker: str | Broker) -> Callable[..., Browser] | None:
+    """What reads this broker outside any group; None where nothing can. BadUrl (PB-002), MissingDriver (PB-003)."""
+    scheme = check_scheme(broker) if isinstance(broker, str) else ""
+    return load(scheme, BROWSERS, __package__) if scheme in BROWSERS else None
 
 
 def may_reach(broker: str | Broker, destination: str, sources: Sequence[str]) -> bool:

@@ -5,11 +5,15 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 
 from ..embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, Record, parse_embedded_url
 from ..errors import BrokerUnavailable, PillarboxError, SourceMissing
+from ..event.destination import Destination
+from ..event.message import ID
 from ..ports import Incoming
+from ..ports.browsing import Stored
 from .dead_letters import (
     DeadMessage,
     ReplayRequest,
@@ -63,6 +67,34 @@ class EmbeddedDeadLetters:
 
     def close(self) -> None:
         """Close the file."""
+        self._log.close()
+
+
+class EmbeddedBrowser:
+    """A :class:`pillarbox.ports.browsing.Browser`. The log keeps no times: a topic is read from its start."""
+
+    def __init__(self, url: str, *, deadline: float = 10.0) -> None:
+        self._log = EmbeddedLog(parse_embedded_url(url).path, busy_timeout=deadline)
+
+    def topic_of(self, destination: Destination) -> str:
+        return destination.name
+
+    def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
+        ends = self._log.ends(topic) if self._log.path.exists() else {}
+        if not ends:
+            raise SourceMissing(f"There is no topic {topic!r} in a log at {self._log.path}.")
+        return {number: range(end) for number, end in ends.items()}
+
+    def compacts(self, topic: str) -> bool:
+        return False
+
+    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[Stored]]:
+        for number, wanted in offsets.items():
+            for start in range(0, len(wanted), 1_000):
+                found = self._log.headers(topic, number, wanted[start : start + 1_000])
+                yield [Stored(headers.get(ID, ""), number, offset, None) for offset, headers in found.items()]
+
+    def close(self) -> None:
         self._log.close()
 
 

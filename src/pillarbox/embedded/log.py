@@ -206,6 +206,19 @@ class EmbeddedLog:
         )
         return [Record(topic, number, at, key, json.loads(headers), body) for number, at, key, headers, body in rows]
 
+    def ends(self, topic: str) -> dict[int, int]:
+        """The next offset of each partition; empty where there is no such topic."""
+        return dict(self._file.query("SELECT number, next_offset FROM topic_partition WHERE topic = ?", (topic,)))
+
+    def headers(self, topic: str, partition: int, offsets: range) -> dict[int, dict[str, str]]:
+        """The headers of the records at these offsets, outside any group."""
+        rows = self._file.query(
+            "SELECT r.position, r.headers FROM topic_partition p JOIN record r ON r.partition_id = p.id"
+            " WHERE p.topic = ? AND p.number = ? AND r.position >= ? AND r.position < ? ORDER BY r.position",
+            (topic, partition, offsets.start, offsets.stop),
+        )
+        return {offset: json.loads(headers) for offset, headers in rows}
+
     def lag(self, group: str) -> dict[str, int]:
         """Records that the group has not committed, by topic."""
         found: dict[str, int] = defaultdict(int)

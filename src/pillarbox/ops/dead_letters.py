@@ -1,42 +1,45 @@
-"""Dead letters: a page of them, all about one, sending them again at a limited rate, and giving them up for good."""
+"""Looking at dead letters: a page of them, their reasons, all about one. :mod:`.replay` sends them again."""
 
 from __future__ import annotations
 
+import os
+import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from typing import Final, NamedTuple
 
-from sqlalchemy import Connection, bindparam, text
+from sqlalchemy import Connection
 
-from ..clock import Clock, SystemClock
 from ..ports import DeadLetter
+from ..store.connections.clock import aware
+from ..store.connections.raw import in_parts
 from ..store.connections.transactions import Transactions
-from ..store.operator import inspect
-from ..store.operator.dead import DeadFilter, dead_rows
+from ..store.operator import events, inspect
+from ..store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
+from ..store.operator.deliveries import deliveries_of
 from ..store.operator.inspect import DeadLetterDetails
-from ..store.operator.orphans import orphans
 from ..store.operator.replay import bury as bury_in_transaction
-from ..store.operator.replay import replay as replay_in_transaction
+from .replay import BATCH
 
 __all__ = [
     "DeadFilter",
     "DeadLetter",
     "DeadLetterDetails",
     "DeadLetterPage",
-    "ReplayOrder",
+    "DeadReason",
+    "DeadReasons",
     "bury",
+    "by_reason",
     "details",
     "look_up",
-    "matching",
     "page",
-    "replay",
 ]
 
-Which = DeadFilter | Sequence[str]
-
-BATCH: Final = 200
-"""Deliveries in one transaction; fewer when the rate is lower, so that each second has its share."""
+_NUMBERS: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d[\d,.]*")
+_MOST_REASONS: Final = 1_000
 
 
 class DeadLetterPage(NamedTuple):
@@ -60,26 +63,59 @@ def details(connection: Connection, event_id: str) -> DeadLetterDetails:
     return inspect.dead_letter(connection, event_id)
 
 
-# Sending again ----------------------------------------------------------------------------------------------------
+# By reason --------------------------------------------------------------------------------------------------------
 
 
-class ReplayOrder(NamedTuple):
-    """What to send again, who wants it and why. ``rate``: deliveries per second, 0 for no limit."""
+@dataclass(frozen=True, slots=True)
+class DeadReason:
+    """Dead letters of one type and destination whose errors differ in numbers and ids at most.
 
-    which: Which
-    by: str
-    reason: str
-    rate: float = 500.0
+    ``error`` and ``event_id`` are those of the first; ``common`` is what all their errors begin with, for a filter.
+    ``event_type`` is None where the events are gone.
+    """
 
-    @property
-    def batch(self) -> int:
-        """Deliveries in one transaction."""
-        return BATCH if self.rate <= 0 else max(1, min(BATCH, int(self.rate)))
+    count: int
+    event_type: str | None
+    destination: str
+    first_at: datetime
+    last_at: datetime
+    error: str
+    event_id: str
+    common: str
 
 
-def matching(connection: Connection, which: Which) -> int:
-    """How many dead deliveries an order would take now."""
-    return inspect.count_dead(connection, which if isinstance(which, DeadFilter) else list(which))
+@dataclass(frozen=True, slots=True)
+class DeadReasons:
+    """The commonest first. Unless ``complete``, they are those of the oldest ``counted`` letters only."""
+
+    reasons: tuple[DeadReason, ...]
+    counted: int
+    complete: bool
+
+
+def by_reason(connection: Connection, which: DeadFilter, *, seconds: float = 0.15) -> DeadReasons:
+    """Dead letters in groups. It reads a page, and more for ``seconds`` or until it has a thousand groups."""
+    deadline, counted, complete = time.monotonic() + seconds, 0, True
+    groups: dict[tuple[str | None, str, str], DeadReason] = {}
+    for row in dead_rows(connection, which, with_orphans=True):
+        if len(groups) >= _MOST_REASONS or (counted >= PAGE and time.monotonic() > deadline):
+            complete = False
+            break
+        name = (row.event_type, row.goes_to.name, _NUMBERS.sub("#", row.error))
+        groups[name], counted = _with(groups.get(name), row), counted + 1
+    return DeadReasons(tuple(sorted(groups.values(), key=lambda one: -one.count)), counted, complete)
+
+
+def _with(group: DeadReason | None, row: DeadRow) -> DeadReason:
+    at = aware(row.error_at)
+    if group is None:
+        return DeadReason(1, row.event_type, row.goes_to.name, at, at, row.error, row.name, row.error)
+    common = os.path.commonprefix([group.common, row.error])  # noqa: RUF071 - these are no paths
+    times = min(at, group.first_at), max(at, group.last_at)
+    return DeadReason(group.count + 1, group.event_type, group.destination, *times, group.error, group.event_id, common)
+
+
+# By name ----------------------------------------------------------------------------------------------------------
 
 
 class Named(NamedTuple):
@@ -94,77 +130,17 @@ class Named(NamedTuple):
 def look_up(connection: Connection, names: Sequence[str]) -> Named:
     """What is to be had by these names."""
     found = {row.name: row.event_id for row in dead_rows(connection, names)}
-    without_work = orphans(connection, names)
+    states: dict[str, set[str]] = {name: set() for name in names if name not in found}
+    for one in deliveries_of(connection, events.named(connection, [*states])):
+        states.setdefault(one.event.event_id, set()).add(one.state.lower())
     return Named(
-        _fates(connection, [name for name in names if name not in found and name not in without_work]),
+        {name: " and ".join(sorted(its)) or "no such event" for name, its in states.items() if its != {"orphan"}},
         [name for name in names if name in found and found[name] is None],
-        [*without_work],
+        [name for name, its in states.items() if its == {"orphan"}],
     )
 
 
-def _fates(connection: Connection, event_ids: Sequence[str]) -> dict[str, str]:
-    """The states of events that are not dead, in words: ``sent``, ``pending``, ``no such event``."""
-    query = text("SELECT event_id, status FROM outbox_status WHERE event_id IN :ids")
-    found: dict[str, set[str]] = {event_id: set() for event_id in event_ids}
-    if event_ids:
-        for event_id, state in connection.execute(
-            query.bindparams(bindparam("ids", expanding=True)), {"ids": event_ids}
-        ):
-            found[event_id].add(state.lower())
-    return {event_id: " and ".join(sorted(states)) or "no such event" for event_id, states in found.items()}
-
-
-def bury(tables: Transactions, event_ids: Sequence[str], *, by: str, reason: str) -> int:
-    """Give these dead letters up for good; returns how many deliveries. What waited behind them goes on."""
-
-    def some(connection: Connection, ids: Sequence[str]) -> int:
-        return bury_in_transaction(connection, ids, by=by, reason=reason)
-
-    parts = (event_ids[start : start + BATCH] for start in range(0, len(event_ids), BATCH))
-    return sum(tables.write(partial(some, ids=part)) for part in parts)
-
-
-def replay(
-    tables: Transactions, order: ReplayOrder, *, clock: Clock | None = None, pause: Callable[[float], None] = time.sleep
-) -> Iterator[int]:
-    """Send them again; yields the number of deliveries after each committed batch.
-
-    Walks once through the letters in the order of their row ids: one that dies again meanwhile is not taken twice.
-    Ending it early leaves what was yielded replayed and the rest dead.
-    """
-    time_source = clock or SystemClock()
-    began, done = time_source.monotonic(), 0
-    for moved in filter(None, _batches(tables, order)):
-        done += moved
-        yield moved
-        if order.rate > 0:
-            pause(max(0.0, began + done / order.rate - time_source.monotonic()))
-
-
-def _batches(tables: Transactions, order: ReplayOrder) -> Iterator[int]:
-    if not isinstance(order.which, DeadFilter):
-        for start in range(0, len(order.which), order.batch):
-            yield tables.write(partial(_these, order=order, ids=order.which[start : start + order.batch]))
-        return
-    place: int | None = 0
-    while place is not None:
-        moved, place = tables.write(partial(_next, order=order, after=place))
-        yield moved
-
-
-def _these(connection: Connection, order: ReplayOrder, ids: Sequence[str]) -> int:
-    return replay_in_transaction(connection, ids, by=order.by, reason=order.reason, limit=0)
-
-
-def _next(connection: Connection, order: ReplayOrder, after: int) -> tuple[int, int | None]:
-    """Replay the next batch behind row ``after``; the second value is where to go on, None at the end."""
-    count, last = 0, after
-    for row in dead_rows(connection, order.which, after=after):
-        if count >= order.batch and row.id != last:  # the deliveries of one event stay together
-            break
-        count, last = count + 1, row.id
-    else:
-        if count == 0:
-            return 0, None
-    moved = replay_in_transaction(connection, order.which, by=order.by, reason=order.reason, limit=count, after=after)
-    return moved, last
+def bury(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
+    """Give these dead letters or orphans up for good; returns how many deliveries. What waited behind them goes on."""
+    some = partial(bury_in_transaction, by=by, reason=reason)
+    return sum(tables.write(partial(some, event_ids=part)) for part in in_parts(names, BATCH))

@@ -25,9 +25,11 @@ class HeldPage(NamedTuple):
     total: int
 
 
-def page(connection: Connection, *, destination: str | None, limit: int) -> HeldPage:
-    """The ``limit`` oldest holds, perhaps of one destination only."""
-    return HeldPage(holds.held_keys(connection, destination, limit), holds.count_held(connection, destination))
+def page(connection: Connection, *, destination: str | None, limit: int, key: str | None = None) -> HeldPage:
+    """The ``limit`` oldest holds, perhaps of one destination only, or those that one key waits for."""
+    return HeldPage(
+        holds.held_keys(connection, destination, limit, key), holds.count_held(connection, destination, key)
+    )
 
 
 def release_key(tables: Transactions, key: str, destination: str | None) -> int:

@@ -8,7 +8,7 @@ import typer
 
 from ..command import ONE_OUTBOX, Given, Result, command, group
 from ..exit_codes import ExitCode
-from ..options import By, Destination, Limit, Reason, option
+from ..options import By, Destination, Key, Limit, Reason, option
 from ..output import counted, table
 
 if TYPE_CHECKING:
@@ -23,12 +23,12 @@ _KEY_HELP = "This key; for an event without a key, its event id."
 
 @app.command("list")
 @command(*ONE_OUTBOX)
-def list_held(given: Given, destination: Destination = None, limit: Limit = 50) -> Result:
+def list_held(given: Given, destination: Destination = None, key: Key = None, limit: Limit = 50) -> Result:
     """List what is held, the oldest first: behind which event, why, and how many wait."""
     from ...ops.held import page
 
     with given.outbox_tables() as tables:
-        held = tables.read(lambda c: page(c, destination=destination, limit=limit))
+        held = tables.read(lambda c: page(c, destination=destination, limit=limit, key=key))
     return Result({"held": [one._asdict() for one in held.keys], "total": held.total}, lambda: _page(held))
 
 

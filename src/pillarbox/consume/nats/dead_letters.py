@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Coroutine, Iterator
-from typing import Any, TypeVar
+from collections.abc import Iterator
 
-from ...errors import BrokerUnavailable, SourceMissing
+from ...errors import SourceMissing
 from ...event.message import KEY
-from ...publish.loop_thread import LoopThread
-from ...publish.nats.connection import Connection, connect
 from ...publish.nats.headers import parse, read
-from ...publish.nats.url import parse_nats_url
 from ..dead_letters import DeadMessage, ReplayRequest, headers_again, without_dead_headers
 from .own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
-
-T = TypeVar("T")
+from .requests import Requests
 
 
 class NatsDeadLetters:
@@ -24,35 +19,31 @@ class NatsDeadLetters:
 
     def __init__(self, url: str, consumer: str, source: str, *, deadline: float = 10.0) -> None:
         """``url`` is ``nats://host:port``."""
-        self._url = parse_nats_url(url)
+        self._server = Requests(url, f"dead-letters {consumer}", deadline)
         self._consumer = consumer
         self._source = source
         self._dead = dead_subject(source, consumer)
         self._retry = retry_subject(source, consumer)
         self._deadline = deadline
-        self._loop = LoopThread(f"pillarbox-nats-dead-letters-{consumer}")
-        self._connection: Connection | None = None
 
     def open(self) -> None:
         """Connect. SourceMissing (PB-042) when there was no consumer of this name."""
-        name = f"pillarbox dead-letters {self._consumer}"
-        seconds = self._deadline / (2 * len(self._url.hosts))
-        self._connection = self._ask(connect(self._url, name, first=0, seconds=seconds))
         durable = durable_of(self._consumer, self._source)
-        found = self._api(f"CONSUMER.INFO.{RETRY_STREAM}.{durable}", None, missing=True)
+        found = self._server.api(f"CONSUMER.INFO.{RETRY_STREAM}.{durable}", None, missing=True)
         if "error" in found:
             raise SourceMissing(
-                f"NATS at {self._url.shown} has no dead letters of a consumer {self._consumer!r} of {self._source!r}.",
+                f"NATS at {self._server.url.shown} has no dead letters"
+                f" of a consumer {self._consumer!r} of {self._source!r}.",
                 fix="Check the names of consumer and source; the consumer makes their places when it starts.",
             )
 
     def messages(self) -> Iterator[DeadMessage]:
         """Those that are in the stream now, the oldest first."""
-        last = int(self._api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
+        last = int(self._server.api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
         after = 0
         while after < last:
             question = {"seq": after + 1, "next_by_subj": self._dead}
-            found = self._api(f"STREAM.MSG.GET.{DEAD_STREAM}", question, missing=True).get("message")
+            found = self._server.api(f"STREAM.MSG.GET.{DEAD_STREAM}", question, missing=True).get("message")
             if found is None or found["seq"] > last:
                 return
             after = int(found["seq"])
@@ -64,32 +55,14 @@ class NatsDeadLetters:
         """Publish a copy to the consumer's retry subject and wait for the stream."""
         kept, again = without_dead_headers(message.headers), dict(headers_again(message, request))
         seconds = self._deadline / 2
-        self._ask(put(self._open(), self._retry, message.handle, kept, again, msg_id=None, seconds=seconds))
+        self._server.wait(
+            put(self._server.connection(), self._retry, message.handle, kept, again, msg_id=None, seconds=seconds)
+        )
 
     def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
         """Delete it. Who wanted it, and why, is in the log and in the copy's ``retryReason``."""
-        self._api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.place), "no_erase": True})
+        self._server.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.place), "no_erase": True})
 
     def close(self) -> None:
         """Close the connection."""
-        connection, self._connection = self._connection, None
-        self._loop.stop(connection.farewell() if connection is not None else None)
-
-    def _api(self, subject: str, question: object, *, missing: bool = False) -> dict[str, Any]:
-        """The answer; with ``missing``, also one that says that there is no such thing."""
-        found = self._ask(self._open().ask(subject, question, self._deadline / 2))
-        error = found.get("error")
-        if error is not None and not (missing and error["code"] == 404):
-            raise BrokerUnavailable(f"NATS at {self._url.shown} refused {subject}: {error.get('description')}.")
-        return found
-
-    def _ask(self, work: Coroutine[Any, Any, T]) -> T:
-        try:
-            return self._loop.ask(work, self._deadline)
-        except TimeoutError as error:
-            raise BrokerUnavailable(f"NATS at {self._url.shown} did not answer in time.") from error
-
-    def _open(self) -> Connection:
-        if self._connection is None:
-            raise BrokerUnavailable("The dead letters are closed.")
-        return self._connection
+        self._server.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -11,19 +11,27 @@ from typing import Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
 from ...event.destination import Destination
-from ..tables.schema import outbox_event, outbox_parked, outbox_replay
+from ..tables.catalog import has_table
+from ..tables.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 
 PAGE: Final = 500
 _ROW: Final = "row:"
+_UNANSWERED: Final = ("unknown", "crash-loop", "orphan", "lost")
+"""What an error begins with after which the broker may have the event."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadFilter:
-    """Which dead letters: all, or those of one event type, one destination, with a text in their error."""
+    """Which dead letters: all, or those of one event type, one destination, one key, with a text in their error.
+
+    ``without_event``: those whose event is gone, which are left out otherwise.
+    """
 
     event_type: str | None = None
     destination: str | None = None
     error: str | None = None
+    key: str | None = None
+    without_event: bool = False
 
 
 class DeadRow(NamedTuple):
@@ -87,9 +95,31 @@ def ended_rows(connection: Connection, event_id: str) -> list[DeadRow]:
     return _named(connection, [event_id], outbox_parked.c.state.in_(("DEAD", "BURIED")))
 
 
+def numbered_rows(connection: Connection, numbers: Iterable[int]) -> list[DeadRow]:
+    """What is dead of the events with these row ids."""
+    return _numbered(connection, numbers, _DEAD)
+
+
+def may_have_arrived(connection: Connection, rows: Sequence[DeadRow]) -> int:
+    """How many of them had a send without an answer, the last or an earlier one."""
+    ids, r = sorted({row.id for row in rows}), outbox_replay.c
+    replayed = select(r.id, r.dest).where(r.id.in_(ids), or_(*map(r.error.startswith, _UNANSWERED)))
+    earlier = {tuple(one) for one in connection.execute(replayed)}
+    if has_table(connection, outbox_attempt.name):
+        a = outbox_attempt.c
+        unanswered = select(a.id, a.dest).where(a.id.in_(ids), a.outcome == "unknown").distinct()
+        earlier |= {tuple(one) for one in connection.execute(unanswered)}
+    return sum(row.error.startswith(_UNANSWERED) or (row.id, row.dest) in earlier for row in rows)
+
+
 def _named(connection: Connection, names: Sequence[str], wanted: ColumnElement[bool]) -> list[DeadRow]:
+    names = [one for one in names if one.isascii()]  # MySQL refuses to compare ids with other text
     numbers = {*connection.scalars(select(outbox_event.c.id).where(outbox_event.c.event_id.in_(names)))}
     numbers |= {number for number in map(row_number, names) if number is not None}
+    return _numbered(connection, numbers, wanted)
+
+
+def _numbered(connection: Connection, numbers: Iterable[int], wanted: ColumnElement[bool]) -> list[DeadRow]:
     found = _SELECT.where(wanted, outbox_parked.c.id.in_(sorted(numbers)))
     return [DeadRow._make(row) for row in connection.execute(found.order_by(outbox_parked.c.id, outbox_parked.c.dest))]
 
@@ -121,6 +151,10 @@ _DEAD = outbox_parked.c.state == "DEAD"
 
 def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphans: bool) -> Iterator[DeadRow]:
     wanted: list[ColumnElement[bool]] = [] if with_orphans else [outbox_event.c.event_id.is_not(None)]
+    if which.without_event:
+        wanted = [outbox_event.c.event_id.is_(None)]
+    if which.key is not None:
+        wanted.append(outbox_event.c.event_key == which.key)
     if which.event_type is not None:
         wanted.append(outbox_event.c.event_type == which.event_type)
     if which.destination is not None:

@@ -11,7 +11,7 @@ from datetime import datetime
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, and_, func, or_, select, text, update
+from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text, update
 
 from ...policy.partitions import UNORDERED, hash_of, is_ordered, partition_of
 from ...ports import EVERY_KEY, OrderingKey
@@ -39,8 +39,8 @@ class HeldKey(NamedTuple):
     reason: str
 
 
-def held_keys(connection: Connection, destination: str | None, limit: int) -> list[HeldKey]:
-    """The holds, the oldest first, perhaps of one destination only."""
+def held_keys(connection: Connection, destination: str | None, limit: int, key: str | None = None) -> list[HeldKey]:
+    """The holds, the oldest first, perhaps of one destination only, or those that one key waits for."""
     event = outbox_event.c
     found = (
         select(*outbox_lane.c, event.event_id, event.event_key)
@@ -50,6 +50,8 @@ def held_keys(connection: Connection, destination: str | None, limit: int) -> li
     )
     if destination is not None:
         found = found.where(outbox_lane.c.destination == destination)
+    if key is not None:
+        found = found.where(_over_key(connection, key, EVERY_KEY))
     return [_shown(row, _waiting(connection, row)) for row in connection.execute(found).all()]
 
 
@@ -82,25 +84,28 @@ def _shown(row: Any, waiting: int) -> HeldKey:
     )
 
 
-def count_held(connection: Connection, destination: str | None) -> int:
+def count_held(connection: Connection, destination: str | None, key: str | None = None) -> int:
     """How many holds there are."""
     found = select(func.count()).select_from(outbox_lane)
     if destination is not None:
         found = found.where(outbox_lane.c.destination == destination)
+    if key is not None:
+        found = found.where(_over_key(connection, key, EVERY_KEY))
     return int(connection.execute(found).scalar_one())
 
 
 def streams_of_key(connection: Connection, key: str, destination: str | None) -> list[OrderingKey]:
     """The holds of a key (of an event without order, its id), perhaps for one destination only."""
-    found_by = (hash_of(key), hash_of(key) | UNORDERED)
-    partitions = connection.execute(select(outbox_meta.c.partitions).where(outbox_meta.c.one == 1)).scalar_one()
-    column = outbox_lane.c
-    found = select(*_KEY).where(
-        or_(*(and_(column.partition_no == partition_of(one, partitions), column.lane == one) for one in found_by))
-    )
+    found = select(*_KEY).where(_over_key(connection, key))
     if destination is not None:
         found = found.where(outbox_lane.c.target == hash_of(destination))
     return [OrderingKey._make(row) for row in connection.execute(found.order_by(*_KEY))]
+
+
+def _over_key(connection: Connection, key: str, *also: int) -> ColumnElement[bool]:
+    partitions = connection.execute(select(outbox_meta.c.partitions).where(outbox_meta.c.one == 1)).scalar_one()
+    column, hashes = outbox_lane.c, (hash_of(key), hash_of(key) | UNORDERED)
+    return or_(*(and_(column.partition_no == partition_of(h, partitions), column.lane.in_((h, *also))) for h in hashes))
 
 
 def streams_of_destination(connection: Connection, destination: str) -> list[OrderingKey]:

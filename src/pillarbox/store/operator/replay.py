@@ -25,6 +25,8 @@ from .orphans import take_in
 DEFAULT_LIMIT: Final = 1_000
 BURIED: Final = "buried: "
 """What the record's reason begins with when an event was buried instead of sent again."""
+REQUEUED: Final = "requeued: "
+"""The same when it was no dead letter, but an orphan or lost."""
 
 _KEY: Final = ("partition_no", "lane", "id", "dest")
 
@@ -56,7 +58,12 @@ def replay(
         take_in(connection, which)
     rows = (row for row in dead_rows(connection, which, after=after) if row.event_id is not None)
     found = list(islice(rows, limit) if isinstance(which, DeadFilter) else rows)
-    moved = 0
+    return replay_rows(connection, found, by=by, reason=reason)
+
+
+def replay_rows(connection: Connection, rows: Sequence[DeadRow], *, by: str, reason: str) -> int:
+    """Replay those of the rows that are still as they were read."""
+    found, moved = [row for row in rows if row.event_id is not None], 0
     for start in range(0, len(found), PAGE):
         page = found[start : start + PAGE]
         heads = holds.lock(connection, map(ordering_key_of, page))
@@ -77,7 +84,12 @@ def bury(connection: Connection, event_ids: Sequence[str], *, by: str, reason: s
     """
     check_name(by)
     take_in(connection, event_ids)
-    found, buried = list(dead_rows(connection, event_ids)), 0
+    return bury_rows(connection, list(dead_rows(connection, event_ids)), by=by, reason=reason)
+
+
+def bury_rows(connection: Connection, found: Sequence[DeadRow], *, by: str, reason: str) -> int:
+    """Bury those of the rows that are still as they were read."""
+    buried = 0
     for start in range(0, len(found), PAGE):
         page = found[start : start + PAGE]
         heads = holds.lock(connection, map(ordering_key_of, page))
@@ -112,16 +124,16 @@ def record(connection: Connection, rows: Sequence[DeadRow], by: str, reason: str
 
 
 def _lock(connection: Connection, rows: Sequence[DeadRow]) -> list[DeadRow]:
-    """Lock what is still dead, in key order; two replays at once move each letter once."""
+    """Lock what is still dead, and not dead again, in key order; two replays at once move each letter once."""
     columns = [outbox_parked.c[name] for name in _KEY]
     locked = connection.execute(
-        select(*columns)
+        select(*columns, outbox_parked.c.error_at)
         .where(outbox_parked.c.state == "DEAD", outbox_parked.c.id.in_(sorted({row.id for row in rows})))
         .order_by(*columns)
         .with_for_update()
     )
     there = {tuple(one) for one in locked}
-    return [row for row in rows if _key(row) in there]
+    return [row for row in rows if (*_key(row), row.error_at) in there]
 
 
 def _change(connection: Connection, rows: Sequence[DeadRow], **values: Any) -> None:

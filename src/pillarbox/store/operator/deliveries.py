@@ -1,0 +1,92 @@
+"""Where each delivery of some events stands, by index look-ups: older servers would work out all of ``outbox_status``.
+
+Ready rows, parked rows and receipts are read in one statement, which is one snapshot: a delivery that moved between
+two statements would be seen in neither, and taken for an orphan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import ColumnElement, Connection, func, literal_column, null, select, type_coerce, union_all
+
+from ...event.destination import Destination
+from ...policy.partitions import PARTITIONS
+from ..connections import clock
+from ..connections.raw import in_parts
+from ..tables.schema import outbox_meta, outbox_parked, outbox_ready, outbox_receipt
+from .events import PARKED, EventRow, first_from, numbered, using
+
+_LISTED: Final = 200  # 16 partitions times so many ids: below the size at which MySQL scans
+_DENSE: Final = 8
+
+
+class DeliveryState(NamedTuple):
+    """One event for one destination. ``state`` is named as in the view; PROCESSING counts as PENDING.
+
+    ``at``: when it was sent or parked. ``relay``, ``partition`` and ``offset`` are what its receipt says.
+    """
+
+    event: EventRow
+    dest: int
+    state: str
+    at: datetime | None = None
+    due_at: datetime | None = None
+    error: str | None = None
+    relay: str | None = None
+    partition: int | None = None
+    offset: int | None = None
+
+    @property
+    def destination(self) -> Destination:
+        """Where it goes."""
+        return self.event.destinations[self.dest]
+
+
+def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
+    """In the order of ``events``. One that was pruned since it was read is left out."""
+    rows: dict[tuple[int, int], tuple[Any, ...]] = {}
+    for number, dest, state, at, due_at, *rest in rows_of(connection, [one.id for one in events]):
+        if state == "SENT" or (number, dest) not in rows:
+            rows[number, dest] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
+    found = [
+        DeliveryState(event, dest, *rows.get((event.id, dest), ("ORPHAN",)))
+        for event in events
+        for dest in range(len(event.destinations))
+    ]
+    there = {one.id for one in numbered(connection, [one.event.id for one in found if one.state == "ORPHAN"])}
+    return [one for one in found if one.state != "ORPHAN" or one.event.id in there]
+
+
+def oldest_sent(connection: Connection) -> tuple[int, datetime] | None:
+    """Row id and time of the oldest event with a receipt, or else of the oldest: pruning has come no further."""
+    return first_from(connection, connection.scalar(select(func.min(outbox_receipt.c.id))) or 0)
+
+
+def rows_of(connection: Connection, ids: Sequence[int]) -> Iterator[Sequence[Any]]:
+    """Row id, and the fields of a DeliveryState from ``dest`` on, of these events and perhaps some between them."""
+    if not ids:
+        return
+    partitions = max(PARTITIONS, connection.execute(select(outbox_meta.c.partitions)).scalar_one())
+    span = range(min(ids), max(ids) + 1)
+    for part in [span] if len(span) <= _DENSE * len(ids) else in_parts(ids, _LISTED):
+        yield from connection.execute(_statement(part, partitions)).all()
+
+
+def _statement(ids: Sequence[int], partitions: int) -> Any:
+    def among(column: ColumnElement[int]) -> ColumnElement[bool]:
+        return column.between(ids[0], ids[-1]) if isinstance(ids, range) else column.in_(ids)
+
+    p, s, r = outbox_parked.c, outbox_receipt.c, outbox_ready.c
+    receipt = (s.relay, s.broker_partition, s.broker_offset)
+    no_receipt = (type_coerce(null(), one.type).label(one.name) for one in receipt)
+    parked = select(p.id, p.dest, p.state, p.error_at, p.due_at, p.error, *no_receipt)
+    sent = select(s.id, s.dest, literal_column("'SENT'"), s.sent_at, null(), null(), *receipt)
+    ready = select(r.id, r.dest, literal_column("'PENDING'"), *[null()] * 6)
+    return union_all(
+        using(parked, outbox_parked, "outbox_parked_state").where(p.state.in_(PARKED), among(p.id)),
+        using(sent, outbox_receipt).where(among(s.id)),
+        using(ready, outbox_ready).where(r.partition_no.in_(range(partitions)), among(r.id)),
+    )

@@ -1,0 +1,167 @@
+"""A shop with orders, a broker and a consumer's database, in which one fault of each kind is planted."""
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+
+import pika
+import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
+
+from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox.effects import Effects
+from pillarbox.event.ids import EventIds
+from pillarbox.store.connections import clock
+from pillarbox.store.insert import insert
+from pillarbox.testing.conformance.store_world import event
+from tests.nats_server import Streams
+from tests.sql_outbox import wait_until
+
+from .events import Shop
+from .processes import Finished, Inline
+
+QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELECT event_id FROM reserved")
+
+
+@dataclass
+class World:
+    inline: Inline
+    shop: Shop
+    topic: str
+    source: str
+    poison: str = ""
+
+    def __post_init__(self) -> None:
+        self.engine = create_engine(self.shop.database)  # without a limit for statements
+        self.ids = EventIds()
+        self.sql("CREATE TABLE orders (event_id VARCHAR(36))", "CREATE TABLE reserved (event_id VARCHAR(36))")
+
+    def run(self, *arguments: str) -> Finished:
+        return self.inline.run(*arguments, env=self.shop.env)
+
+    def sql(self, *statements: str) -> None:
+        with self.engine.begin() as connection:
+            for one in statements:
+                connection.execute(text(one.replace("NOW", clock.now(connection))))
+
+    def order(self, count: int, key: str | None = None) -> list[str]:
+        """Commit orders and their events; returns the event ids."""
+        ids = [str(self.ids.new()) for _ in range(count)]
+        base = event(event_type="order.created", schema_version=1, destination=self.topic)
+        for start in range(0, count, 1_000):
+            rows = [insert.row_of(base._replace(event_id=one, key=key or one)) for one in ids[start : start + 1_000]]
+            with self.engine.begin() as connection:
+                first = min(insert.insert(connection, rows))
+                connection.execute(text(f"INSERT INTO orders SELECT event_id FROM outbox_event WHERE id >= {first}"))
+        return ids
+
+    def relay(self) -> None:
+        done = self.run("relay", "--until-empty", "--timeout", "3000", "--json")
+        assert done.json["left"] == 0, done.err
+
+    @contextmanager
+    def consuming(self) -> Iterator[Consumer]:
+        where = {"database": self.shop.database, "broker": self.shop.broker, "sources": [self.source]}
+        consumer = Consumer("stock", **where, retry=RetryPolicy(max_attempts=1))
+
+        @consumer.on("order.created")
+        def reserve(event: Received, session: Session) -> None:
+            assert str(event.id) != self.poison, "no such article"
+            session.execute(text(f"INSERT INTO reserved VALUES ('{event.id}')"))
+
+        with consumer.start(60):
+            yield consumer
+
+    def wait_for_marks(self, count: int) -> None:
+        wait_until(lambda: self.shop.rows("SELECT COUNT(*) FROM inbox_event") == [(count,)], 60)
+
+    def mark_all(self) -> None:
+        """What a consumer leaves, for all that was sent."""
+        sent = "FROM outbox_event e JOIN outbox_receipt r ON r.id = e.id"
+        self.sql(
+            f"INSERT INTO inbox_event SELECT 'stock', event_id, NOW {sent}",
+            f"INSERT INTO reserved SELECT event_id {sent}",
+        )
+
+    def delete(self, event_id: str, *tables: str) -> None:
+        ((number,),) = self.shop.rows(f"SELECT id FROM outbox_event WHERE event_id = '{event_id}'")
+        for table in tables:
+            which = f"id = {number}" if table.startswith("outbox") else f"event_id = '{event_id}'"
+            self.sql(f"DELETE FROM {table} WHERE {which}")
+
+    def plant(self, clean: int) -> dict[str, str]:
+        """Faults in the middle of so many clean events, all sent by a relay; returns the event id of each kind."""
+        self.order(clean // 2)
+        self.relay()
+        planted = dict(zip(("orphan", "lost", "no_event", "dead"), self.order(4), strict=True))
+        for kind in ("orphan", "lost", "no_event"):
+            self.delete(planted[kind], "outbox_ready")
+        self.delete(planted["no_event"], "outbox_event")
+        self.shop.kill_all()
+        self.sql(  # confirmed by a leader that died: another record has its offset
+            "INSERT INTO outbox_receipt SELECT id, 0, NOW, 'relay', 1, 0, 1 FROM outbox_event"
+            f" WHERE event_id = '{planted['lost']}'"
+        )
+        later = ("ghost", "duplicate", "not_applied", "applied_twice", "no_business_row", "in_doubt")
+        planted |= zip(later, self.order(len(later), "one key"), strict=True)
+        self.relay()
+        self.delete(planted["duplicate"], "outbox_receipt")
+        assert self.run("requeue", planted["duplicate"]).code == 0
+        self.order(1, "one key")
+        self.order(clean - clean // 2 - 1)
+        self.relay()
+        (planted["behind"],) = self.order(1)
+        self.relay()
+        self.mark_all()
+        for kind in ("lost", "not_applied", "behind", "in_doubt"):
+            self.delete(planted[kind], "inbox_event", "reserved")
+        self.delete(planted["ghost"], "outbox_receipt", "outbox_event", "orders")
+        self.delete(planted["no_business_row"], "orders")
+        self.sql(f"INSERT INTO reserved VALUES ('{planted['applied_twice']}')")
+        with pytest.raises(TimeoutError):
+            Effects("stock", self.engine).call(planted["in_doubt"], "charge", _time_out)
+        self.order(2)  # in flight
+        return planted
+
+    def visible(self, planted: dict[str, str]) -> list[tuple[str, str]]:
+        """RabbitMQ cannot be read, so that a loss shows at the consumer; NATS drops a duplicate by itself."""
+        other = {"amqp": {"duplicate": "", "lost": "not_applied"}, "nats": {"duplicate": ""}}.get(
+            self.shop.broker[:4], {}
+        )
+        return sorted((other.get(kind, kind), one) for kind, one in planted.items() if other.get(kind, kind))
+
+    def lines(self, name: str) -> list[tuple[str, str]]:
+        found = map(json.loads, (self.inline.folder / name).read_text().splitlines())
+        return sorted((one["kind"], one["event_id"]) for one in found)
+
+
+def _time_out(key: str) -> None:
+    raise TimeoutError
+
+
+@contextmanager
+def open_world(request: pytest.FixtureRequest, inline: Inline, pair: str) -> Iterator[World]:
+    database, kind = pair.split("+")
+    broker = f"embedded:///{inline.folder / 'log.db'}" if kind == "embedded" else request.getfixturevalue(f"{kind}_url")
+    topic = source = "orders"
+    with ExitStack() as stack:
+        if kind == "kafka":
+            topic = source = request.getfixturevalue("make_topic")(3)
+        elif kind == "nats":
+            topic = source = stack.enter_context(closing(Streams(broker))).make()
+        elif kind == "rabbitmq":
+            with pika.BlockingConnection(pika.URLParameters(broker)) as connection:
+                channel, source = connection.channel(), "stock"
+                channel.exchange_declare(topic, "topic", durable=True)
+                channel.queue_declare(source, durable=True, arguments={"x-max-length": 1_000})
+                channel.queue_bind(source, topic, "#")
+        world = World(inline, Shop.made(request.getfixturevalue(f"{database}_url"), broker), topic, source)
+        stack.callback(world.engine.dispose)
+        yield world
+
+
+KAFKA = pytest.param("mysql+kafka", marks=[pytest.mark.services, pytest.mark.kafka])
+RABBITMQ = pytest.param("postgres+rabbitmq", marks=pytest.mark.services)
+PAIRS = ["sqlite+embedded", KAFKA, RABBITMQ, pytest.param("sqlite+nats", marks=pytest.mark.services)]

@@ -1,0 +1,167 @@
+"""`pillarbox reconcile` finds each planted fault and nothing else, and its file repairs what can be repaired."""
+
+import json
+import subprocess
+import sys
+import time
+from functools import partial
+
+import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient
+from sqlalchemy.orm import Session
+
+from pillarbox import Inbox
+from pillarbox.config import Config
+from pillarbox.ops import windows
+from pillarbox.ops.reconcile import Scope, reconcile
+from pillarbox.places import open_places
+from pillarbox.store.operator import marks
+
+from .events import Shop
+from .planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
+from .processes import COMMAND, Cli, environment
+
+ALL = ("reconcile", *QUERIES, "--grace", "0", "--since", "1d", "--out", "found")
+MEASURED = """
+import resource, subprocess, sys
+subprocess.run(sys.argv[1:])
+used = resource.getrusage(resource.RUSAGE_CHILDREN)
+print(used.ru_maxrss // 1024, used.ru_utime + used.ru_stime)
+"""
+
+
+@pytest.mark.parametrize("world", PAIRS, indirect=True)
+def test_each_planted_fault_is_found_and_the_file_repairs_once(world: World) -> None:
+    planted = world.plant(40)
+    done = world.run(*ALL)
+    assert (done.code, world.lines("found")) == (1, world.visible(planted)), done
+    assert "2 in flight" in done.out
+    assert "pillarbox requeue --file found" in done.out
+    if not world.shop.broker.startswith("amqp"):
+        assert world.run("trace", planted["lost"], "--json").json["verdict"]["name"] == "lost"
+
+    requeue = ("requeue", "--file", "found", "--unapplied", "--json")
+    assert world.run(*requeue).json["requeued"] == 4
+    assert world.run("dead", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
+    world.relay()
+    assert world.run(*requeue).json["requeued"] == 0
+    assert not {"orphan", "dead", "lost"} & world.run(*ALL, "--json").json["found"].keys()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize("world", [KAFKA, RABBITMQ], indirect=True)
+def test_they_are_found_among_a_million_in_little_memory_and_across_a_kill(world: World, cli: Cli) -> None:
+    planted, work = world.plant(1_000_000), cli.folder / "found.work"
+    arguments, began = (*ALL, "--deadline", "600", "--json"), time.monotonic()
+    with cli.started(*arguments, env=world.shop.env) as killed:
+        killed.until(lambda: work.exists() and work.stat().st_size > 10_000_000, timeout=600)
+        killed.process.kill()
+    command = [sys.executable, "-c", MEASURED, *COMMAND, *arguments, "--resume"]
+    report, used = subprocess.check_output(command, cwd=cli.folder, env=environment(world.shop.env)).splitlines()
+    print(f"{time.monotonic() - began:.0f} s; MiB and CPU seconds: {used.decode()}; {report.decode()}")
+    assert world.lines("found") == world.visible(planted)
+    assert json.loads(report)["read"]["outbox"] == 1_000_011
+    assert int(used.split()[0]) < 300
+
+
+def test_a_run_that_is_ended_after_every_batch_comes_to_the_same_end(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(windows, "FIRST", 10)
+    monkeypatch.setattr(marks, "STRETCH", 10)
+    world.plant(20)
+
+    def interrupt(rows: int) -> None:
+        raise KeyboardInterrupt
+
+    with open_places({"outbox": Config(database=world.shop.database, broker=world.shop.broker)}) as places:
+        run = partial(reconcile, places, Scope(grace=0), world.inline.folder / "found")
+        whole, resumed, ended = run(), None, 0
+        while resumed is None:
+            try:
+                resumed = run(resume=ended > 0, told=interrupt)
+            except KeyboardInterrupt:
+                ended += 1
+    assert ended > 8
+    assert (resumed.read, resumed.found, resumed.examples) == (whole.read, whole.found, whole.examples)
+    assert [one.name for one in world.inline.folder.glob("found*")] == ["found"]
+
+
+def test_after_a_restore_the_ghosts_are_found_though_no_event_of_that_hour_is_left(world: World) -> None:
+    world.order(10)
+    world.relay()
+    world.sql("DELETE FROM outbox_event WHERE id > 3", "DELETE FROM outbox_receipt WHERE id > 3")
+    world.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    assert world.run("reconcile", "--since", "1h", "--json").json["found"] == {"ghost": 7}
+
+
+def test_pruned_events_marks_by_key_and_events_of_another_outbox_are_no_ghosts(world: World) -> None:
+    world.order(5)
+    world.relay()
+    other = Shop.made(world.shop.database, world.shop.broker, "billing_")
+    world.order(1)
+    other.place(2)
+    world.run("relay", "--until-empty", "--table-prefix", "billing_")
+    assert world.run("prune", "--keep", "0").code == 0
+    with Session(world.engine) as session, session.begin():
+        Inbox("stock").once_by_key(session, "order 7")
+    assert world.run("reconcile", "--json").json["found"] == {"ghost": 2}
+    (world.inline.folder / "pillarbox.toml").write_text(
+        f'[outboxes.shop]\ndatabase = "{other.database}"\n'
+        f'[outboxes.billing]\ndatabase = "{other.database}"\ntable_prefix = "billing_"\n'
+    )
+    done = world.run("reconcile", "--outbox", "shop", "--json")
+    assert (done.code, done.json["excused"]) == (0, {"maybe_pruned": 5, "in_flight": 1})
+
+
+def test_a_consumer_is_to_apply_the_types_that_it_knows_and_has_time_for_it(world: World) -> None:
+    world.order(2)
+    world.relay()
+    world.mark_all()
+    world.order(1)
+    world.shop.place(4, event_type="order.viewed")
+    world.relay()
+    assert world.run("reconcile", "--json").json["excused"] == {"in_flight": 1}
+    assert world.run("reconcile", "--grace", "0", "--json").json["found"] == {"behind": 1}
+    assert world.run("reconcile", "--grace", "0", "--consumer", "new=orders", "--json").json["found"] == {"behind": 7}
+
+
+@pytest.mark.parametrize("world", [KAFKA], indirect=True)
+def test_what_retention_has_removed_is_not_lost(world: World, kafka_admin: AdminClient) -> None:
+    ids = world.order(5, "one key")
+    world.relay()
+    ((partition,),) = world.shop.rows("SELECT DISTINCT broker_partition FROM outbox_receipt")
+    for removed in kafka_admin.delete_records([TopicPartition(world.topic, partition, 3)]).values():
+        removed.result(60)
+    done = world.run("reconcile", "--json")
+    assert (done.code, done.json["excused"]) == (0, {"expired": 3})
+    assert "removed by retention" in world.run("trace", ids[0], "--deadline", "30").out
+
+
+def test_a_place_that_is_away_is_named_nothing_is_guessed_and_it_is_asked_again(world: World) -> None:
+    world.order(3)
+    world.relay()
+    log = world.inline.folder / "log.db"
+    away = log.rename(log.with_name("away"))
+    partial_answer = world.run("reconcile", "--out", "found")
+    assert (partial_answer.code, world.lines("found")) == (4, [])
+    assert "NO ANSWER: topic orders" in partial_answer.out
+    away.rename(log)
+    world.run("reconcile", "--out", "found", "--resume", "--since", "2h").says("PB-078", "other options")
+    assert world.run("reconcile", "--out", "found", "--resume", "--json").json["read"] == {"outbox": 3, "broker": 3}
+    world.run("reconcile", "--out", "found", "--resume").says("PB-078", "nothing to resume")
+    world.run("reconcile", "--out", "no/such/folder").says("PB-078")
+
+
+def test_ghosts_are_found_in_another_database_but_not_at_consumers_of_other_services(world: World) -> None:
+    (old,) = world.order(1)
+    world.relay()
+    world.sql("UPDATE outbox_event SET recorded_at = '2020-01-01 00:00:00'")
+    theirs, ghost = Shop.made(f"sqlite:///{world.inline.folder / 'stock.db'}", ""), str(world.ids.new())
+    for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", world.ids.new())):
+        theirs.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
+    done = world.run("reconcile", "--inbox", theirs.database, "--out", "found", "--json")
+    assert (world.lines("found"), done.json["excused"]) == ([("ghost", ghost)], {"foreign": 1})
+    assert "lost in a restore" in world.run("trace", ghost, "--inbox", theirs.database).out
