@@ -94,7 +94,7 @@ def effects_of(
 def effects_in(connection: Connection, state: str, since: datetime, after: str) -> list[EffectRow]:
     """The next page of effects in a state, behind the one that began at ``since`` and has the id ``after``."""
     # SQLite's times are texts, of which the stored ones have three digits less than a parameter.
-    at = _f.started_at if connection.dialect.name != "sqlite" else func.substr(_f.started_at.concat("000"), 1, 26)
+    at = _f.started_at if connection.dialect.name != "sqlite" else func.printf("%s000", _f.started_at)
     found = select(*_f[EffectRow._fields]).where(_f.state == state, at >= since, or_(at > since, _f.effect_id > after))
     rows = connection.execute(found.order_by(_f.started_at, _f.effect_id).limit(STRETCH // 10))
     return [EffectRow._make((*front, aware(began))) for *front, began in rows]
