@@ -68,12 +68,12 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
     """A monitor of the configured outbox. Nothing is connected yet. ``inboxes``: further databases of consumers."""
     from .ops.status import QUICK, Monitor
 
-    _refuse_missing_file(url_of(database_of(config)))
+    refuse_missing_file(url_of(database_of(config)))
     with open_engine(config, pool_size=2, timeouts=QUICK) as engine, ExitStack() as stack:
         others = [relay_engine(one, pool_size=1, timeouts=QUICK) for one in inboxes]
         for one in others:
             stack.callback(one.dispose)
-            _refuse_missing_file(one.url)
+            refuse_missing_file(one.url)
         yield Monitor(engine, others)
 
 

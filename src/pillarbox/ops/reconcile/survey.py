@@ -109,7 +109,7 @@ class Survey:
     def _applied(self, homes: dict[str, InboxPlace]) -> None:
         """Each query runs where its consumer has marks; that of one without any in the last database."""
         for name, sql in self._scope.applied.items():
-            database = homes.get(name) or (self._outbox, *self._places.inboxes)[-1]
+            database = homes.get(name) or (self._places.inboxes or [self._outbox])[-1]
             with asking(f"the query of {name}", self.gaps):
                 self._collect.query(database.tables, sql, "applied", name, f"applied {name}")
 
