@@ -55,7 +55,7 @@ def moment_of(tables: Transactions, when: When) -> datetime:
 
 
 def find(
-    tables: Transactions, query: Query, *, limit: int = 50, before: int | None = None, seconds: float = 0.15
+    tables: Transactions, query: Query, *, limit: int = 50, before: int | None = None, seconds: float = 0.1
 ) -> Found:
     """Up to ``limit`` events below the row id ``before``. No step begins after ``seconds``, but for the first.
 

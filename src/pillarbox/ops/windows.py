@@ -14,7 +14,7 @@ from ..store.operator.events import first_from, newest_below
 
 T = TypeVar("T")
 
-STEP_SECONDS: Final = 0.08
+STEP_SECONDS: Final = 0.05
 FIRST: Final = 5_000
 _SMALLEST: Final = 1_000
 _LARGEST: Final = 50_000
@@ -23,7 +23,7 @@ _LARGEST: Final = 50_000
 def next_size(size: int, seconds: float) -> int:
     """The size of the window after one that took so long.
 
-    >>> next_size(10_000, 0.001), next_size(10_000, 0.16), next_size(10_000, 60)
+    >>> next_size(10_000, 0.001), next_size(10_000, 0.1), next_size(10_000, 60)
     (20000, 5000, 1000)
     """
     return max(_SMALLEST, min(_LARGEST, int(size * STEP_SECONDS / max(seconds, STEP_SECONDS / 2))))

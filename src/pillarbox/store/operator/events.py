@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, Subquery, Table, func, select, union
+from sqlalchemy import ColumnElement, Connection, Select, Table, func, select, union_all
 
 from ...event.destination import Destination
 from ..connections import clock
@@ -95,13 +96,13 @@ def matching(
         found = found.where(_e.recorded_at >= query.since.astimezone(UTC))
     if query.until is not None:
         found = found.where(_e.recorded_at <= query.until.astimezone(UTC))
-    order: ColumnElement[int]
+    found = using(found, outbox_event).order_by(_e.id if rising else _e.id.desc()).limit(limit)
     if query.error is None:
-        found, order = found.where(within(_e.id, window)), _e.id
-    else:
-        failed = _failed_with(connection, query.error, window)
-        found, order = found.join(failed, failed.c.id == _e.id), failed.c.id
-    return _rows(connection, using(found, outbox_event).order_by(order if rising else order.desc()).limit(limit))
+        return _rows(connection, found.where(within(_e.id, window)))
+    # No join: to save itself a sort, PostgreSQL would walk down all events.
+    failed = sorted(_failed_with(connection, query.error, window), reverse=not rising)
+    rows = (row for part in in_parts(failed, 500) for row in _rows(connection, found.where(_e.id.in_(part))))
+    return [*islice(rows, limit)]
 
 
 def newest_below(connection: Connection, number: int) -> int:
@@ -137,16 +138,17 @@ def _first_after(connection: Connection, moment: datetime, ids: range) -> int:
     return low
 
 
-def _failed_with(connection: Connection, words: str, window: range) -> Subquery:
+def _failed_with(connection: Connection, words: str, window: range) -> set[int]:
     def of(table: Table, index: str) -> Select[Any]:
         found = select(table.c.id).where(within(table.c.id, window), table.c.error.contains(words, autoescape=True))
         return using(found, table, index)
 
-    return union(
+    everywhere = union_all(
         of(outbox_parked, "outbox_parked_state").where(outbox_parked.c.state.in_(PARKED)),
         *([of(outbox_attempt, "PRIMARY")] if has_table(connection, outbox_attempt.name) else []),
         of(outbox_replay, "outbox_replay_event"),
-    ).subquery()
+    )
+    return set(connection.scalars(everywhere))
 
 
 _SELECT: Final = select(
