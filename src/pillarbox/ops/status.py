@@ -120,7 +120,7 @@ class Monitor:
             failures=look.part("dead letters", facts.failures, []),
             orphans=look.part("orphans", known_orphans, None),
         )
-        late = any(found.age(one.oldest) > LONG for one in found.partitions)
+        late = found.backlog and found.count("READY") and (found.backlog.oldest_age or 0.0) > LONG
         if late:
             found = replace(found, written=look.part("rate", lambda c: facts.written(c, now), 0.0))
         if late or look.unread or any(one.state != "working" and one.seen_until > now for one in found.relays):

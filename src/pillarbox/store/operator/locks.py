@@ -27,8 +27,8 @@ _POSTGRES: Final = (
     " AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
     " SELECT pid, usename || COALESCE(' from ' || host(client_addr), '') || COALESCE(', ' || state, ''),"
     f" COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - xact_start), {LONG}), LEFT(query, 500) FROM pg_stat_activity"
-    " WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM (SELECT DISTINCT pid FROM ours) o UNION"
-    " SELECT pid FROM ours"
+    " WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE pid IN (SELECT pid FROM ours)"
+    " AND (application_name = 'pillarbox' OR strpos(query, 'outbox_') > 0) UNION SELECT pid FROM ours"
     " WHERE granted AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))"
     " AND cardinality(pg_blocking_pids(pid)) = 0"
 )

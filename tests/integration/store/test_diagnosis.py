@@ -1,0 +1,207 @@
+"""Facts and findings on every database."""
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+from sqlalchemy import NullPool, create_engine, exc
+
+from pillarbox.errors import ConfigError, DatabaseUnavailable
+from pillarbox.ops.status import QUICK, Monitor, acknowledge
+from pillarbox.ports import WorkKey
+from pillarbox.ports.facts import OTHER, Finding
+from pillarbox.ports.journal import Attempt, RelayState
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.connections.server import detect
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import backlog, history, locks, notes, orphan_watch
+from pillarbox.store.prune.dialect import dialect_of
+from pillarbox.store.prune.removal import remove_events
+from pillarbox.store.relay import journal
+from pillarbox.testing.conformance.store_world import event, park
+from tests.crash.relay_lab import wait_until
+from tests.sql_outbox import SqlOutbox
+
+WORKING = RelayState("working")
+
+
+@pytest.fixture
+def monitor(outbox: SqlOutbox) -> Iterator[Monitor]:
+    engine = relay_engine(outbox.url, timeouts=QUICK)
+    yield Monitor(engine)
+    engine.dispose()
+
+
+def found(monitor: Monitor) -> dict[str, Finding]:
+    return {one.cause: one for one in reversed(monitor.status().findings)}
+
+
+def column(outbox: SqlOutbox, sql: str) -> list[object]:
+    return Transactions(outbox.engine).read(lambda connection: [*connection.exec_driver_sql(sql).scalars()])
+
+
+def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Monitor) -> None:
+    outbox.add([event(key="a"), event(key="b")])
+    assert (found(monitor)["no-relay"].events, found(monitor)["no-relay"].keys) == (2, 2)
+    writes = outbox.relay().store.journal
+    writes.state(RelayState("broker-away", "no route"))
+    first = found(monitor)["broker-away"]
+    writes.state(RelayState("broker-away", "100% \0 down: 拒绝"))
+    Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-away", by="ada", reason="restarting it"))
+    second = found(monitor)["broker-away"]
+    assert (second.since, second.evidence[0][-2:], second.ack.noted_by) == (first.since, "拒绝", "ada")
+    writes.state(WORKING)
+    assert "broker-away" not in found(monitor)
+    with pytest.raises(ConfigError, match="by itself"):
+        Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", settled=True))
+
+
+def test_dead_letters_are_grouped_by_reason_whatever_its_numbers(outbox: SqlOutbox, monitor: Monitor) -> None:
+    outbox.add([event(key=f"k{n}") for n in range(3)])
+    relay, errors = outbox.relay(), ("too large: 1,200 bytes", "too large: 99 bytes", "invalid")
+    relay.settle(parked=[park(one, "DEAD", error=error) for one, error in zip(relay.read(), errors, strict=True)])
+    assert [(one.events, one.evidence[0][:7]) for one in monitor.status().findings] == [(2, "too lar"), (1, "invalid")]
+
+
+def test_a_long_backlog_is_estimated_and_its_destinations_are_capped(
+    outbox: SqlOutbox, monitor: Monitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outbox.add([event(key="one", destination=f"to-{n}") for n in range(80)])
+    for edge, estimated in ((50, set()), (10, {"PENDING"})):
+        monkeypatch.setattr(backlog, "EDGE", edge)
+        now = monitor.status()
+        assert (now.counts["PENDING"], now.estimated) == (80, estimated)
+    assert [one[:2] for one in now.facts.backlog.destinations[50:]] == [(OTHER, 30)]
+
+
+def test_minutes_add_up_and_go_when_they_are_old(outbox: SqlOutbox, monitor: Monitor) -> None:
+    outbox.add([event()])
+    writes, tables = outbox.relay().store.journal, Transactions(outbox.engine)
+    assert writes.counts({"things": 3}, {})
+    tables.write(lambda connection: history.add_waiting(connection, backlog.by_destination(connection)))
+    assert writes.counts({"things": 4}, {"things": 1})
+    outbox.run("INSERT INTO outbox_minute VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
+    tables.write(journal._remove_old)
+    minutes = monitor.status().facts.minutes
+    assert [sum(getattr(one, name) for one in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
+    assert set(column(outbox, "SELECT destination FROM outbox_minute")) == {"things"}
+
+
+def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
+    outbox.add([event(key="k"), event(key="k")])
+    relay, tables = outbox.relay(), Transactions(outbox.engine)
+    goes, stays = (one.key for one in relay.read())
+    keys = [goes, goes, stays, WorkKey(0, stays.id + 1, 0)]
+    assert relay.store.journal.attempts([(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)])
+    tables.write(lambda connection: remove_events(connection, dialect_of(detect(connection)), [goes.id]))
+    assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [stays.id, stays.id + 1]
+    tables.write(journal._remove_old)
+    assert column(outbox, "SELECT id FROM outbox_attempt") == [stays.id]
+
+
+def test_orphans_are_not_forgotten_when_newer_events_come(
+    outbox: SqlOutbox, monitor: Monitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(orphan_watch, "WINDOW", 10)
+    outbox.add([event(), event()])
+    outbox.run("DELETE FROM outbox_ready")
+    assert found(monitor)["orphans"].events == 2
+    outbox.add([event() for _ in range(30)])
+    relay, tables = outbox.relay(), Transactions(outbox.engine)
+    relay.settle(sent=relay.read())
+    while tables.write(lambda connection: orphan_watch.sweep(connection, "a")):
+        pass
+    assert found(monitor)["orphans"].events == 2
+    outbox.run("DELETE FROM outbox_event WHERE id NOT IN (SELECT id FROM outbox_receipt)")
+    tables.write(orphan_watch.forget_mended)
+    assert (found(monitor), tables.read(lambda connection: notes.newest(connection, notes.ORPHANS))) == ({}, [])
+
+
+def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, monitor: Monitor) -> None:
+    outbox.add([event(key="k") for _ in range(5)])
+    relay = outbox.relay()
+    relay.settle(sent=(sent := relay.read()))
+    for table in ("outbox_event", "outbox_receipt"):
+        outbox.run(f"DELETE FROM {table} WHERE id > {sent[1].key.id}")
+    with pytest.raises(DatabaseUnavailable, match="lost commits"):
+        relay.store.has_work([])
+    relay.store.journal.state(WORKING)
+    assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["went-back"].title
+    Transactions(outbox.engine).write(lambda c: acknowledge(c, "went-back", by="ada", reason="redone", settled=True))
+    assert found(monitor) == {}
+
+
+@pytest.mark.parametrize("shared_outbox", ["mysql", "postgres"], indirect=True)
+@pytest.mark.parametrize("what", ["pruned", "event", "receipt"])
+def test_after_a_reconnect_a_loss_is_told_from_pruning(outbox: SqlOutbox, monitor: Monitor, what: str) -> None:
+    relay = outbox.relay()
+    for _ in range(2):
+        outbox.add([event(key="k")])
+        relay.settle(sent=(sent := relay.read()))
+    outbox.add([event(key="k")])
+    number, row, _ = sent[0].key
+    for table in ("outbox_receipt", "outbox_event")[: 1 if what == "receipt" else 2]:
+        outbox.run(f"DELETE FROM {table} WHERE id {'<=' if what == 'pruned' else '='} {row}")
+    if what == "receipt":
+        outbox.run(f"INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES ({number}, {row}, 0, {number})")
+    relay.store._engine.dispose()
+    relay.store.members()
+    relay.store.journal.state(WORKING)
+    finding = found(monitor).get("went-back")
+    assert (finding and finding.severity) == {"pruned": None, "event": "critical", "receipt": "warning"}[what]
+
+
+def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
+    outbox: SqlOutbox, monitor: Monitor, caplog: pytest.LogCaptureFixture
+) -> None:
+    relay = outbox.relay()
+    outbox.run("ALTER TABLE outbox_minute RENAME TO elsewhere")
+    try:
+        assert not relay.store.journal.counts({"things": 1}, {})
+        assert relay.store.stay(60.0, relay.leases) == []
+        assert found(monitor)["partial-view"].commands == ["pillarbox init"]
+    finally:
+        outbox.run("ALTER TABLE elsewhere RENAME TO outbox_minute")
+    assert "events are sent without it" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "shared_outbox",
+    ["mysql", "postgres", *(pytest.param(one, marks=pytest.mark.long) for one in ("mysql57", "mariadb"))],
+    indirect=True,
+)
+@pytest.mark.parametrize("of", ["table", "rows"])
+def test_a_lock_is_named_with_its_holder_and_the_printed_statement_ends_it(
+    outbox: SqlOutbox, monitor: Monitor, of: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locks, "LONG", 0)
+    outbox.add([event()])
+    outbox.run("UPDATE outbox_event SET recorded_at = '2026-01-01 00:00:00'")
+    table = "LOCK TABLE outbox_ready" + ("" if outbox.dialect == "postgresql" else " WRITE")
+    statement, engine = (
+        table if of == "table" else "SELECT * FROM outbox_ready FOR UPDATE",
+        create_engine(outbox.url, poolclass=NullPool),
+    )
+
+    def wait() -> None:
+        with engine.begin() as connection:
+            connection.exec_driver_sql("DELETE FROM outbox_ready")
+
+    holder, waiter = engine.connect(), threading.Thread(target=wait)
+    try:
+        holder.exec_driver_sql(statement)
+        waiter.start()
+        wait_until(lambda: "lock" in found(monitor) or time.sleep(0.2), 30, "the finding")
+        finding = found(monitor)["lock"]
+        if outbox.dialect == "postgresql" or engine.dialect.server_version_info[0] == 9:
+            assert statement in finding.evidence[0]
+        if finding.subject or of == "rows":
+            outbox.run(finding.commands[0])
+            waiter.join(30)
+            assert not waiter.is_alive()
+    finally:
+        with suppress(exc.DBAPIError):
+            holder.invalidate()
+        waiter.join(30)
