@@ -14,6 +14,7 @@ from typing import Any
 from bench import machine
 from bench.commands import (
     add,
+    alternatives,
     beside,
     consume,
     debezium,
@@ -40,6 +41,7 @@ COMMANDS = (
     latency,
     idle,
     add,
+    alternatives,
     write,
     beside,
     consume,

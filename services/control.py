@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from services import apt
 from services.place import Place
 from services.process import ServiceError
-from services.registry import servers
+from services.registry import ON_DEMAND, servers
 from services.server import Server
 
 
@@ -38,7 +38,7 @@ def up(names: Collection[str] = (), tell: Callable[[Outcome], None] = lambda _ou
     installed if we are root; otherwise the outcome of the servers that need them says what root has to do.
     """
     place = Place.of_checkout()
-    wanted = _chosen(place, names)
+    wanted = [server for server in _chosen(place, names) if names or server.name not in ON_DEMAND]
     with place.locked():
         ours = [server for server in wanted if not _given(server)]
         outcomes = [Outcome(server.name, "is yours") for server in wanted if _given(server)]

@@ -9,7 +9,11 @@ from services.pgbouncer import PgBouncer
 from services.place import Place
 from services.postgres import Postgres
 from services.rabbitmq import RabbitMQ, RabbitMQ4
+from services.rocketmq import RocketMQ
 from services.server import Server
+
+ON_DEMAND = frozenset({"rocketmq"})
+"""Started only when asked for by name."""
 
 
 def servers(place: Place) -> list[Server]:
@@ -27,4 +31,5 @@ def servers(place: Place) -> list[Server]:
         Mosquitto(place),
         MySQLdb(place),
         PgBouncer(place),
+        RocketMQ(place),
     ]

@@ -135,3 +135,20 @@ def test_surprises_have_a_line_each(inline: Inline) -> None:
 
 def test_a_folder_without_a_run_has_no_report(inline: Inline) -> None:
     inline.run("lab", "report", ".").says("PB-001", "no run of the lab")
+
+
+@pytest.mark.parametrize(
+    ("url", "code"),
+    [
+        ("kafka://host", "PB-002"),
+        ("rocketmq://me:s3cret@host", "PB-002"),
+        ("rocketmq://x?broker=127.0.0.1:1", "PB-005"),
+    ],
+)
+def test_a_rocketmq_that_cannot_be_used_is_refused_before_anything_is_made(
+    inline: Inline, tmp_path: Path, url: str, code: str
+) -> None:
+    done = inline.run("lab", "run", "--rocketmq", url, "--out", str(tmp_path / "report"))
+    assert code in done.err
+    assert "s3cret" not in done.err
+    assert not (tmp_path / "report").exists()

@@ -14,6 +14,8 @@ from .windows import window as window_of
 _NO_NETWORK: Final = (
     "SQLite is a file that the process itself writes: there is no answer that could be lost on the way."
 )
+_NO_ROCKETMQ: Final = "Only RocketMQ has half messages; give --rocketmq."
+_NEVER_ASKED: Final = Impossible("The broker never asks the application: however long that is away, it is W2.")
 _OTHER_SIDE: Final = {
     "consuming": Impossible("A window of the consuming side; how the event was sent plays no part in it."),
     "sending": Impossible("A window of the sending side; how the event is consumed plays no part in it."),
@@ -36,9 +38,12 @@ class Column:
     def plan(self, window: str, database: str, broker: str) -> Plan:
         """Where this window's fault is in this program on these servers, and what comes of it."""
         keys = (f"{window} on {broker}", f"{window} on {database}", window)
-        plan = next((self.plans[key] for key in keys if key in self.plans), _OTHER_SIDE[window_of(window).side])
+        otherwise = _NEVER_ASKED if window == "B5" else _OTHER_SIDE[window_of(window).side]
+        plan = next((self.plans[key] for key in keys if key in self.plans), otherwise)
         if not isinstance(plan, Planned):
             return plan
+        if self.needs == "rocketmq" != broker:
+            return NotRun(plan.expected, plan.why, _NO_ROCKETMQ)
         if self.needs not in (None, broker):
             return NotRun(plan.expected, plan.why, f"Only Kafka has such a transaction; this run is on {broker}.")
         if isinstance(plan.fault, LoseAnswer):
@@ -49,9 +54,9 @@ class Column:
         return plan
 
 
-def planned(fault: Fault, *expected: Outcome, why: str) -> Planned:
+def planned(fault: Fault, *expected: Outcome, why: str, possible: frozenset[Outcome] = frozenset()) -> Planned:
     """A cell that runs; without outcomes, NOTHING is expected."""
-    return Planned(fault, frozenset(expected or {Outcome.NOTHING}), why)
+    return Planned(fault, frozenset(expected or {Outcome.NOTHING}), why, possible)
 
 
 def thrown_away(fault: LoseAnswer) -> Fail:

@@ -38,6 +38,11 @@ WINDOWS: Final = (
         "The database has committed, and the broker's own transaction, which was to follow it, cannot commit.",
     ),
     Window(
+        "B5",
+        "away for too long",
+        "The database has committed, the process dies, and none is back before the broker has stopped asking.",
+    ),
+    Window(
         "W4",
         "applied, not acknowledged",
         "One of the consumer's two steps, its commit and its acknowledgement, is done, and it dies before the other.",

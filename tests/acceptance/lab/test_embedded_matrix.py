@@ -69,6 +69,7 @@ def test_the_outbox_loses_nothing_tells_of_nothing_that_was_not_and_applies_once
 def test_the_inbox_applies_once_whatever_happens(run: Run) -> None:
     for window in ("W4", "W4r"):
         assert [dict(one.applied) for one in cell(run, window, "C2").verdicts] == [{"C2": 1}] * ROUNDS
+        assert [one.applied for one in cell(run, window, "C5").verdicts] == [{"C5": 1, "C5.output": 1}] * ROUNDS
 
 
 def test_who_is_killed_was_killed_by_signal_nine(run: Run) -> None:

@@ -53,6 +53,16 @@ def test_rabbitmq_s_consumers_raced(postgres_url: str, rabbitmq_url: str) -> Non
 
 
 @pytest.mark.long
+def test_kafka_s_transaction_covers_its_output_but_neither_row_nor_sms(mysql_url: str, kafka_url: str) -> None:
+    cells = run(mysql_url, kafka_url, "W4-C3", "W4r-C4", "W4-C5")
+    for window in ("W4", "W4r"):
+        assert cells[f"{window}-C3"].after["output.uncommitted_records"] == 2
+        assert [one.applied for one in cells[f"{window}-C4"].verdicts] == [{"C4": 2, "C4.output": 1, "C4.sms": 2}] * 2
+        assert [one.applied for one in cells[f"{window}-C5"].verdicts] == [{"C5": 1, "C5.output": 1}] * 2
+    assert any("fenced" in one.how for one in cells["W4r-C3"].exits)
+
+
+@pytest.mark.long
 def test_kafka_s_consumers_killed_and_raced(mysql_url: str, kafka_url: str) -> None:
     cells = run(mysql_url, kafka_url, "W4-C2", "W4r-C1", "W4-CA")
     assert cells["W4r-C1"].count(Outcome.TWICE) == 2

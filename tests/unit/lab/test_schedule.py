@@ -41,7 +41,7 @@ def test_the_matrix_has_each_cell_that_is_asked_for_and_no_other() -> None:
         CellKey("W2", "S3"),
     ]
     everything = matrix(LabOptions())
-    assert len(everything) == 8 * 6 + 2 * 4
+    assert len(everything) == 9 * 7 + 2 * 7
     assert isinstance(everything[CellKey("W1", "S2")], Impossible)
     plan = everything[CellKey("W3", "S1")]
     assert isinstance(plan, Planned)
@@ -64,3 +64,9 @@ def test_the_command_runs_the_cell_again_and_tells_no_password() -> None:
 def test_what_cannot_be_run_is_refused_at_once(wrong: dict) -> None:
     with pytest.raises(ConfigError):
         LabOptions(**wrong)
+
+
+def test_rocketmq_serves_the_half_message_and_changes_no_other_column() -> None:
+    without, beside = (matrix(LabOptions(broker="kafka://k", rocketmq=url)) for url in (None, "rocketmq://r"))
+    assert {key.strategy for key in beside if beside[key] != without[key]} == {"S7"}
+    assert isinstance(beside[CellKey("B5", "S7")], Planned)

@@ -11,7 +11,7 @@ import typer
 from ..command import Given, Result, command, group
 from ..exit_codes import ExitCode
 from ..options import KafkaVia, LabBroker, LabDatabase, option
-from . import lab_kafka, lab_soak
+from . import lab_kafka, lab_mistakes, lab_soak
 
 if TYPE_CHECKING:
     from ...lab.matrix.schedule import LabOptions
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 app = group("The fault lab: strike between database and broker, count what is left behind, write a report.")
 
 Windows = Annotated[list[str] | None, option("--window ID", "Only this window (W1, B2, …); may be given again.")]
+RocketMQ = Annotated[str | None, option("--rocketmq URL", "rocketmq://proxy:8081?broker=host:10911, for S7.")]
 Strategies = Annotated[
     list[str] | None,
     option("--strategy ID", "Only this way of sending (S1 …) or consuming (C0 …); may be given again."),
@@ -34,6 +35,7 @@ def run(
     strategy: Strategies = None,
     database: LabDatabase = None,
     broker: LabBroker = None,
+    rocketmq: RocketMQ = None,
     kafka_via: KafkaVia = None,
     rounds: Annotated[int, option("--rounds N", "Events of each cell.", min=1, max=1_000)] = 20,
     seed: Annotated[int, option("--seed N", "The same seed strikes in the same order.")] = 7,
@@ -57,7 +59,16 @@ def run(
 
     folder = out or Path(time.strftime("pillarbox-lab-%Y%m%d-%H%M%S"))
     options = LabOptions(
-        _url(database), _broker_url(broker), _each(window), _each(strategy), rounds, seed, folder, kafka_via, parallel
+        _url(database),
+        _broker_url(broker),
+        _each(window),
+        _each(strategy),
+        rounds,
+        seed,
+        folder,
+        kafka_via,
+        parallel,
+        rocketmq=rocketmq,
     )
     cells = _cells(options)
     check(folder)
@@ -79,6 +90,7 @@ def list_cells(
     given: Given,
     database: LabDatabase = None,
     broker: LabBroker = None,
+    rocketmq: RocketMQ = None,
     window: Windows = None,
     strategy: Strategies = None,
 ) -> Result:
@@ -90,7 +102,7 @@ def list_cells(
     from ...lab.matrix.schedule import LabOptions
     from ..lab_views import plans_as_dict, plans_view
 
-    options = LabOptions(_url(database), _broker_url(broker), _each(window), _each(strategy))
+    options = LabOptions(_url(database), _broker_url(broker), _each(window), _each(strategy), rocketmq=rocketmq)
     _cells(options)
     plans = matrix(options)
     return Result(plans_as_dict(plans), lambda: plans_view(plans))
@@ -113,12 +125,15 @@ def report(
 
 def _reach(options: LabOptions) -> None:
     """One attempt each. The lab itself has patience with a server that comes back; a mistyped port deserves none."""
+    from ...lab.matrix.run import check_rocketmq
     from ..check_servers import check_broker, checked_database
 
     if options.database is not None:
         checked_database(options.database)
     if options.broker is not None:
         check_broker(options.broker)
+    if options.rocketmq is not None:
+        check_rocketmq(options.rocketmq)
 
 
 def _each(ids: list[str] | None) -> tuple[str, ...]:
@@ -153,7 +168,7 @@ def _broker_url(broker: str | None) -> str | None:
     if broker is not None and scheme not in BROKERS:
         raise BadUrl(
             f"The lab has no broker for {mask_whole_url(broker)}.",
-            fix="Give kafka://host:9092 or amqp://host, or none.",
+            fix="Give kafka://host:9092 or amqp://host, or none; RocketMQ goes with --rocketmq.",
         )
     return broker
 
@@ -192,4 +207,5 @@ def _exit_code(done: Run) -> ExitCode:
 
 
 app.command("kafka")(lab_kafka.kafka)
+app.command("mistakes")(lab_mistakes.mistakes)
 app.command("soak")(lab_soak.soak)

@@ -20,7 +20,7 @@ class ClientSender(Protocol):
 
 
 def broker_name(url: str | None) -> str:
-    """kafka, rabbitmq or embedded, which None is; as the modules of this package, imported only where they are used."""
+    """kafka, rabbitmq, rocketmq or embedded, which None is: modules of this package, imported only where used."""
     scheme = "embedded" if url is None else url.partition(":")[0].lower()
     return {"amqp": "rabbitmq", "amqps": "rabbitmq"}.get(scheme, scheme)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from typing import Any, Final
 
-from confluent_kafka import KafkaError, KafkaException, Producer, libversion, version
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
+from ...consume.kafka.client import Fetching, make_client
 from ...event.destination import Destination
 from ...publish.kafka.url import parse_kafka_url
 from ..faults import reach
@@ -110,3 +112,14 @@ def settings(*, transactional: bool) -> Mapping[str, Any]:
         "max_in_flight": 5,
         "transactions": transactional,
     }
+
+
+@contextmanager
+def processor(url: str, group: str, topic: str, config: Mapping[str, Any]) -> Iterator[tuple[Consumer, Producer]]:
+    """The two clients of consume, transform, produce. Whoever had them before is fenced, its transaction aborted."""
+    parsed = parse_kafka_url(url, deadline=_DEADLINE)
+    producer = Producer({**parsed.config, "transactional.id": group})
+    producer.init_transactions(2 * _DEADLINE)
+    with closing(make_client(parsed, group, Fetching(), {**config, "isolation.level": "read_committed"})) as consumer:
+        consumer.subscribe([topic])
+        yield consumer, producer

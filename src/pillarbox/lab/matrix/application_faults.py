@@ -18,7 +18,7 @@ from .schedule import ScheduledAlarm
 ARRIVES: Final = 3.0
 """Seconds within which the server answers into the cut link: what was sent has then reached it."""
 
-_READY: Final = "application.ready"
+READY: Final = "application.ready"
 
 
 def break_applications(cell: RunningCell, strategy: str) -> None:
@@ -37,16 +37,16 @@ def break_applications(cell: RunningCell, strategy: str) -> None:
             if _break(cell, process, one, link):
                 process = None
         if process is not None:
-            _dismiss(process)
-        _dismiss(cell.application(strategy))  # Kafka's open transaction is aborted by its successor
+            dismiss(process)
+        dismiss(cell.application(strategy))  # Kafka's open transaction is aborted by its successor
 
 
 def serve(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlarm]) -> None:
     """Let an application serve these without any fault."""
     process = cell.application(strategy)
     for one in alarms:
-        process.go(process.wait_for(_READY), alarm=asdict(one.alarm))
-    _dismiss(process)
+        process.go(process.wait_for(READY), alarm=asdict(one.alarm))
+    dismiss(process)
     if failed := process.count("application.failed"):
         raise LabError(f"{cell.key}: {failed} of {len(alarms)} events were not served, though there was no fault.")
 
@@ -54,9 +54,9 @@ def serve(cell: RunningCell, strategy: str, alarms: Sequence[ScheduledAlarm]) ->
 def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link | None) -> bool:
     """One event, with the fault at its point. Returns True when the process is no more."""
     fault, event_id = cell.plan.fault, EventId(one.alarm.event_id)
-    process.go(process.wait_for(_READY), alarm=asdict(one.alarm))
-    reached = process.reach(fault.point, _READY)
-    if reached is None or reached.point == _READY:
+    process.go(process.wait_for(READY), alarm=asdict(one.alarm))
+    reached = process.reach(fault.point, READY)
+    if reached is None or reached.point == READY:
         raise LabError(f"{cell.key}: the request ended without reaching {fault.point}.")
     cell.hit.add(event_id)
     time.sleep(one.pause)
@@ -82,7 +82,7 @@ def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link 
             raise LabError("Freeze is a fault of relays and consumers.")
         case _:
             assert_never(fault)
-    _dismiss(process)  # a client that has met a fault is not used again
+    dismiss(process)  # a client that has met a fault is not used again
     return True
 
 
@@ -97,14 +97,14 @@ def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link
         raise LabError(f"{cell.key}: the {server} did not answer, so nothing can have been lost.")
     link.refuse()
     cell.timeline.note(lane, f"the link to the {server} is cut", event_id)
-    noticed = process.reach("application.failed", "s3.failed", "s3.acknowledged", _READY)
+    noticed = process.reach("application.failed", "s3.failed", "s3.acknowledged", READY)
     link.heal()
     cell.timeline.note(lane, f"the link to the {server} is whole again", event_id)
-    if noticed is not None and noticed.point == _READY:
+    if noticed is not None and noticed.point == READY:
         process.go(noticed, alarm=None)
 
 
-def _dismiss(process: Process) -> None:
+def dismiss(process: Process) -> None:
     """Let it end by itself: there are no more requests."""
-    while (ready := process.reach(_READY)) is not None:
+    while (ready := process.reach(READY)) is not None:
         process.go(ready, alarm=None)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from ...errors import PillarboxError
 from ..clients import sender_settings
+from ..consumers import WAY
 from ..model import CellKey, CellResult, EventId, Facts, LoseAnswer, NotVisible, Planned, Row, Value, Verdict
 from ..plans import thrown_away
 from ..processes import Launcher
@@ -20,6 +22,8 @@ from ..verdict import judge
 from ..windows import window
 from .application_faults import break_applications
 from .consumer_faults import break_consumers, read_everything
+from .effects import effects_of, with_other_effects
+from .half_message_faults import break_half_messages
 from .relay_faults import break_relays, rest
 from .running_cell import BROKER_DEADLINE, LEASE, Cancelled, RunningCell
 from .schedule import LabOptions, schedule
@@ -53,17 +57,20 @@ def run_cell(
 ) -> tuple[CellResult, ServersSeen | None]:
     """Run it; what goes wrong with the lab itself becomes the result's ``trouble``. Raises Cancelled only."""
     began = time.monotonic()
+    forwards = key.strategy in WAY and "output" in WAY[key.strategy].effects
     failure: PillarboxError | Cancelled | None = None
     try:
         with (
             database_sandbox(options.database, str(key)) as database,
-            broker_sandbox(options.broker, str(key)) as broker,
+            broker_sandbox(options.broker_for(key.strategy), str(key)) as broker,
+            broker_sandbox(options.broker, str(key)) if forwards else nullcontext() as output,
         ):
             alarms = schedule(options.seed, key, options.rounds)
             plan = _possible_here(plan, broker, options.kafka_via)
             cell = RunningCell(
                 key, plan, alarms, options.seed, launcher, database, broker, cancelled, options.kafka_via
             )
+            cell.output = output
             try:
                 result, seen = _run(cell)
             except (PillarboxError, Cancelled) as error:  # the sandboxes have no part in it, and go as after success
@@ -93,12 +100,13 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServersSeen]:
         trouble = f"{error.message} {f'Log: {log}' if log else ''}".strip()
     finally:
         cell.end_all()
-    facts = _facts(cell)
+    facts = with_other_effects(cell, _facts(cell))
     ours, theirs = database.clock_offset(), broker.clock_offset()
     seen = ServersSeen(
         {"database": database.settings(), "broker": broker.settings()}, {database.name: ours, broker.name: theirs}
     )
     committed = {way: broker.committed(cell.name_of(way)) for way in ways}
+    output = {} if cell.output is None else _prefixed("output", cell.output.state())
     result = CellResult(
         key,
         cell.plan,
@@ -108,7 +116,7 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServersSeen]:
         exits=cell.timeline.exits,
         settings=_settings(cell, seen, consuming=consuming),
         before=before,
-        after={**broker.state(), "committed": committed},
+        after={**broker.state(), "committed": committed, **output},
         trouble=trouble,
     )
     return result, seen
@@ -125,6 +133,8 @@ def _send_and_consume(cell: RunningCell, *, consuming: bool) -> None:
         relay = cell.relay()
         break_applications(cell, strategy)
         rest(cell, relay)
+    elif RUNNABLE[strategy].check_back is not None:
+        break_half_messages(cell)
     else:
         break_applications(cell, strategy)
     read_everything(cell, READERS)
@@ -156,7 +166,7 @@ def _facts(cell: RunningCell) -> tuple[Facts, ...]:
 
 def _judge(facts: Facts, way: str | None) -> Verdict:
     if way is not None:
-        return judge(facts, (way,))
+        return judge(facts, effects_of(way))
     return replace(judge(facts, JUDGED), applied=judge(facts, READERS).applied)
 
 
@@ -185,6 +195,8 @@ def _settings(cell: RunningCell, seen: ServersSeen, *, consuming: bool) -> Mappi
         found["consumer.auto_commit"] = False
         on_delivery = cell.key.strategy == "CA"
         found["consumer.acknowledgement"] = "on delivery" if on_delivery else "after the database's commit"
+        if WAY[cell.key.strategy].needs == "kafka":
+            found["consumer.acknowledgement"] = "in Kafka's transaction"
     return found
 
 

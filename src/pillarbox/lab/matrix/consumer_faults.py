@@ -5,12 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Final
 
 from ...errors import LabError
+from ..consumers import WAY
 from ..model import EventId, Freeze, Kill
 from ..processes import Process, Reached
 from .application_faults import serve
+from .relay_faults import rest
 from .running_cell import CONSUMER_LEASE, RunningCell
 from .schedule import ScheduledAlarm, waves
 
@@ -28,6 +31,16 @@ _QUIET: Final = 1.0
 
 
 def break_consumers(cell: RunningCell, way: str) -> None:
+    """Send and consume all alarms, with the cell's fault; what the consumers put into an outbox is sent, too."""
+    if cell.output is None or not WAY[way].inbox:
+        _break_waves(cell, way)
+        return
+    downstream = replace(cell, database=cell.database.downstream(), broker=cell.output)
+    _break_waves(cell, way)
+    rest(downstream, downstream.relay())
+
+
+def _break_waves(cell: RunningCell, way: str) -> None:
     """Wave after wave: events are sent, a consumer meets the fault with them in its hands, another does the rest."""
     fault = cell.plan.fault
     for group in waves(cell.seed, cell.key, cell.alarms, AT_ONCE):
@@ -35,6 +48,8 @@ def break_consumers(cell: RunningCell, way: str) -> None:
         if isinstance(fault, Kill):
             _kill(cell, way, group, fault.point)
             _finish(cell, way, cell.consumer(way))
+        elif isinstance(fault, Freeze) and WAY[way].needs == "kafka":
+            _fence(cell, way, group, fault.point)
         elif isinstance(fault, Freeze):
             _race(cell, way, group, fault.point)
         else:
@@ -86,22 +101,39 @@ def _check_alive(cell: RunningCell, process: Process) -> None:
 
 def _kill(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> None:
     """SIGKILL when the last event of the group reaches the point; those before it are not acknowledged, either."""
+    consumer, reached = _at_the_last(cell, way, group, point)
+    cell.timeline.fault(consumer, "SIGKILL", reached.event_id)
+    consumer.kill()
+
+
+def _fence(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> None:
+    """SIGSTOP with the group in an open Kafka transaction; the next member does it all; the first tries to commit."""
+    first, reached = _at_the_last(cell, way, group, point)
+    first.freeze()
+    cell.timeline.fault(first, "SIGSTOP")
+    _finish(cell, way, cell.consumer(way))
+    first.thaw()
+    cell.timeline.fault(first, "SIGCONT")
+    first.go(reached)
+    first.stop()
+
+
+def _at_the_last(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: str) -> tuple[Process, Reached]:
     consumer = cell.consumer(way, limit=len(group), waits_at={point})
     for _ in group[1:]:
         consumer.go(consumer.wait_for(point))
     reached = consumer.wait_for(point)
     time.sleep(group[-1].pause)
-    cell.hit.update(_unacknowledged(consumer, way, point))
-    cell.timeline.fault(consumer, "SIGKILL", reached.event_id)
-    consumer.kill()
+    cell.hit.update(_unacknowledged(consumer, point))
+    return consumer, reached
 
 
-def _unacknowledged(consumer: Process, way: str, point: str) -> set[EventId]:
+def _unacknowledged(consumer: Process, point: str) -> set[EventId]:
     """The events that were at the point since the last acknowledgement: a client fetches in pieces as it likes."""
-    acknowledged = {"C0": "c0.acknowledged", "C1": "c1.acknowledged", "C2": "consumer.after-ack"}.get(way)
+    acknowledged = ("c0.acknowledged", "c1.acknowledged", "c3.committed", "consumer.after-ack")
     found: set[EventId] = set()
     for one in consumer.reached:
-        if one.point == acknowledged:
+        if one.point in acknowledged:
             found.clear()
         elif one.point == point and one.event_id is not None:
             found.add(one.event_id)
@@ -125,7 +157,7 @@ def _race(cell: RunningCell, way: str, group: Sequence[ScheduledAlarm], point: s
             link.cut()
             cell.timeline.fault(first, "its connection is cut")
         second = cell.consumer(way, workers=len(group), limit=len(group))
-        if way == "C2":  # its marks wait for the first one's transactions; on SQLite it waits before it can even look
+        if WAY[way].inbox:  # its marks wait for the first one's transactions; on SQLite, before it can even look
             patience = CONSUMER_LEASE + _QUIET if cell.database.name == "sqlite" else _TAKES_OVER
             cell.comes_true(lambda: second.count("consumer.received") > 0, patience)
             time.sleep(_QUIET)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final
 
 from ... import __version__
@@ -18,7 +20,7 @@ from ...store.relay.store import DatabaseStore
 from ...wiring import new_relay_id
 from ..alarms import Alarm, plain_engine
 from ..clients import open_sender
-from ..consumers import WAYS, Consuming
+from ..consumers import WAY, Consuming
 from ..faults import reach
 from ..processes.child import InjectedError, LabConnection, Role, Task, about
 from ..strategies import RUNNABLE
@@ -29,7 +31,7 @@ RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=50)
 
 
 def application(task: Task, lab: LabConnection) -> None:
-    """Serve the requests that the lab hands out, one at a time, until it has no more."""
+    """Serve the requests that the lab hands out, one at a time; the last ones may come together."""
     strategy, url = RUNNABLE[task["strategy"]], task["shop_url"]
     destination = Destination(*task["destination"])
     if strategy.needs_relay:
@@ -39,14 +41,24 @@ def application(task: Task, lab: LabConnection) -> None:
     else:
         transactional_id = task["transactional_id"] if strategy.transactional else None
         shop = Shop(plain_engine(url), destination, open_sender(task["broker_url"], destination, transactional_id))
-    assert strategy.program is not None
-    while (given := lab.ask("application.ready").get("alarm")) is not None:
+    if strategy.check_back is not None:
+        sender: Any = shop.sender
+        sender.check_back = partial(strategy.check_back, shop)
+
+    def serve(given: Mapping[str, Any]) -> None:
+        assert strategy.program is not None
         alarm = Alarm(**given)
         with about(alarm.event_id):
             try:
                 strategy.program(shop, alarm)
             except Exception as error:  # noqa: BLE001 - a request that fails is answered so, and the next one served
                 lab.tell("application.failed", error=f"{type(error).__name__}: {error}"[:300])
+
+    while (order := lab.ask("application.ready")).get("alarm") is not None:
+        serve(order["alarm"])
+    if together := order.get("together"):
+        with ThreadPoolExecutor(len(together)) as pool:
+            list(pool.map(serve, together))
     if shop.sender is not None:
         shop.sender.close()
     shop.engine.dispose()
@@ -85,8 +97,7 @@ def _let_forget(publisher: Publisher) -> None:
 
 def consumer(task: Task, lab: LabConnection) -> None:
     """One way of consuming, until it is told to end."""
-    way = {one.id: one for one in WAYS}[task["way"]]
-    way.run(Consuming(**task["consuming"]), lab)
+    WAY[task["way"]].run(Consuming(**task["consuming"]), lab)
 
 
 ROLES: Final[Mapping[str, Role]] = {"application": application, "relay": relay, "consumer": consumer}

@@ -9,8 +9,10 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import Final
 
+from ...errors import MissingDriver
 from ...masking import mask_whole_url
 from ...wiring import dialect_name
 from ..clients import broker_name, client_module
@@ -58,10 +60,15 @@ def run_lab(options: LabOptions, show: Show = lambda _: None) -> Run:
             found[key] = CellResult(key, plan, command=command_of(options, key) if isinstance(plan, NotRun) else "")
             show(found[key])
     modules = [*modules_for(options.database, options.broker), client_module(options.broker)]
+    if options.rocketmq is not None:
+        check_rocketmq(options.rocketmq)
+        remove_leftovers(None, options.rocketmq)
+        modules.append(client_module(options.rocketmq))
     with _ended_by_signals(cancelled), Launcher("pillarbox.lab.matrix.roles", modules) as launcher:
         for result, sight in _cells(options, plans, launcher, cancelled, show):
             found[result.key] = result
-            seen = seen or sight
+            if seen is None or options.broker_for(result.key.strategy) == options.broker:
+                seen = sight or seen
             show(result)
     facts = RunFacts(
         started=started,
@@ -75,14 +82,21 @@ def run_lab(options: LabOptions, show: Show = lambda _: None) -> Run:
     return Run(facts, tuple(found[key] for key in plans if key in found), complete=not cancelled.is_set())
 
 
+def check_rocketmq(url: str) -> None:
+    """Raise MissingDriver (PB-003), BrokerUnavailable (PB-005) or LabError (PB-100) where S7 cannot run there."""
+    refuse_foreign(None, url)
+    if find_spec("rocketmq") is None:
+        raise MissingDriver("--rocketmq needs RocketMQ's client.", fix="pip install 'pillarbox[rocketmq]'")
+
+
 def matrix(options: LabOptions) -> dict[CellKey, Plan]:
     """Every cell that is asked for, with its plan on these servers, in the order of the matrix."""
     database = "sqlite" if options.database is None else dialect_name(options.database)
-    broker = broker_name(options.broker)
     found: dict[CellKey, Plan] = {}
     for one in WINDOWS:
         for column in STRATEGIES if one.side == "sending" else WAYS:
             if options.wants(one.id, column.id):
+                broker = broker_name(options.broker_for(column.id))
                 found[CellKey(one.id, column.id)] = column.plan(one.id, database, broker)
     return found
 
@@ -97,6 +111,7 @@ def command_of(options: LabOptions, key: CellKey | None = None) -> str:
     for name, url in (
         ("--database", options.database),
         ("--broker", options.broker),
+        ("--rocketmq", options.rocketmq),
         ("--kafka-via", options.kafka_via),
     ):
         if url is not None:

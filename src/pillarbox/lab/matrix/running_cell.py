@@ -44,6 +44,7 @@ class RunningCell:
     """``names`` has the consumers' full names by the ways' ids.
 
     ``hit`` are the events that a fault has met; those ``apart`` only opened a connection, and are not the cell's.
+    ``output`` is where consumers send events of their own.
     """
 
     key: CellKey
@@ -59,6 +60,7 @@ class RunningCell:
     names: dict[str, str] = field(default_factory=dict)
     hit: set[EventId] = field(default_factory=set)
     apart: set[EventId] = field(default_factory=set)
+    output: BrokerSandbox | None = None
 
     def check(self) -> None:
         """Raise Cancelled when the run is being ended."""
@@ -117,6 +119,7 @@ class RunningCell:
             "workers": workers,
             "limit": limit,
             "options": options,
+            "output": [] if self.output is None else list(self.output.destination),
         }
         return self._start("consumer", {"way": way, "consuming": consuming}, waits_at)
 

@@ -13,7 +13,9 @@ from ...errors import ConfigError
 from ..alarms import Alarm
 from ..consumers import WAYS
 from ..model import CellKey, Value
+from ..sandboxes.rocketmq_admin import endpoints
 from ..strategies import STRATEGIES
+from ..strategies.half_message import HALF_MESSAGE
 from ..windows import WINDOWS
 
 MOST_ROUNDS: Final = 1_000
@@ -27,7 +29,8 @@ class LabOptions:
     (``W2``, ``S3``, a way of consuming like ``C1``); empty means all. ``rounds`` is the number of events of each cell.
     The same ``seed`` makes the same sequence of faults. ``out`` is the directory into which finished cells are written.
     ``kafka_via`` (``advertised=real`` of every broker, see :mod:`pillarbox.lab.kafka.via`) puts the lab's proxies
-    before Kafka: only so can its answers be lost on the way. ``parallel`` cells run at a time.
+    before Kafka: only so can its answers be lost on the way. ``parallel`` cells run at a time. ``rocketmq`` is the
+    broker of half messages, beside that of all other cells.
 
     Raises ConfigError (PB-001) for what cannot be run.
 
@@ -44,6 +47,7 @@ class LabOptions:
     out: Path | None = None
     kafka_via: str | None = None
     parallel: int = 2
+    rocketmq: str | None = None
 
     def __post_init__(self) -> None:
         _refuse_unknown("window", self.windows, [one.id for one in WINDOWS])
@@ -52,6 +56,12 @@ class LabOptions:
             raise ConfigError(f"--rounds takes 1 to {MOST_ROUNDS:,} events per cell, got {self.rounds}.")
         if not 1 <= self.parallel <= 8:
             raise ConfigError(f"1 to 8 cells run at a time, not {self.parallel}.")
+        if self.rocketmq is not None:
+            endpoints(self.rocketmq)
+
+    def broker_for(self, strategy: str) -> str | None:
+        """The URL of the broker on which this column runs."""
+        return self.rocketmq if self.rocketmq and strategy == HALF_MESSAGE.id else self.broker
 
     def wants(self, window: str, strategy: str) -> bool:
         """Whether this cell is asked for."""

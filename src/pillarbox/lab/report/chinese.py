@@ -57,6 +57,18 @@ _PLANS: Final = {
     "C2 W4r on sqlite": "SQLite 只容一个写入者：后者等到前者提交，便会看到标记。",
     "CA W4": "代理已拿到应答，不会再投递；而谁也没有执行过它。",
     "CA W4r": "一投递就应答的消息，不会再投递给第二个消费者。",
+    "C3 W4": "死去进程的输出被中止；下一个进程的输出与位移一同提交。",
+    "C3 W4r": "后者把前者隔离，前者的事务再也无法提交。",
+    "C4 W4": "Kafka 能撤回自己的输出，却撤不回数据行和短信；下一个进程又做了一遍。",
+    "C5 W4": "标记、数据行与输出一同提交，第二次投递不会再添加任何一样。",
+    "S7 W1": "半消息随数据行一起回滚，没有消费者见过它。",
+    "S7 W2": "代理向下一个进程回查，它查到数据行，于是提交消息。",
+    "S7 W3": "客户端重发半消息并提交了后一条；回查又把前一条也提交了。",
+    "S7 B1": "回查始终查不到数据行，半消息永远不会被提交。",
+    "S7 B2": "程序无从得知，便让半消息悬而不决；回查会查到数据行。",
+    "S7 B3": "应用停住期间，另一个实例接到回查并提交；随后前者也提交了一次。",
+    "S7 B4": "半消息早已存下，回查补上了这次提交。",
+    "S7 B5": "最后一次回查之后，代理把半消息移入系统主题，从此不再过问。",
 }
 """Why a cell's plan is what it is, by way and window; what several say stands at the first."""
 
@@ -67,6 +79,10 @@ _REASONS: Final = {
     "This release has no relay that reads the database's log.": "本版本没有读取数据库日志的中继。",
     "Only Kafka has such a transaction; this run is on embedded.": "只有 Kafka 有这种事务；本次运行用的是内嵌日志。",
     "Only Kafka has such a transaction; this run is on rabbitmq.": "只有 Kafka 有这种事务；本次运行用的是 RabbitMQ。",
+    "Only RocketMQ has half messages; give --rocketmq.": "只有 RocketMQ 有半消息；请给出 --rocketmq。",
+    "The broker never asks the application: however long that is away, it is W2.": (
+        "代理从不回查应用：无论应用离开多久，都与 W2 相同。"
+    ),
 }
 
 _TIMELINES: Final = {
@@ -94,6 +110,14 @@ _TIMELINES: Final = {
     "the log has stored what was sent": "日志已存下所发送的消息",
     "the broker has answered, nothing is settled": "代理已答复，尚未结算",
     "settled and committed": "已结算并提交",
+    "the request begins, nothing is sent": "请求开始，什么都还没发送",
+    "half message stored, INSERT done; both are open": "半消息已存下，INSERT 已执行；两者都未提交",
+    "the database's COMMIT has returned, the message's is next": "数据库的 COMMIT 已返回，接下来提交消息",
+    "the message is committed, too": "消息也已提交",
+    "the broker checks back": "代理发起回查",
+    "the output is stored, in an open Kafka transaction": "输出已存下，Kafka 事务尚未提交",
+    "output and offsets are committed": "输出与位移已一同提交",
+    "the SMS is sent": "短信已发出",
     "received": "收到",
     "the effect is committed, nothing is acknowledged": "效果已提交，尚未应答",
     "acknowledged": "已应答",

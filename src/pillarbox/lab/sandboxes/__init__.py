@@ -108,6 +108,8 @@ def _broker_of(url: str) -> str:
     scheme = url.partition(":")[0].lower()
     if scheme == "embedded":
         raise BadUrl("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
+    if scheme == "rocketmq":  # for half messages alone, so no choice of --broker
+        return scheme
     if scheme not in BROKERS:
         raise BadUrl(f"The lab knows kafka:// and amqp:// brokers, got {scheme!r}.")
     return BROKERS[scheme]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any, Final, TypeVar
@@ -72,6 +72,11 @@ class DatabaseSandbox:
     def facts(self, event_ids: Sequence[EventId], records: Sequence[Record] | NotVisible) -> tuple[Facts, ...]:
         """All rows of these events and of those that only ``records`` know, as they are committed now."""
         return self._read(lambda shop, consumers: read_facts(shop, consumers, event_ids, records))
+
+    def downstream(self) -> DatabaseSandbox:
+        """The same with the consumers as the shop: their database gets an outbox for events of their own."""
+        install(self._consumers, ["outbox"])
+        return replace(self, shop_url=self.consumers_url, _shop=self._consumers)
 
     def waiting(self) -> int:
         """Deliveries of the outbox that are neither sent nor given up."""
@@ -184,7 +189,7 @@ def sandbox_on_server(url: str, cell: str) -> Iterator[DatabaseSandbox]:
 @contextmanager
 def _installed(kind: ServerKind | Sqlite, shop_url: str, consumers_url: str) -> Iterator[DatabaseSandbox]:
     """In two databases that are there and empty: makes the tables, closes every connection at the end."""
-    shop, consumers = (relay_engine(url, pool_size=1) for url in (shop_url, consumers_url))
+    shop, consumers = (relay_engine(url, pool_size=2) for url in (shop_url, consumers_url))
     try:
         install(shop, ["outbox"])
         tables_for(shop_tables, shop.dialect.name).create_all(shop)

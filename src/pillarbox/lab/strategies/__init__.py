@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from .direct import DIRECT
+from .half_message import HALF_MESSAGE
 from .outbox import BY_CAPTURE, BY_POLLING
 from .strategy import Strategy
 
-STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_CAPTURE)
+STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_CAPTURE, HALF_MESSAGE)
 """In the order of the matrix's columns."""
 
 RUNNABLE: Final[dict[str, Strategy]] = {one.id: one for one in STRATEGIES if one.program is not None}

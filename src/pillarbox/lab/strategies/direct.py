@@ -12,12 +12,12 @@ from ..alarms import Alarm, lab_alarm
 from ..faults import reach
 from ..model import CommitFails, Fail, Impossible, Kill, LoseAnswer, Outcome, Plan
 from ..plans import planned
-from .strategy import ONE_COMMIT, Shop, Strategy
+from .strategy import NO_RELAY, ONE_COMMIT, Shop, Strategy
 
 _PAUSE: Final = 0.05  # seconds between the attempts of who tries again
 
 _NO_RELAY: Final[dict[str, Plan]] = {
-    "W3r": Impossible("There is no relay: whoever commits also sends."),
+    "W3r": NO_RELAY,
     "B3": Impossible("Nobody holds a lease while sending."),
     "B4": ONE_COMMIT,
 }

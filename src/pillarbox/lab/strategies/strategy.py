@@ -18,6 +18,7 @@ from ..clients import ClientSender
 from ..model import Impossible
 from ..plans import Column
 
+NO_RELAY: Final = Impossible("There is no relay: whoever commits also sends.")
 ONE_COMMIT: Final = Impossible("The broker has no transaction of its own here that could fail to commit.")
 
 
@@ -43,9 +44,11 @@ class Strategy(Column):
     """``program`` serves one request: keep the alarm and see to it that others are told. Its errors end the request.
     None: not part of this release.
 
-    ``transactional``: its client begins and commits transactions of the broker.
+    ``transactional``: its client begins and commits transactions of the broker. ``check_back`` answers the broker
+    whether an event, so many seconds old, has happened; None: ask again.
     """
 
     program: Callable[[Shop, Alarm], None] | None = None
     needs_relay: bool = False
     transactional: bool = False
+    check_back: Callable[[Shop, str, float], bool | None] | None = None

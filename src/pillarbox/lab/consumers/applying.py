@@ -1,4 +1,4 @@
-"""Every way of consuming that the lab knows: a small honest program each, and where its faults can be.
+"""C0 to C2 and CA: consumers whose effect is a row.
 
 C0, C1 and CA are the loop that most services have: fetch, handle, acknowledge, in the one order or the other. C2 is the
 product's consumer, whose mark and effect are one transaction.
@@ -6,54 +6,29 @@ product's consumer, whose mark and effect are one transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import Engine, exists, insert, select
 from sqlalchemy.orm import Session
 
-from ..consume import Consumer, Received
-from ..consume.brokers import make_source
-from ..ports import Incoming
-from .alarms import AlarmRaised, lab_notification, plain_engine
-from .faults import reach
-from .model import Freeze, Impossible, Kill, Outcome
-from .plans import Column, planned
-from .processes.child import LabConnection, about, now_about
-
-
-@dataclass(frozen=True, slots=True)
-class Consuming:
-    """``name`` is the consumer's group, or the queue's; ``database`` and ``broker`` are URLs.
-
-    ``workers`` handle at the same time, of at most ``limit`` messages that are fetched at once. ``options`` are those
-    of the product's source.
-    """
-
-    name: str
-    database: str
-    broker: str
-    source: str
-    workers: int
-    limit: int
-    options: Mapping[str, Any]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Way(Column):
-    """``run`` consumes until the lab says that it is enough."""
-
-    run: Callable[[Consuming, LabConnection], None]
-
+from ...consume import Received
+from ...consume.brokers import make_source
+from ...ports import Incoming
+from ..alarms import AlarmRaised, lab_notification, plain_engine
+from ..faults import reach
+from ..model import Freeze, Impossible, Kill, Outcome
+from ..plans import planned
+from ..processes.child import LabConnection, about, now_about
+from .way import Consuming, Way
 
 Handle = Callable[[Engine, str, str], None]
 """Applies one event: the consumers' database, the consumer's name, the event's id."""
 
 
-def _notify(engine: Engine, consumer: str, event_id: str) -> None:
+def notify(engine: Engine, consumer: str, event_id: str) -> None:
     """What is delivered is done."""
     with Session(engine) as session, session.begin():
         session.execute(insert(lab_notification).values(consumer=consumer, event_id=event_id))
@@ -87,7 +62,7 @@ def _consume(what: Consuming, lab: LabConnection, *, way: str, handle: Handle, a
     with ThreadPoolExecutor(what.workers) as pool:
         while lab.goes_on:
             if source is None:
-                source = make_source(what.broker, what.name, [what.source], what.options)
+                source = make_source(what.reads_from, what.name, [what.source], what.options)
                 source.open()
             deliveries = source.poll(0.1, what.limit)
             # With all that are on their way: a fault is to meet them together. A Kafka broker lets a fetch wait 0.5 s.
@@ -111,18 +86,10 @@ def _consume(what: Consuming, lab: LabConnection, *, way: str, handle: Handle, a
 
 def _consume_with_inbox(what: Consuming, lab: LabConnection) -> None:
     """As a user writes it. Told to end, it finishes what was begun."""
-    consumer = Consumer(
-        what.name,
-        database=what.database,
-        broker=what.broker,
-        sources=[what.source],
-        workers=what.workers,
-        ahead=max(what.limit, what.workers),
-        options=what.options,
-    )
+    consumer = what.with_inbox()
 
     @consumer.on(AlarmRaised)
-    def notify(event: Received[AlarmRaised], session: Session) -> None:
+    def apply(event: Received[AlarmRaised], session: Session) -> None:
         now_about(event.id)
         session.execute(insert(lab_notification).values(consumer=what.name, event_id=event.id))
 
@@ -132,12 +99,12 @@ def _consume_with_inbox(what: Consuming, lab: LabConnection) -> None:
 
 _MARK: Final = Freeze("consumer.after-handler")
 
-WAYS: Final = (
+APPLYING: Final = (
     Way(
         id="C0",
         name="no idempotency",
         summary="INSERT the notification, COMMIT, acknowledge.",
-        run=partial(_consume, way="c0", handle=_notify),
+        run=partial(_consume, way="c0", handle=notify),
         plans={
             "W4": planned(
                 Kill("c0.committed"),
@@ -170,6 +137,7 @@ WAYS: Final = (
         name="inbox",
         summary="INSERT the mark (consumer, event) and the notification, COMMIT, acknowledge.",
         run=_consume_with_inbox,
+        inbox=True,
         plans={
             "W4": planned(
                 Kill("consumer.after-commit"),
@@ -188,7 +156,7 @@ WAYS: Final = (
         id="CA",
         name="acknowledged before it is handled",
         summary="The client acknowledges what it has delivered; then INSERT the notification, COMMIT.",
-        run=partial(_consume, way="ca", handle=_notify, automatic=True),
+        run=partial(_consume, way="ca", handle=notify, automatic=True),
         plans={
             "W4": planned(
                 Kill("ca.acknowledged"),
@@ -199,4 +167,3 @@ WAYS: Final = (
         },
     ),
 )
-"""In the order of the matrix's columns."""

@@ -1,0 +1,51 @@
+import io.grpc.BindableService;
+import java.lang.reflect.AccessibleObject;
+import java.net.InetAddress;
+import org.apache.rocketmq.broker.BrokerStartup;
+import org.apache.rocketmq.common.utils.StartAndShutdown;
+import org.apache.rocketmq.namesrv.NamesrvStartup;
+import org.apache.rocketmq.proxy.ProxyStartup;
+import org.apache.rocketmq.proxy.config.ConfigurationManager;
+import org.apache.rocketmq.proxy.grpc.GrpcServerBuilder;
+import org.apache.rocketmq.proxy.processor.MessagingProcessor;
+import org.apache.rocketmq.proxy.service.cert.TlsCertificateManager;
+
+/**
+ * Name server, broker and proxy in one JVM, on 127.0.0.1 alone. The argument is the folder of their settings.
+ *
+ * ProxyStartup.main would also open a port for clients of 4.x, on all addresses whatever the settings say.
+ */
+class RocketMQ extends ProxyStartup {
+    public static void main(String[] arguments) {
+        try {
+            listenOnLoopbackOnly();
+            NamesrvStartup.main(new String[] {"-c", arguments[0] + "/namesrv.conf"});
+            BrokerStartup.main(new String[] {"-c", arguments[0] + "/broker.conf"});
+            startProxy("-pc", arguments[0] + "/proxy.json");
+        } catch (Exception error) {
+            error.printStackTrace();
+            System.exit(1);
+        }
+    }
+
+    /** gRPC and replication have no setting for their address: they take what the JVM calls "any". */
+    private static void listenOnLoopbackOnly() throws Exception {
+        Object addresses = open(InetAddress.class.getDeclaredField("impl")).get(null);
+        open(addresses.getClass().getDeclaredField("anyLocalAddress")).set(addresses, InetAddress.getLoopbackAddress());
+    }
+
+    private static void startProxy(String... options) throws Exception {
+        initConfiguration(parseCommandLineArgument(options));
+        var createService = ProxyStartup.class.getDeclaredMethod("createServiceProcessor", MessagingProcessor.class);
+        var service = (BindableService) open(createService).invoke(null, createMessagingProcessor());
+        ((StartAndShutdown) open(ProxyStartup.class.getDeclaredField("PROXY_START_AND_SHUTDOWN")).get(null)).start();
+        int port = ConfigurationManager.getProxyConfig().getGrpcServerPort();
+        GrpcServerBuilder.newBuilder(createServerExecutor(), port, new TlsCertificateManager())
+            .addService(service).configInterceptor().build().start();
+    }
+
+    private static <T extends AccessibleObject> T open(T member) {
+        member.setAccessible(true);
+        return member;
+    }
+}

@@ -1,0 +1,82 @@
+"""S7 on a real RocketMQ, which is started for these tests alone."""
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from pillarbox.errors import LabError
+from pillarbox.lab.matrix.run import run_lab
+from pillarbox.lab.matrix.schedule import LabOptions
+from pillarbox.lab.model import Outcome
+from pillarbox.lab.sandboxes import refuse_foreign, remove_leftovers
+from pillarbox.lab.sandboxes.claims import claim
+from pillarbox.lab.sandboxes.rocketmq_admin import endpoints
+from pillarbox.lab.sandboxes.rocketmq_names import create, remove, topics
+from services.place import Place, port_is_free
+from services.rocketmq import GRPC, RocketMQ
+
+from .test_real_servers import as_expected
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+PORTS = range(GRPC + 1)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[RocketMQ]:
+    first = next(at for at in range(27_000, 27_500, 10) if all(port_is_free(at + one) for one in PORTS))
+    with tempfile.TemporaryDirectory(prefix="pillarbox-rocketmq-") as name:
+        folder = Path(name)
+        folder.chmod(0o755)
+        own = RocketMQ(Place(folder, folder, Place.of_checkout().cache, first))
+        try:
+            own.start()
+            yield own
+        finally:
+            own.end()
+
+
+@pytest.fixture
+def url(server: RocketMQ) -> str:
+    return server.settings()["PILLARBOX_TEST_ROCKETMQ"]
+
+
+def test_it_listens_on_this_machine_alone(server: RocketMQ) -> None:
+    process = Path(f"/proc/{server.parts()['rocketmq'].pid()}")
+    own = {one.resolve().name for one in (process / "fd").iterdir()}
+    lines = [line.split() for table in process.glob("net/tcp*") for line in table.read_text().splitlines()]
+    listening = {line[1].partition(":")[0] for line in lines if line[3] == "0A" and f"socket:[{line[9]}]" in own}
+    assert listening == {"0100007F"}
+
+
+def test_a_half_message_survives_every_fault_but_a_long_absence(postgres_url: str, url: str) -> None:
+    done = run_lab(LabOptions(postgres_url, strategies=("S7",), rounds=3, parallel=3, rocketmq=url))
+
+    as_expected(done)
+    cells = {one.key.window: one for one in done.cells if one.ran}
+    assert cells["W1"].settings["broker.server_version"].startswith("5.5.")
+    for window in ("W1", "B1"):
+        assert (cells[window].after["half_messages"], cells[window].after["records"]) == (3, 0)
+    for window in ("W2", "W3", "B2", "B3", "B4"):
+        assert cells[window].after["check_backs"] >= 3
+        assert [one.applied["C2"] for one in cells[window].verdicts] == [1, 1, 1]
+    assert cells["W3"].after["half_messages"] == 6
+    assert cells["B5"].count(Outcome.LOSS) == cells["B5"].after["given_up"] == 3
+    assert cells["B5"].after["check_backs"] == 3 * 15
+    assert not [name for name in topics(endpoints(url).broker) if name.startswith("pillarbox")]
+
+
+def test_a_left_topic_is_removed_and_a_foreign_one_refused(url: str) -> None:
+    broker = endpoints(url).broker
+    with claim("rocketmq", "W2-S7") as left:
+        create(broker, left.name)
+        left.left = True
+    create(broker, "pillarbox_lab_theirs")
+
+    assert left.name in remove_leftovers(None, url)
+    assert left.name not in topics(broker)
+    with pytest.raises(LabError, match="pillarbox_lab_theirs"):
+        refuse_foreign(None, url)
+    remove(broker, "pillarbox_lab_theirs")
