@@ -18,7 +18,7 @@ groups:
           summary: Events of outbox {{ $labels.outbox }} are taken up by no relay
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|access-refused|database-away|lock"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|access-refused|database-away|lock|log-lost|log-unreadable"})
         for: 1m
         labels: {severity: page}
         annotations:
@@ -91,3 +91,9 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The relays of outbox {{ $labels.outbox }} could not count its events for {{ $value | humanizeDuration }}
+      - alert: OutboxLog
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"log-retention|log-incomplete|log-failover"}) >= 1
+        labels: {severity: ticket}
+        annotations:
+          summary: The database's log of outbox {{ $labels.outbox }} needs a look ({{ $labels.cause }})
+          runbook: pillarbox runbook {{ $labels.cause }}

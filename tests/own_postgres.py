@@ -30,7 +30,8 @@ class OwnPostgres:
     """``url`` is of an empty database. ``small`` is a folder for a tablespace of 24 MiB, None where there is no right
     to mount one."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, **options: str) -> None:
+        self.options = OPTIONS | options
         self._folder = folder
         self.data = folder / "data"
         self._user = user_for("postgres")
@@ -44,7 +45,7 @@ class OwnPostgres:
 
     def start(self) -> None:
         """Start, and wait until it answers."""
-        options = [f"--{name}={value}" for name, value in OPTIONS.items()]
+        options = [f"--{name}={value}" for name, value in self.options.items()]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 [BINARIES / "postgres", "-D", self._folder / "data", "-p", str(self._port), *options],
@@ -94,13 +95,13 @@ class OwnPostgres:
 
 
 @contextmanager
-def own_postgres() -> Iterator[OwnPostgres]:
+def own_postgres(**options: str) -> Iterator[OwnPostgres]:
     """Started; about two seconds. FileNotFoundError without the programs."""
     if not (BINARIES / "initdb").exists():
         raise FileNotFoundError(BINARIES / "initdb")
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-postgres-"))
     os.chmod(folder, 0o755)
-    server = OwnPostgres(folder)
+    server = OwnPostgres(folder, **options)
     try:
         server.start()
         yield server

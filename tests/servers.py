@@ -99,6 +99,8 @@ def _remover() -> ThreadPoolExecutor:
 def _remove(url: URL, name: str) -> None:
     with _connect(url) as connection, connection.cursor() as cursor:
         if url.get_backend_name() == "postgresql":
+            readers = "SELECT pg_terminate_backend(active_pid, 10000) FROM pg_replication_slots WHERE database = %s"
+            cursor.execute(readers, (name,))  # FORCE does not end those
             cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
             return
         # A transaction that a test left open holds metadata locks, and DROP DATABASE would wait for them.

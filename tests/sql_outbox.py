@@ -36,6 +36,8 @@ TABLES = (
     "outbox_minute",
     "outbox_attempt",
     "outbox_note",
+    "outbox_log",
+    "outbox_range",
 )
 """Those that are empty after `init`."""
 MOMENTS = {

@@ -373,6 +373,30 @@ class PrometheusUnavailable(PillarboxError, code="PB-076"):
     fix = "Give the address of Prometheus itself, as in --prometheus http://host:9090."
 
 
+# The database's log -----------------------------------------------------------------------------------------------
+
+
+class LogUnfit(DatabaseUnavailable, code="PB-101"):
+    """The database's log cannot be read with these settings or rights."""
+
+    @classmethod
+    def lacking(cls, needs: dict[str, str]) -> LogUnfit:
+        """From what is wrong, each with what cures it."""
+        return cls(
+            f"The log cannot be read: {'; '.join(needs)}.", fix=f"As an administrator: {' '.join(needs.values())}"
+        )
+
+
+class LogLost(DatabaseUnavailable, code="PB-102"):
+    """The log cannot be read on from the stored position without leaving events out."""
+
+    fix = "Run `pillarbox init --source log`: it queues every unsent event from the table, and takes a new position."
+
+
+class WrongSource(DatabaseUnavailable, code="PB-103"):
+    """The relay was told to use one source, and the outbox is set to another."""
+
+
 # Finding and reconciling ------------------------------------------------------------------------------------------
 
 

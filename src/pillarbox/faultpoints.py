@@ -16,6 +16,7 @@ POINTS: Final = (
     "relay.after-claim",  # the claim is committed, nothing was sent
     "relay.after-confirm",  # the broker confirmed, nothing is settled
     "relay.after-settle",  # settled and committed
+    "source.after-step",  # one step of `init --source` is committed
     "prune.handed-over",  # the archive function returned, nothing is removed
     "prune.within",  # events deleted, their receipts not yet, nothing committed
     "prune.after-batch",  # a batch is committed

@@ -200,19 +200,20 @@ def _relay(
 ) -> Relay:
     from .publish.greenlets import beside_greenlets
     from .relay import Relay
-    from .store.relay.store import DatabaseStore
+    from .store.log.store import LogStore
 
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))
-    store = DatabaseStore(
+    store = LogStore(
         engine,
+        source=settings.source,
         relay_id=relay_id or new_relay_id(),
         lease=settings.lease,
         host=socket.gethostname(),
         version=__version__,
         keep_sent=keep_sent,
     )
-    return Relay(store, beside_greenlets(publisher, engine.driver), settings, journal=store.journal)
+    return Relay(store, beside_greenlets(publisher, engine.driver), settings, journal=store.journal, database_log=store)
 
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:
@@ -232,6 +233,7 @@ def relay_settings(relay: RelayConfig) -> RelaySettings:
         linger=relay.linger,
         on_failure=relay.on_failure,
         max_bytes=within_memory(relay.max_bytes),
+        source=relay.source,
         late_commit=relay.late_commit,
         probe_interval=relay.probe_interval,
     )

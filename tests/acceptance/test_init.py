@@ -65,10 +65,10 @@ def test_an_outbox_is_taken_back_for_an_older_release_and_forward_again(inline: 
     env = {"PILLARBOX_DATABASE": sqlite_url}
     assert inline.run("init", env=env).code == 0
     back = inline.run("init", "--downgrade", "0001", "--json", env=env)
-    assert (back.code, back.json["done"]) == (0, ["Took the outbox back from 0005 to 0001."])
+    assert (back.code, back.json["done"]) == (0, ["Took the outbox back from 0006 to 0001."])
     assert "outbox_partition" not in tables(sqlite_url)
     assert inline.run("status", env=env).code == 5
-    assert "Migrated the outbox from 0001 to 0005" in inline.run("init", env=env).out
+    assert "Migrated the outbox from 0001 to 0006" in inline.run("init", env=env).out
     assert inline.run("status", env=env).code == 0
 
 

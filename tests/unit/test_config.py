@@ -118,7 +118,7 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
         "relay.poll_max": "3",
     }
     texts |= {"relay.retry.max_attempts": "4", "relay.retry.cap": "9", "relay.retry.base": "2", "relay.poll_min": "0.1"}
-    texts |= {"relay.listen": "true", "relay.on_failure": "skip"}
+    texts |= {"relay.listen": "true", "relay.on_failure": "skip", "relay.source": "log"}
     texts |= {
         "retention.by_relay": "true",
         "retention.archive": "table",

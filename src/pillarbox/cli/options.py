@@ -59,6 +59,9 @@ RELAY: Final = {
     "relay__on_failure": Annotated[
         str | None, option("--on-failure WHAT", "Later events of a key: hold (default) or skip the failed.")
     ],
+    "relay__source": Annotated[
+        str | None, option("--source WHAT", "polling or log (default: auto, as `init --source` has set it).")
+    ],
     "relay__batch": Annotated[int | None, option("--batch N", "Events read at once (default 2000).")],
     "relay__lease": Annotated[
         float | None, option("--lease SECONDS", "How long a dead relay's events wait (default 60).")

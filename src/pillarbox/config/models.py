@@ -33,6 +33,7 @@ FLAGS: Final = {
     "table_prefix": "--table-prefix",
     "relay.id": "--relay-id",
     "relay.on_failure": "--on-failure",
+    "relay.source": "--source",
     "relay.lease": "--lease",
     "relay.broker_deadline": "--broker-deadline",
     "relay.batch": "--batch",
@@ -115,6 +116,7 @@ class RelayConfig(_Section):
 
     id: Annotated[str, Field(min_length=1, max_length=64, pattern=r"^[!-~]+$")] | None = None
     on_failure: Literal["hold", "skip"] = "hold"
+    source: Literal["auto", "polling", "log"] = "auto"
     lease: Seconds = 60.0
     broker_deadline: Seconds = 20.0
     batch: Annotated[int, Field(ge=1, le=10_000)] = 2000

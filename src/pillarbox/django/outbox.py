@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
@@ -25,7 +25,8 @@ from ..event.destination import To
 from ..event.event import Event, utc_moment
 from ..outbox import Queued, guards
 from ..store.connections.endings import ends_transaction, undid_transaction
-from ..store.insert.insert import Row, insert_with, said
+from ..store.insert.insert import Row, said
+from ..store.tables import modes
 from ..store.tables.naming import PLAIN
 from . import conf, relays
 from .shared_connection import joined
@@ -89,8 +90,9 @@ def add_all(
     with transaction.mark_for_rollback_on_error(django.alias), django.cursor() as cursor:
         if due is not None and due <= datetime.now(UTC):
             rows = guards.due_or_later(OverCursor(cursor), django.vendor, rows)
-        insert_with(OverCursor(cursor), django.vendor, rows)
-    django.on_commit(added)
+        with django.wrap_database_errors:  # the mode is asked past Django's cursor, as the tables are
+            mode = tables.writer.write(OverCursor(cursor), rows, added.mode, OverCursor(cursor.cursor))
+    django.on_commit(replace(added, mode=mode))
     written.send(django.alias, rows=rows)
     faultpoints.reach("outbox.before-commit")
     return [Queued(draft.id) for draft in drafts]
@@ -113,6 +115,7 @@ class _Added:
     events: int
     size: int
     first: bool
+    mode: str
 
     @classmethod
     def so_far(cls, django: Any, rows: Sequence[Row]) -> _Added:
@@ -121,7 +124,10 @@ class _Added:
         savepoint = django.savepoint_ids[of_test - 1] if of_test else None
         last = next((one for _, one, _ in reversed(django.run_on_commit) if isinstance(one, cls)), None)
         events, size = (last.events, last.size) if last and last.test_savepoint == savepoint else (0, 0)
-        return cls(django.alias, savepoint, events + len(rows), size + guards.size_of(rows), first=not events)
+        mode = last.mode if last else modes.POLLING
+        return cls(
+            django.alias, savepoint, events + len(rows), size + guards.size_of(rows), first=not events, mode=mode
+        )
 
     def __call__(self) -> None:
         if self.first:

@@ -68,6 +68,8 @@ OUTBOX_GAUGES: Final[Mapping[str, str]] = {
     "finding_events": "Events that the findings of this cause affect",
     "relays": "Relays that live, by the database",
     "partitions_unowned": "Partitions that no relay owns",
+    "log_retained_bytes": "Log that the server has to keep for the relay; 0 with polling",
+    "log_position_age_seconds": "Since the position in the log was last stored; 0 with polling",
     "look_age_seconds": "How old these figures are",
     "look_duration_seconds": "How long the database took to give them",
 }
@@ -204,6 +206,8 @@ def _figures(seen: BacklogReading, known: Sequence[str]) -> Mapping[str, Mapping
         "oldest_seconds": {"": found.oldest_age or 0.0},
         "relays": {"": found.relays},
         "partitions_unowned": {"": found.unowned},
+        "log_retained_bytes": {"": found.log.behind if found.log else 0},
+        "log_position_age_seconds": {"": found.log.age if found.log else 0},
         "look_age_seconds": {"": seen.age},
         "look_duration_seconds": {"": seen.took},
     }

@@ -28,6 +28,7 @@ from ..store.prune.dialect import PruneDialect, dialect_of
 from ..store.prune.events import EventRow
 from ..store.prune.heads import let_go
 from ..store.prune.lock import Turn, turn
+from ..store.prune.ranges import expand
 from ..store.prune.removal import remove_events, remove_receipts, small_row_image
 from ..store.prune.sent import Receipts, receipts_after, removable
 from ..store.prune.unsent import ENDED
@@ -79,7 +80,7 @@ class Step(NamedTuple):
 
 
 class _Phase(NamedTuple):
-    """Where a run is: among the sent events or those in a state of ``ENDED``, behind the id ``after``."""
+    """Where a run is: among the ranges, the sent events or those in a state of ``ENDED``, behind the id ``after``."""
 
     state: str
     after: int = 0
@@ -136,7 +137,7 @@ class Pruner:
         began = self._clock.monotonic()
         found = self._begun()
         phase = self._phases[0]
-        removed, after = (self._sent if phase.state == "SENT" else self._ended)(found, phase)
+        removed, after = {"RANGES": self._ranges, "SENT": self._sent}.get(phase.state, self._ended)(found, phase)
         self.removed += removed
         faultpoints.reach("prune.after-batch")
         if after is None:
@@ -158,6 +159,7 @@ class Pruner:
                     self._tables.write(create_archive)
             self._bounds = self._tables.read(partial(bounds, dialect=self._words, keep=self._rules.keep))
             self._phases = [_Phase("SENT"), *(_Phase(state) for state in ENDED if self._rules.keep.dead is not None)]
+            self._phases[:0] = [_Phase("RANGES")] if self._bounds.ranges else []
         return self._bounds
 
     def _end(self) -> None:
@@ -166,6 +168,10 @@ class Pruner:
             self._turn.leave()
 
     # One batch: find without locks, hand over if wanted, then lock, check again and delete --------------------------
+
+    def _ranges(self, bounds: Bounds, phase: _Phase) -> tuple[int, int | None]:
+        """What was sent from the log gets its receipts now that it is old, and goes as all else does."""
+        return 0, self._tables.write(partial(expand, after=phase.after, to=bounds.end, sent_until=bounds.sent_until))
 
     def _sent(self, bounds: Bounds, phase: _Phase) -> tuple[int, int | None]:
         candidates, after = self._tables.read(partial(self._walk, bounds=bounds, after=phase.after))

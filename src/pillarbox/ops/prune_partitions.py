@@ -15,6 +15,7 @@ from ..store.prune.bounds import Bounds, bounds
 from ..store.prune.dialect import PruneDialect, dialect_of
 from ..store.prune.lock import turn
 from ..store.prune.partitions import EventPartition, drop, events_all_sent, has_work, in_use, partitions_of
+from ..store.prune.ranges import drop_stale
 
 __all__ = ["EventPartition", "drop_partitions"]
 
@@ -53,6 +54,8 @@ def _events(
         rows = _finished_rows(tables, dialect, one, limits)
         if rows is None or not (dry_run or tables.write(partial(drop, dialect=dialect, partition=one, rows=rows))):
             return
+        if limits.ranges and not dry_run:
+            tables.write(partial(drop_stale, after=0, to=one.high - 1))
         yield one
 
 

@@ -17,6 +17,7 @@ from ..store.operator import inspect
 from ..store.prune.bounds import Bounds, bounds
 from ..store.prune.dead import ended_after, removable_ended
 from ..store.prune.dialect import PruneDialect, dialect_of
+from ..store.prune.ranges import old_events
 from ..store.prune.sent import receipts_after, removable
 from ..store.prune.unsent import ENDED
 
@@ -44,7 +45,10 @@ def preview(tables: Transactions, keep: Keep, *, batch: int) -> Preview:
     """Count. It walks once along the old receipts, in short reads of 1,000 events each."""
     dialect = dialect_of(tables.read(detect))
     limits = tables.read(partial(bounds, dialect=dialect, keep=keep))
-    going = {"SENT": _sent(tables, dialect, limits)}
+    going = {
+        "SENT": _sent(tables, dialect, limits)
+        + (tables.read(partial(old_events, bounds=limits)) if limits.ranges else 0)
+    }
     if keep.dead is not None:
         going |= {state: _ended(tables, dialect, state, limits) for state in ENDED}
     counts = tables.read(inspect.overview).counts

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from sqlalchemy import Connection, Engine
@@ -17,6 +18,7 @@ from ..store.connections import clock
 from ..store.connections.engines import Timeouts, check_schema
 from ..store.connections.failures import shown
 from ..store.connections.transactions import Transactions
+from ..store.log import facts as log_facts
 from ..store.operator import facts, history, inspect, notes
 from ..store.operator.backlog import backlog
 from ..store.operator.locks import LONG, locks
@@ -103,7 +105,9 @@ class Monitor:
         holds: Counter[str] = Counter()
         for one in found.holds:
             holds[one.mode] += one.keys
-        return (found.backlog or Backlog({}, {}, None, 0, 0))._replace(holds=holds, findings=diagnose(found))
+        return (found.backlog or Backlog({}, {}, None, 0, 0))._replace(
+            holds=holds, findings=diagnose(found), log=found.log
+        )
 
     def _facts(self, look: _Look) -> Facts:
         now = Transactions(self._engine, tries=2).read(clock.read)  # twice: the connection may be stale
@@ -120,6 +124,8 @@ class Monitor:
             failures=look.part("dead letters", facts.failures, []),
             orphans=look.part("orphans", known_orphans, None),
         )
+        if (log := look.part("log", log_facts.stored, None)) is not None:
+            found = replace(found, log=look.part("the server's log", partial(log_facts.with_server, found=log), log))
         late = found.backlog and found.count("READY") and (found.backlog.oldest_age or 0.0) > LONG
         if late:
             found = replace(found, written=look.part("rate", lambda c: facts.written(c, now), 0.0))
@@ -181,7 +187,11 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, set
 
 
 def _notes(connection: Connection) -> list[Note]:
-    return [one for kind in (notes.WENT_BACK, notes.SETTLED, notes.ACK) for one in notes.newest(connection, kind, 200)]
+    return [
+        one
+        for kind in (notes.WENT_BACK, notes.LOG_INCOMPLETE, notes.SETTLED, notes.ACK)
+        for one in notes.newest(connection, kind, 200)
+    ]
 
 
 def _counts(connection: Connection, waits: Backlog | None) -> dict[str, int]:

@@ -23,7 +23,9 @@ from ..policy.partitions import HASH_NAME
 from ..store.connections.drivers import Driver, begins_by_itself, driver_of, is_autocommit
 from ..store.connections.engines import check_schema
 from ..store.connections.failures import Fault, connect_error, fault_of
-from ..store.insert.insert import Executor, OverCore, Row, insert_with, is_past
+from ..store.insert.insert import Executor, OverCore, Row, is_past
+from ..store.insert.writer import Writer
+from ..store.tables import modes
 from ..store.tables.naming import Naming
 from .transaction_notes import Ledger, ledger_of
 
@@ -64,6 +66,7 @@ class TableFacts(NamedTuple):
     partitions: int
     narrow_text: bool
     naming: Naming
+    writer: Writer
 
 
 def read_tables(connection: Connection, naming: Naming) -> TableFacts:
@@ -72,12 +75,14 @@ def read_tables(connection: Connection, naming: Naming) -> TableFacts:
     naming = naming.on(connection.dialect)
     sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE one = 1")
     found = connection.execute(text(sql)).one()
-    if found.hash_name != HASH_NAME or found.mode != "polling":
+    if found.hash_name != HASH_NAME or found.mode not in modes.KNOWN:
         raise SchemaMismatch(
             f"The outbox uses the hash {found.hash_name!r} in mode {found.mode!r}; this release writes "
-            f"{HASH_NAME!r} in mode 'polling'."
+            f"{HASH_NAME!r} in the modes {', '.join(sorted(modes.KNOWN))}."
         )
-    return TableFacts(found.partitions, _has_narrow_text(connection), naming)
+    return TableFacts(
+        found.partitions, _has_narrow_text(connection), naming, Writer(connection.dialect.name, found.mode)
+    )
 
 
 def _has_narrow_text(connection: Connection) -> bool:
@@ -105,7 +110,7 @@ def write(
     try:
         if perhaps_past:
             rows = due_or_later(execute, connection.dialect.name, rows)
-        insert_with(execute, connection.dialect.name, rows)
+        mode = tables.writer.write(execute, rows, ledger.mode_of(tables.naming))
     except BaseException as error:
         lost = bool(begun) and not connection.invalidated and not driver.in_transaction(connection)
         ledger.torn = ledger.torn or lost or _is_broken(connection, execute)
@@ -113,7 +118,7 @@ def write(
         if explained is None:
             raise
         raise explained from error
-    ledger.record([row.message.event_id for row in rows], size, tables.naming)
+    ledger.record([row.message.event_id for row in rows], size, tables.naming, mode)
 
 
 def due_or_later(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:

@@ -11,6 +11,7 @@ from sqlalchemy import Connection
 
 from ..errors import AddFailed, ImplicitCommit, PillarboxError, UsedAfterFork
 from ..store.insert.insert import OverCore, standing
+from ..store.tables import modes
 from ..store.tables.naming import PLAIN, Naming
 
 _LEDGER: Final = "pillarbox.ledger"
@@ -41,6 +42,7 @@ class Ledger:
     watched_from_begin: bool = True
     events: list[str] = field(default_factory=list)
     namings: list[Naming] = field(default_factory=list)
+    alone: dict[str, tuple[int, str]] = field(default_factory=dict)  # by table prefix: from which event on, and how
     size: int = 0
     torn: bool = False
     ended_by: str | None = None
@@ -56,10 +58,16 @@ class Ledger:
         """There are events, and nothing says yet that their transaction cannot commit."""
         return bool(self.events) and self.ended_by is None and not self.torn
 
-    def record(self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN) -> None:
+    def record(self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN, mode: str = modes.POLLING) -> None:
+        if mode in modes.ALONE:
+            self.alone.setdefault(naming.front, (len(self.events), mode))
         self.events.extend(event_ids)
         self.namings.extend([naming] * len(event_ids))
         self.size += size
+
+    def mode_of(self, naming: Naming) -> str:
+        """How this transaction has written to that outbox so far."""
+        return self.alone.get(naming.front, (0, modes.POLLING))[1]
 
     def savepoint(self) -> None:
         self._savepoints.append(_Savepoint(len(self.events), self.size, self.torn))
@@ -72,6 +80,7 @@ class Ledger:
         """One that was set before this ledger began encloses all that is in it."""
         kept, self.size, self.torn = self._savepoints.pop() if self._savepoints else _Savepoint(0, 0, False)
         del self.events[kept:], self.namings[kept:]
+        self.alone = {front: first for front, first in self.alone.items() if first[0] < kept}
 
     def refusal(self) -> PillarboxError | None:
         """Why the transaction must not go on, or None."""
@@ -92,7 +101,8 @@ class Ledger:
         found: list[str] = []
         for naming in dict.fromkeys(self.namings):
             own = [one for one, its in zip(self.events, self.namings, strict=True) if its is naming]
-            found += standing(OverCore(connection, naming), own)
+            there = standing(OverCore(connection, naming), own)  # raises in a transaction that PostgreSQL has given up
+            found += own if self.mode_of(naming) == modes.MESSAGE else there
         return found
 
     def _what_stands(self) -> str:

@@ -161,6 +161,24 @@ class Minute(NamedTuple):
     dead: int
 
 
+class LogFacts(NamedTuple):
+    """The database's log as a source. ``age``: seconds since ``position`` was stored; ``lost``: why it is of no use.
+
+    ``behind``: bytes that the server has to keep; ``room``: how many more it will, ``expires``: for how many seconds.
+    ``failover``: why one may lose the position. ``messages``: some events may be in no table.
+    """
+
+    slot: str
+    position: str
+    age: float
+    messages: bool = False
+    lost: str = ""
+    behind: int = 0
+    room: int | None = None
+    expires: float | None = None
+    failover: str = ""
+
+
 class Backlog(NamedTuple):
     """What waits in one outbox: deliveries by state, holds by mode, living relays, unowned partitions.
 
@@ -176,6 +194,7 @@ class Backlog(NamedTuple):
     destinations: Sequence[DestinationFacts] = ()
     estimated: frozenset[str] = frozenset()
     findings: Sequence[Finding] = ()
+    log: LogFacts | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +212,7 @@ class Facts:
     holds: Sequence[HoldFacts] = ()
     failures: Sequence[Failures] = ()
     orphans: Orphans | None = None
+    log: LogFacts | None = None
     locks: Sequence[Lock] = ()
     notes: Sequence[Note] = ()
     minutes: Sequence[Minute] = ()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Protocol
 
@@ -287,4 +287,20 @@ class Store(Ownership, Deliveries, Protocol):
 
     def close(self) -> None:
         """Return connections."""
+        ...
+
+
+class Log(Protocol):
+    """What a store adds that may take its events from the database's log."""
+
+    def is_read(self) -> bool:
+        """Whether it does now. Events then come in the order of their commits, and there are no watermarks."""
+        ...
+
+    def wakes(self, wake: Callable[[], None]) -> None:
+        """Call ``wake``, on any thread, when events have come."""
+        ...
+
+    def is_drained(self) -> bool:
+        """Whether nothing that is committed now still waits in the log. May take some seconds."""
         ...

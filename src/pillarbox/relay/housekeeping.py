@@ -7,7 +7,7 @@ import logging
 from typing import Final
 
 from ..errors import DatabaseUnavailable
-from ..ports import HasWork, Lease, Span, Store
+from ..ports import HasWork, Lease, Log, Span, Store
 from .owned import OwnedPartition, OwnedPartitions
 from .settings import RelaySettings
 from .stats import RelayStats
@@ -23,7 +23,15 @@ SWEEP_SECONDS: Final = 60.0
 class Housekeeping:
     """Every method takes the monotonic time. All may raise DatabaseUnavailable, and are then simply due again."""
 
-    def __init__(self, store: Store, owned: OwnedPartitions, settings: RelaySettings, stats: RelayStats) -> None:
+    def __init__(
+        self,
+        store: Store,
+        owned: OwnedPartitions,
+        settings: RelaySettings,
+        stats: RelayStats,
+        database_log: Log | None = None,
+    ) -> None:
+        self._log = database_log
         self._store = store
         self._owned = owned
         self._settings = settings
@@ -65,6 +73,8 @@ class Housekeeping:
 
     def is_done(self, now: float) -> bool:
         """True when nothing that is owned can go now; of a relay that owns nothing, when nothing at all can."""
+        if self._log is not None and not self._log.is_drained():
+            return False
         if self._owned:
             return not self._store.has_work(self._spans()).ready and not self._any_hold_due(now)
         found = self._store.has_work([Span(one.partition_no, 0) for one in self._store.members().partitions])
@@ -101,6 +111,9 @@ class Housekeeping:
                 owned.holds.put(hold, now)
 
     def _move_marks(self, now: float) -> None:
+        if self._log is not None and self._log.is_read():
+            self._marks.forget()
+            return
         for number, mark in self._marks.passed(now).items():
             if (owned := self._owned.by_number.get(number)) is not None and owned.lease in self._marked:
                 owned.passed = max(owned.passed, mark)

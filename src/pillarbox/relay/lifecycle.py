@@ -15,9 +15,12 @@ from ..errors import (
     AccessRefused,
     BrokerUnavailable,
     DatabaseUnavailable,
+    LogLost,
+    LogUnfit,
     SchemaMismatch,
     TablesMissing,
     UsedAfterFork,
+    WrongSource,
 )
 from ..policy.breaker import Breaker
 from ..policy.health import DEAD, SLOW
@@ -186,7 +189,9 @@ class Lifecycle:
 
     def _note_outage(self, error: DatabaseUnavailable) -> float:
         """Seconds until the next attempt. A relay that is to end does not wait for tables or a login."""
-        if self._is_drain and isinstance(error, AccessRefused | TablesMissing | SchemaMismatch):
+        if self._is_drain and isinstance(
+            error, AccessRefused | TablesMissing | SchemaMismatch | LogUnfit | LogLost | WrongSource
+        ):
             raise error
         self.stats.database_errors += 1
         self._pulse.moved(database=False)

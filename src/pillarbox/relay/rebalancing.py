@@ -57,6 +57,8 @@ class Rebalancing:
         self._relays_seen = max(1, len(members.relays))
         self.entitled = quota(members.relays, me, len(members.partitions))
         self._check_duplicate_id(members, now)
+        if any(one.owner != me and one.partition_no in self._owned.by_number for one in members.partitions):
+            self._heartbeat.renew_now()  # it finds out which are lost
         staying = [one for one in self._owned if not one.leaving]
         mine = {one.number for one in staying}
         todo = assign(members, me, mine)

@@ -17,7 +17,7 @@ from .. import faultpoints
 from ..clock import Clock
 from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
 from ..policy.health import SLOW
-from ..ports import Confirmed, Outcome, Publisher, Settlement, Store
+from ..ports import Confirmed, Log, Outcome, Publisher, Settlement, Store
 from ..ports.journal import Journal, RelayState
 from . import crash_loop
 from .batch import Batch
@@ -61,11 +61,13 @@ class Relay(Lifecycle):
         publisher: Publisher,
         settings: RelaySettings | None = None,
         *,
+        database_log: Log | None = None,
         clock: Clock | None = None,
         chance: Callable[[], float] = random.random,
         journal: Journal | None = None,
     ) -> None:
         super().__init__(publisher, settings or RelaySettings(), clock)
+        self._log = database_log
         self._store = store
         self._chance = chance
         self._reporter = Reporter(journal, self._state, lambda: 0 in self._owned.by_number)
@@ -74,6 +76,12 @@ class Relay(Lifecycle):
             self.settings.retry, self.settings.on_failure, chance, self._pause, lambda name: self._outages.refused[name]
         )
         self._assemble()
+        if database_log is not None:
+            database_log.wakes(self._hear)
+
+    def _hear(self) -> None:
+        self._wake.set()
+        self._sender.wake()
 
     def _has_begun_something(self) -> bool:
         return any(one.busy for one in list(self._owned))
@@ -88,7 +96,7 @@ class Relay(Lifecycle):
             store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write
         )
         self._rebalancing = Rebalancing(store, self._owned, self._heartbeat, self.settings, self.stats)
-        self._housekeeping = Housekeeping(store, self._owned, self.settings, self.stats)
+        self._housekeeping = Housekeeping(store, self._owned, self.settings, self.stats, self._log)
         self._reader = Reader(
             store,
             self._owned,
@@ -196,7 +204,10 @@ class Relay(Lifecycle):
         else:
             self._rebalancing.at_work(now)
             self._housekeeping.at_work(now)
-        return self._begin_batch() or settled
+        begun = self._begin_batch()
+        if idle and not begun:  # there is work, and none was read: the partitions may be ours no more
+            self._rebalancing.at_work(now)
+        return begun or settled
 
     def _sure(self) -> bool:
         """May anything be handed out: are the leases ours beyond doubt?"""

@@ -22,6 +22,7 @@ class RelaySettings:
 
     ``on_failure`` hold lets later events of a key wait for a failed one, skip goes on without
     it. ``max_bytes``: payload bytes that may be under way. ``late_commit``: see :mod:`.watermark`.
+    ``source`` auto follows the outbox (``init --source``); polling and log refuse to work with the other one.
 
     >>> RelaySettings(lease=30, broker_deadline=10).batch
     2000
@@ -39,6 +40,7 @@ class RelaySettings:
     on_failure: Literal["hold", "skip"] = "hold"
     max_bytes: int = 32 * 1024 * 1024
     late_commit: float = 900.0
+    source: Literal["auto", "polling", "log"] = "auto"
 
     def __post_init__(self) -> None:
         if self.broker_deadline <= 0 or self.broker_deadline >= self.lease / 2:
@@ -51,3 +53,5 @@ class RelaySettings:
             raise ConfigError(f"Poll, due and probe intervals must be positive and poll_min <= poll_max: {self}.")
         if self.on_failure not in ("hold", "skip") or self.max_bytes < 1 or self.linger < 0 or self.late_commit <= 0:
             raise ConfigError(f"on_failure is hold or skip, and the limits are positive: {self}.")
+        if self.source not in ("auto", "polling", "log"):
+            raise ConfigError(f"The source is auto, polling or log, got {self.source!r}.")

@@ -172,7 +172,7 @@ def test_events_in_flight_of_the_first_schema_survive_the_upgrade_and_go_out(eng
     old_schema(engine, "0001")
     events_in_flight(engine)
     assert states(engine) == IN_FLIGHT
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0001 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0001 to 0006."]
     assert differences(engine) == []
     assert states(engine) == IN_FLIGHT
     with engine.connect() as connection:
@@ -212,7 +212,7 @@ def test_rows_that_relays_have_leased_are_waited_for(engine: Engine, revision: s
         install(engine, ["outbox"])
     assert states(engine) == IN_FLIGHT | {"leased": {"PROCESSING"}}, "nothing was touched"
     lease_row(engine, "leased", AGO[engine.dialect.name])
-    assert install(engine, ["outbox"]) == [f"Migrated the outbox from {revision} to 0005."]
+    assert install(engine, ["outbox"]) == [f"Migrated the outbox from {revision} to 0006."]
     assert one(engine, "SELECT MAX(low_id + careful_to + crashes) FROM outbox_partition") == 0
     assert states(engine) == IN_FLIGHT | {"leased": {"PENDING"}}
     assert sent(engine) == ["abandoned", "leased", "ready", "retry"]
@@ -237,7 +237,7 @@ def test_a_living_relay_that_owns_partitions_goes_on_working_through_the_upgrade
     )
     run(engine, "UPDATE outbox_partition SET low_id = 1")
     before = states(engine)
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0002 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0002 to 0006."]
     assert states(engine) == before
     assert one(engine, "SELECT MIN(low_id) FROM outbox_partition") == 1, "its marks are right"
     assert list(old.store.stay(60.0, old.leases)) == []
@@ -292,13 +292,13 @@ def test_the_way_back_to_the_second_schema_changes_no_event(engine: Engine) -> N
     install(engine, ["outbox"])
     parked_in_every_way(engine)
     before = states(engine)
-    assert downgrade(engine, "0002") == "Took the outbox back from 0005 to 0002."
+    assert downgrade(engine, "0002") == "Took the outbox back from 0006 to 0002."
     assert states(engine) == before
     assert one(engine, "SELECT schema_version FROM outbox_meta") == 2
     lease_row(engine, "ready", LATER[engine.dialect.name])  # as its relays may, when they are told to lease rows
     assert states(engine)["ready"] == {"PROCESSING"}
     lease_row(engine, "ready", AGO[engine.dialect.name])
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0002 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0002 to 0006."]
     assert differences(engine) == []
     assert states(engine) == before
 
@@ -306,7 +306,7 @@ def test_the_way_back_to_the_second_schema_changes_no_event(engine: Engine) -> N
 def test_the_way_back_makes_retries_of_what_the_first_schema_does_not_know(engine: Engine) -> None:
     install(engine, ["outbox"])
     parked_in_every_way(engine)
-    assert downgrade(engine, "0001") == "Took the outbox back from 0005 to 0001."
+    assert downgrade(engine, "0001") == "Took the outbox back from 0006 to 0001."
     assert {name: state for name, (state,) in states(engine).items()} == {
         "ready": "PENDING",
         "retry": "RETRY",
@@ -321,7 +321,7 @@ def test_the_way_back_makes_retries_of_what_the_first_schema_does_not_know(engin
     assert one(engine, "SELECT schema_version FROM outbox_meta") == 1
     put(engine, "written by the old release")
     assert downgrade(engine, "0001") == "The outbox is at revision 0001; nothing to take back."
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0001 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0001 to 0006."]
     assert differences(engine) == []
     assert sent(engine) == ["held", "ready", "written by the old release"]
 
@@ -454,7 +454,7 @@ def test_the_printed_upgrade_runs_as_it_is_on_old_tables(
     assert "outbox_event (" not in script
     engine.dispose()
     run_script(database_url, script)
-    assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 0005)."]
+    assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 0006)."]
     assert differences(engine) == []
     assert sent(engine) == ["in flight"]
 

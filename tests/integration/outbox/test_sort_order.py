@@ -122,7 +122,7 @@ def test_a_large_table_is_locked_neither_for_its_rows_nor_for_its_index(
                 connection.connection.cursor().execute(files.format("outbox_event_event_id_bytewise")).fetchone()[0]
             )
 
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0003 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0003 to 0006."]
     assert one(engine, files.format("outbox_event_event_id")) == built[0]
     assert sent(engine) == ["before", "written while the index was built"]
 
@@ -160,7 +160,7 @@ def test_of_events_with_one_id_the_later_goes_when_it_was_sent(engine: Engine) -
         install(engine, ["outbox"])
     run(engine, "INSERT INTO outbox_receipt SELECT id, 0, now(), 'r', 1 FROM outbox_ready")
     run(engine, "DELETE FROM outbox_ready")
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0003 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0003 to 0006."]
     assert one(engine, count) == len(names)
     assert set(states(engine)) == {*names, None}
 
@@ -181,4 +181,4 @@ def test_new_writers_do_not_wait_behind_a_migration_that_waits(engine: Engine) -
             install(engine, ["outbox"], deadline=1.0)
     assert waits
     writer.dispose()
-    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0003 to 0005."]
+    assert install(engine, ["outbox"]) == ["Migrated the outbox from 0003 to 0006."]

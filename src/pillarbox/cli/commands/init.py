@@ -28,6 +28,13 @@ class Dialect(StrEnum):
     SQLITE = "sqlite"
 
 
+class Source(StrEnum):
+    """Where relays find events."""
+
+    POLLING = "polling"
+    LOG = "log"
+
+
 @command(*ONE_OUTBOX)
 def init(
     given: Given,
@@ -42,9 +49,17 @@ def init(
     downgrade: Annotated[
         str | None, option("--downgrade REVISION", "Take the outbox back to this revision, relays stopped.")
     ] = None,
+    source: Annotated[
+        Source | None, option("--source", "Switch the outbox to this source; log again closes a gap in the log.")
+    ] = None,
+    no_table: Annotated[
+        bool, option("--no-table", "With --source log, PostgreSQL: events are logical messages, not rows.")
+    ] = False,
 ) -> Result:
     """Create the tables or migrate them to this release; running it again changes nothing."""
     from ...masking import mask_whole_url
+    from ...store.connections.engines import Timeouts
+    from ...store.log.switching import use_log, use_polling
     from ...store.migrations import install as tables
     from ...store.migrations.install import PARTS, ddl
     from ...store.migrations.target import LONG
@@ -54,6 +69,10 @@ def init(
         raise typer.BadParameter("only together with --sql", param_hint="--since")
     if downgrade is not None and sql:
         raise typer.BadParameter("not with --sql", param_hint="--downgrade")
+    if source is not None and (sql or downgrade or part is Part.INBOX):
+        raise typer.BadParameter("not with --sql, --downgrade or --part inbox", param_hint="--source")
+    if no_table and source is not Source.LOG:
+        raise typer.BadParameter("only together with --source log", param_hint="--no-table")
     parts = PARTS if part is Part.ALL else tuple(one for one in PARTS if one == part.value)
     one_part = parts[0]  # which revisions are meant: the outbox's, unless it is the inbox alone
     found = given.settings()
@@ -66,4 +85,8 @@ def init(
     with open_engine(found, timeouts=LONG) as engine:
         back = [tables.downgrade(engine, downgrade, part=one_part)] if downgrade else []
         done = back or tables.install(engine, parts)
+    if source is not None:
+        # Writers may queue behind a lock that it waits for; a new slot waits for every open transaction.
+        with open_engine(found, timeouts=Timeouts(statement=120, lock=1)) as engine:
+            done += use_log(engine, table=not no_table) if source is Source.LOG else use_polling(engine)
     return Result({"database": mask_whole_url(database_url(found)), "done": done}, lambda: "\n".join(done))

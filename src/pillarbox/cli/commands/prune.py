@@ -33,6 +33,9 @@ def prune(
     once: Annotated[
         bool, option("--once/--until-done", "One batch only; or all that is old enough (default).")
     ] = False,
+    drop_slot_over: Annotated[
+        int | None, option("--drop-slot-over MIB", "Instead: drop the outbox's slot if it keeps more WAL.", min=0)
+    ] = None,
     dry_run: DryRun = False,
 ) -> Result:
     """Remove events that were sent long enough ago. In small batches; nothing that is unsent is ever touched.
@@ -40,6 +43,8 @@ def prune(
     Only one pruner works on a database at a time: another one ends with exit code 4.
     """
     config = given.settings()
+    if drop_slot_over is not None:
+        return _drop_slot(config, drop_slot_over << 20, dry_run=dry_run)
     if partitions and (config.retention.archive or config.retention.keep_dead is not None or once):
         raise typer.BadParameter(
             "drops partitions of sent events only; archive or move them yourself before", param_hint="--partitions"
@@ -133,3 +138,12 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
     verb = "would drop" if dry_run else "dropped"
     lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and all sent."]
     return Result({"dry_run": dry_run, "partitions": names}, lambda: "\n".join(lines))
+
+
+def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:
+    from ...store.log.facts import drop_slot_over
+    from ...wiring import open_checked_engine
+
+    with open_checked_engine(config) as engine:
+        said = drop_slot_over(engine, limit, dry_run=dry_run) or "No slot of this outbox is over the limit."
+    return Result({"dry_run": dry_run, "done": [said]}, lambda: said)

@@ -8,15 +8,20 @@ from typing import Final, get_args
 
 from ...errors import ConfigError
 from ...ports.facts import Facts, Finding, Severity
-from . import database, events, relays
+from . import database, events, log, relays
 
 RULES: Final = (
     database.unread,
     database.locks,
     database.went_back,
+    log.lost,
+    log.unreadable,
     relays.crash_loop,
     relays.in_trouble,
     relays.missing,
+    log.retention,
+    log.incomplete,
+    log.failover,
     events.destinations,
     events.orphans,
     events.dead_letters,
@@ -29,14 +34,18 @@ RULES: Final = (
 CAUSES: Final = (
     *("database-away", "access-refused", "partial-view", "lock", "went-back"),
     *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog"),
+    *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-failover"),
     *("destination-missing", "too-few-replicas", "destination-refuses", "orphans"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt"),
 )
 
-SETTLED_BY_HAND: Final = ("went-back", "consumer-dead-letters")
+SETTLED_BY_HAND: Final = ("went-back", "log-incomplete", "consumer-dead-letters")
 """Causes whose end the database cannot always see."""
 
-_STOP_RELAYS: Final = {"lock", "crash-loop", "broker-away", "access-refused", "relay-stalled", "no-relay"}
+_STOP_RELAYS: Final = {
+    *("lock", "crash-loop", "broker-away", "access-refused", "relay-stalled", "no-relay"),
+    *("log-lost", "log-unreadable"),
+}
 _ACK_LASTS: Final = 4 * 3600.0
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from ...ports.facts import Facts, Finding, RelayFacts
 from ...wording import counted
+from .log import OF_LOG
 from .wording import LATE, REFUSED, runs
 
 SILENT: Final = 7.0
@@ -38,6 +39,8 @@ def in_trouble(facts: Facts) -> Iterator[Finding]:
     living = _living(facts)
     groups: dict[str, list[RelayFacts]] = defaultdict(list)
     for one in living or [one for one in facts.relays[:1] if one.state == "refused"]:
+        if OF_LOG.search(one.reason):
+            continue
         if REFUSED.search(one.reason):
             groups["access-refused"].append(one)
         elif one.state == "broker-away":
@@ -125,6 +128,8 @@ def backlog(facts: Facts) -> Iterator[Finding]:
     ]
     if facts.written > sent > 0:
         advice = "Add relays, unless the database or the broker is at its limit."
+        if facts.log is not None:
+            advice = "One relay reads the log. To share the work, run `pillarbox init --source polling` and add relays."
         found = Finding("backlog", "warning", "Writers are faster than the relays", advice, ["pillarbox relay"])
     else:
         found = Finding(

@@ -27,8 +27,10 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from ..connections.raw import styled
+from ..tables import modes
 from ..tables.naming import PLAIN, Naming, translated
 from . import scheduled
+from .alone import emit, write_alone
 from .mysql import write_mysql
 from .postgres import write_postgresql
 from .rows import Executor, Row, Write, as_text, naive, row_of
@@ -50,14 +52,25 @@ def is_past(execute: Executor, dialect_name: str, due: datetime) -> bool:
     return bool(execute.returned(scheduled.PAST[dialect_name], (shown,))[0][0])
 
 
-def insert(connection: Connection, rows: Sequence[Row]) -> list[int]:
-    """Insert events and their deliveries in the connection's transaction; returns their row ids in order."""
-    return insert_with(OverCore(connection), connection.dialect.name, rows)
+def insert(connection: Connection, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
+    """Insert events and their deliveries in the connection's transaction; returns their row ids in order.
+
+    In a ``mode`` in which the log carries them away they are written alone, and no ids are read.
+    """
+    return insert_with(OverCore(connection), connection.dialect.name, rows, mode)
 
 
-def insert_with(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> list[int]:
+def insert_with(execute: Executor, dialect_name: str, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
     """The same through any executor."""
-    return WRITERS[dialect_name](execute, rows) if rows else []
+    if not rows:
+        return []
+    if mode not in modes.ALONE or rows[0].later is not None:
+        return WRITERS[dialect_name](execute, rows)
+    if mode == modes.MESSAGE:
+        emit(execute, rows)
+    else:
+        write_alone(execute, dialect_name, rows)
+    return []
 
 
 def standing(execute: Executor, event_ids: Sequence[str]) -> list[str]:

@@ -14,6 +14,7 @@ _STATEMENT_BYTES: Final = 1_048_576  # below every server's default max_allowed_
 _STATEMENT_ROWS: Final = 1_000  # beyond range_optimizer_max_mem_size an IN list makes MySQL scan
 
 _MY_EVENT = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES "
+_MY_EVENT_ALONE = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at, log_lane) VALUES "
 _MY_EVENT_ROW = f"({MARKS}, UTC_TIMESTAMP(6))"
 _MY_EVENT_ROW_HEX = "(" + ", ".join(["?"] * 9 + ["UNHEX(?)"] + ["?"] * 3) + ", UTC_TIMESTAMP(6))"
 _MY_READY = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES "
@@ -25,28 +26,33 @@ def write_mysql(execute: Executor, rows: Sequence[Row]) -> list[int]:
     """Insert events and their work rows; returns the row ids in order."""
     if len(rows) == 1:
         return [_write_mysql_one(execute, rows[0])]
-    return [row_id for part in _statements(rows) for row_id in _write_mysql_many(execute, part)]
+    return [row_id for part in statements(rows) for row_id in _write_mysql_many(execute, part)]
 
 
 def _write_mysql_one(execute: Executor, row: Row) -> int:
     # Not LAST_INSERT_ID(): it belongs to the connection, where another task of the caller, or a listener that keeps an
     # audit table, may have inserted since.
-    row_id = _insert_mysql_events(execute, (row,)) or read_ids(execute, (row,))[0]
+    row_id = insert_events(execute, (row,)) or read_ids(execute, (row,))[0]
     _insert_mysql_deliveries(execute, (row,), (row_id,))
     return row_id
 
 
-def _insert_mysql_events(execute: Executor, rows: Sequence[Row]) -> int:
+def insert_events(execute: Executor, rows: Sequence[Row], *, alone: bool = False) -> int:
+    """One statement; returns the first row id. ``alone``: they get no work rows, and say so in ``log_lane``."""
     each = [event_parameters(row, naive) for row in rows]
     if execute.bytes_as_hex:
         for parameters, row in zip(each, rows, strict=True):
             parameters[_PAYLOAD] = row.message.payload.hex()
     values = [_MY_EVENT_ROW_HEX if execute.bytes_as_hex else _MY_EVENT_ROW] * len(rows)
-    return execute.inserted(_MY_EVENT + ", ".join(values), [part for parameters in each for part in parameters])
+    if alone:
+        values = [f"{values[0][:-1]}, ?)"] * len(rows)
+        each = [[*parameters, row.key_hash] for parameters, row in zip(each, rows, strict=True)]
+    start = _MY_EVENT_ALONE if alone else _MY_EVENT
+    return execute.inserted(start + ", ".join(values), [part for parameters in each for part in parameters])
 
 
 def _write_mysql_many(execute: Executor, rows: Sequence[Row]) -> list[int]:
-    _insert_mysql_events(execute, rows)
+    insert_events(execute, rows)
     ids = read_ids(execute, rows)
     _insert_mysql_deliveries(execute, rows, ids)
     return ids
@@ -60,7 +66,7 @@ def _insert_mysql_deliveries(execute: Executor, rows: Sequence[Row], ids: Sequen
     execute.inserted(start + ", ".join([mark] * len(deliveries)), flat)
 
 
-def _statements(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+def statements(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
     """Cut the list so that no statement outgrows max_allowed_packet; a single large event is its own statement."""
     start = size = 0
     for place, row in enumerate(rows):

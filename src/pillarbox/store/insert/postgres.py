@@ -18,10 +18,11 @@ _PG_SEVERAL = (
     _PG_EVENT
     + "d.dest, CAST(? AS bigint) FROM e CROSS JOIN generate_series(0, CAST(? AS integer) - 1) AS d(dest) RETURNING id"
 )
-_PG_TYPES = (
+EVENT_TYPES = (
     *("text", "text", "integer", "text", "text", "text", "timestamptz", "text"),
-    *("text", "bytea", "text", "text", "text", "smallint", "bigint", "integer"),
+    *("text", "bytea", "text", "text", "text"),
 )
+_PG_TYPES = (*EVENT_TYPES, "smallint", "bigint", "integer")
 _PG_ONE_LATER = scheduled.PG_ONE.format(event=_PG_INSERT)
 
 

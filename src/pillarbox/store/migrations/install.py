@@ -12,6 +12,7 @@ from sqlalchemy import ColumnElement, Connection, Engine, inspect, select, text
 
 from ...errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
 from ..connections import clock
+from ..prune import ranges
 from ..tables import view
 from ..tables.archive import archive_metadata
 from ..tables.catalog import columns, has_table, has_view
@@ -102,7 +103,9 @@ def _run(connection: Connection, context: MigrationContext, part: Part, deadline
     context.run_migrations(op=Operations(context))
     if part == "outbox":
         version = connection.execute(text("SELECT schema_version FROM outbox_meta WHERE one = 1")).scalar_one()
-        connection.exec_driver_sql(view.create(connection.dialect.name, schema=version))
+        connection.exec_driver_sql(
+            view.create(connection.dialect.name, schema=version, ranges=has_table(connection, "outbox_range"))
+        )
 
 
 def downgrade(
@@ -125,9 +128,22 @@ def downgrade(
         if revision >= before:
             return f"The {part} is at revision {before}; nothing to take back."
         (_check_no_relay_lives if part == "outbox" else _check_no_doubt)(connection)
+        if part == "outbox" and revision < "0006":
+            _leave_ranges(connection)
         context = migration(part, connection=connection, to=revision, transactional_ddl=False)
         _run(connection, context, part, deadline)
         return f"Took the {part} back from {before} to {revision}."
+
+
+def _leave_ranges(connection: Connection) -> None:
+    """Older releases know receipts and ready rows only."""
+    if not has_table(connection, "outbox_range"):
+        return
+    if connection.execute(text("SELECT 1 FROM outbox_log")).first():
+        raise InitBusy("This outbox is sent from the log.", fix="Run `pillarbox init --source polling` first.")
+    after: int | None = 0
+    while after is not None:
+        after = ranges.expand(connection, after=after)
 
 
 def _check_no_row_is_leased(connection: Connection) -> None:

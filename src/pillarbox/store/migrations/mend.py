@@ -7,8 +7,9 @@ from typing import Any
 from sqlalchemy import Connection, func, insert, select
 
 from ...policy.partitions import HASH_NAME, PARTITIONS
+from ..tables import modes
 from ..tables.catalog import has_table
-from ..tables.schema import SCHEMA_VERSION, outbox_meta, outbox_partition
+from ..tables.schema import SCHEMA_VERSION, outbox_log, outbox_meta, outbox_partition
 
 
 def mend(connection: Connection, revision: str) -> list[str]:
@@ -24,7 +25,8 @@ def mend(connection: Connection, revision: str) -> list[str]:
         partitions = max(numbers, default=PARTITIONS - 1) + 1
         values: dict[str, Any] = {"schema_version": schema, "partitions": partitions, "hash_name": HASH_NAME}
         values |= {"lease": "partition"} if schema >= 3 else {}
-        connection.execute(insert(outbox_meta).values(one=1, mode="polling", **values))
+        by_log = has_table(connection, outbox_log.name) and connection.scalar(select(outbox_log.c.one))
+        connection.execute(insert(outbox_meta).values(one=1, mode=modes.LOG if by_log else modes.POLLING, **values))
         mended.append(outbox_meta.name)
     missing = sorted(set(range(partitions)) - numbers) if owned else []
     if missing:

@@ -11,6 +11,7 @@ from sqlalchemy import Connection, text
 from ...ports.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
 from ..connections import clock
 from .dead import destination_of
+from .in_log import in_log
 
 WAITING: Final = ("RETRY", "HELD")
 """Parked states that count as late; SCHEDULED waits by intent, DEAD and BURIED do not wait."""
@@ -92,7 +93,7 @@ def _edges(connection: Connection, among: Sequence[Range], order: str) -> dict[R
 
 
 def _sizes(connection: Connection, among: Sequence[Range]) -> tuple[dict[Range, int], frozenset[str]]:
-    """Of the ranges that are not empty; and the states for which that is an estimate."""
+    """Of the ranges that are not empty, and of the log; and the states for which that is an estimate."""
     heads = _edges(connection, among, "ASC")
     sizes, estimated = {one: head.rows for one, head in heads.items()}, set()
     for one, tail in _edges(connection, [one for one in heads if sizes[one] == one.edge], "DESC").items():
@@ -102,6 +103,9 @@ def _sizes(connection: Connection, among: Sequence[Range]) -> tuple[dict[Range, 
         else:
             sizes[one] += tail.rows + round((tail.low - head.high - 1) * min(head.density, tail.density))
             estimated.add(one.state)
+    if (waits := in_log(connection)).ids:
+        sizes[Range("READY", waits.first(_SAMPLE), EDGE)] = waits.events
+        estimated.update(["READY"] if waits.more else [])
     return sizes, frozenset(estimated)
 
 
@@ -138,6 +142,7 @@ def oldest_age(connection: Connection, partitions: int) -> float | None:
     edges = [f"SELECT MIN(id) AS id FROM outbox_ready WHERE partition_no = {n}" for n in range(partitions)]
     edges += [f"SELECT MIN(id) AS id FROM outbox_parked WHERE state = '{state}'" for state in WAITING]
     found = [number for number in connection.scalars(text(" UNION ALL ".join(edges))) if number is not None]
+    found += in_log(connection).ids[:1]
     if not found:
         return None
     age = clock.age(connection, "recorded_at")

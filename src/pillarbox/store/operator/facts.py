@@ -16,6 +16,7 @@ from ..tables.catalog import has_table
 from ..tables.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
 from .backlog import ranges, union
 from .dead import destination_of
+from .in_log import in_log
 
 SAMPLE: Final = 1_000
 """Rows of one kind that are looked at, the newest; of holds, in each partition."""
@@ -45,12 +46,15 @@ def relays(connection: Connection) -> list[RelayFacts]:
 
 
 def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
-    """Each with the first row of its range in ``outbox_ready``."""
+    """Each with the first row of its range in ``outbox_ready``, or in the log."""
     heads = union(
         f"SELECT partition_no, id FROM {one.rows} ORDER BY id LIMIT 1"
         for one in ranges(connection)
         if one.state == "READY"
     )
+    if (waits := in_log(connection)).ids:
+        both = f"{heads} UNION ALL SELECT partition_no, id FROM {waits.first(SAMPLE)}"
+        heads = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
     sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")
     first = {n: (row, at and aware(at)) for n, row, at in connection.execute(sql.columns(recorded_at=DateTime))}
     return [

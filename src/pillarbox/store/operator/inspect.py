@@ -16,6 +16,7 @@ from ..connections import clock
 from ..tables.schema import outbox_event, outbox_replay
 from .backlog import oldest_age
 from .dead import DeadFilter, DeadRow, dead_rows, ended_rows, row_number
+from .in_log import in_log, sent_in_ranges
 
 COUNTED: Final = 1_000_000
 """Receipts are counted up to here; beyond, the count is the server's own estimate."""
@@ -66,6 +67,7 @@ def overview(connection: Connection, most: int = COUNTED) -> Overview:
         )
     ):
         counts[state] = count
+    counts["PENDING"] += in_log(connection).events
     return Overview(counts | {"SENT": receipts(connection, most)}, oldest_age(connection, partitions))
 
 
@@ -111,7 +113,11 @@ def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
 
 
 def receipts(connection: Connection, most: int) -> int:
-    """How many there are; beyond ``most``, by the server's statistics."""
+    """How many there are, those that ranges stand for included; beyond ``most``, by the server's statistics."""
+    return _receipts(connection, most) + sent_in_ranges(connection)
+
+
+def _receipts(connection: Connection, most: int) -> int:
     counted = connection.execute(
         text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {most + 1}) r")
     ).scalar_one()

@@ -12,7 +12,10 @@ from sqlalchemy import Connection, select, text
 
 from ...ports.facts import Orphans
 from ..connections import clock
+from ..prune.ranges import covered
+from ..tables import modes
 from ..tables.schema import outbox_event, outbox_meta
+from ..tables.view import IN_LOG
 from . import notes
 from .backlog import ranges, union
 
@@ -63,7 +66,7 @@ def forget_mended(connection: Connection) -> None:
 
 
 def _has_ready_rows(connection: Connection) -> bool:
-    return bool(connection.scalar(select(outbox_meta.c.mode)) == "polling")
+    return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.BY_LOG))
 
 
 def _edge(connection: Connection, which: str) -> int:
@@ -74,10 +77,12 @@ def _among(connection: Connection, first: int, last: int) -> list[int]:
     """One snapshot, and index ranges only."""
     within = f"id BETWEEN {first:d} AND {last:d}"
     parts = [
-        f"SELECT id, 0 AS known FROM outbox_event WHERE {within}",
+        f"SELECT id, CASE WHEN {IN_LOG} THEN 1 ELSE 0 END AS known FROM outbox_event e WHERE {within}",
         f"SELECT id, 1 FROM outbox_receipt WHERE {within}",
         *(f"SELECT id, 1 FROM {one.rows} AND {within}" for one in ranges(connection)),
     ]
-    return [
-        *connection.scalars(text(f"SELECT id FROM ({' UNION ALL '.join(parts)}) a GROUP BY id HAVING MAX(known) = 0"))
-    ]
+    sent = covered(connection, first, last)  # before the receipts, which a pruner makes of ranges
+    found = connection.scalars(
+        text(f"SELECT id FROM ({' UNION ALL '.join(parts)}) a GROUP BY id HAVING MAX(known) = 0")
+    )
+    return [number for number in found if number not in sent]

@@ -8,6 +8,7 @@ from sqlalchemy import Connection
 
 from ...policy.retention import Keep
 from ..connections.raw import fetch
+from ..tables.catalog import has_table
 from .dialect import PruneDialect
 
 
@@ -23,6 +24,7 @@ class Bounds(NamedTuple):
     highest: int
     end: int
     partitions: int
+    ranges: bool = False  # some events were sent from the log, and have no receipts yet
 
 
 def bounds(connection: Connection, dialect: PruneDialect, keep: Keep) -> Bounds:
@@ -32,7 +34,8 @@ def bounds(connection: Connection, dialect: PruneDialect, keep: Keep) -> Bounds:
     highest = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
     partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0]
     young = f"recorded_at > '{sent_until}' AND recorded_at <= '{_text(connection, dialect.moment(0.0))}'"
-    return Bounds(sent_until, dead_until, highest, _first(connection, young, highest), partitions)
+    ranges = has_table(connection, "outbox_range") and bool(fetch(connection, "SELECT 1 FROM outbox_range LIMIT 1"))
+    return Bounds(sent_until, dead_until, highest, _first(connection, young, highest), partitions, ranges)
 
 
 def _first(connection: Connection, young: str, highest: int) -> int:

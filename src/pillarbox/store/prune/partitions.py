@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from ..connections.raw import fetch
+from ..tables.view import of_range
 from .bounds import Bounds
 from .dialect import PruneDialect
 from .events import destinations
@@ -76,10 +77,11 @@ def events_all_sent(
     connection: Connection, dialect: PruneDialect, partition: EventPartition, bounds: Bounds, after: int
 ) -> Page:
     """Look at the next events behind the id ``after``: whether each has an old receipt for every destination."""
+    by_range = f" + CASE WHEN {of_range('sent_at')} <= '{bounds.sent_until}' THEN 1 ELSE 0 END" if bounds.ranges else ""
     rows = fetch(
         connection,
         "SELECT e.id, e.more_destinations, (SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id"
-        f" AND r.sent_at <= '{bounds.sent_until}') FROM outbox_event e"
+        f" AND r.sent_at <= '{bounds.sent_until}'){by_range} FROM outbox_event e"
         f" WHERE e.id > {after:d} AND e.id >= {partition.low:d} AND e.id < {partition.high:d}"
         f" ORDER BY e.id LIMIT {_PAGE}",
     )

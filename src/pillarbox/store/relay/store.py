@@ -158,10 +158,8 @@ class DatabaseStore:
         if not partition_nos:
             return []
         wanted = Wanted.of(partition_nos, self.relay_id, self._lease)
-        server, _ = self._look()
-        taken = self._database.write(
-            lambda c: ownership.acquire(c, wanted, self._locked, skip_locked=server.skip_locked)
-        )
+        self._look()
+        taken = self._database.write(lambda connection: self._claim(connection, wanted))
         self._tell_of_locks(set(partition_nos) - {one.lease.partition_no for one in taken})
         return taken
 
@@ -277,6 +275,9 @@ class DatabaseStore:
             who = self._database.read(lambda connection: silent_holder(connection, "outbox_partition"))
             numbers = ", ".join(map(str, locked))
             log.warning("partitions %s are free, but locked by %s; they are waited for", numbers, who)
+
+    def _claim(self, connection: Connection, wanted: Wanted) -> list[Partition]:
+        return ownership.acquire(connection, wanted, self._locked, skip_locked=self._look()[0].skip_locked)
 
     def _tell_of_loss(self, database: Database, lost: Sequence[Lease], therefore: str) -> None:
         if not lost:

@@ -27,7 +27,7 @@ outbox_archive = Table(
     "outbox_archive",
     archive_metadata,
     _like(outbox_event.c.event_id, key=True),
-    *(_like(column) for column in outbox_event.c if column.name != "event_id"),
+    *(_like(column) for column in outbox_event.c if column.name not in ("event_id", "log_lane")),
     Column("archived_at", outbox_event.c.recorded_at.type, nullable=False),
     **_options,
 )

@@ -10,6 +10,8 @@
 * ``outbox_attempt``  one row for each send that was charged or got no answer.
 * ``outbox_note``     what relays noticed and what people said: kept where the next person looks.
 * ``outbox_receipt``  what was sent, when, by whom, to which partition and offset. SENT is what a receipt says.
+* ``outbox_range``    the same for a run of ids that were sent from the log.
+* ``outbox_log``      one row while the log is the source: how far it is read.
 * ``outbox_replay``   one row per replay of a dead letter: who, when, why, and what had failed.
 * ``outbox_meta``     one row: schema version, number of partitions, hash name and mode.
 * ``inbox_event``     what each consumer has applied; may live in another database, like the next two.
@@ -115,6 +117,9 @@ outbox_event = Table(
     Column("payload", _blob, nullable=False),
     Column("occurred_at", _moment, nullable=False),  # the application's word
     Column("recorded_at", _moment, nullable=False),  # the database's clock at the insert
+    Column(
+        "log_lane", BigInteger, nullable=True, info=_SINCE_3
+    ),  # hash of the key, if it was written without work rows
     UniqueConstraint("event_id", name="outbox_event_event_id"),
     sqlite_autoincrement=True,  # ids are never used again
     **_engine,
@@ -261,6 +266,32 @@ outbox_receipt = Table(
     **_engine,
 )
 
+outbox_range = Table(
+    "outbox_range",
+    outbox_metadata,
+    Column("last_id", BigInteger, primary_key=True, autoincrement=False),
+    Column("first_id", BigInteger, nullable=False),
+    Column("event_id", _ascii(36), nullable=False),  # of the last one
+    Column("sent_at", _moment, nullable=False),
+    Column("relay", _ascii(64), nullable=False),
+    **_engine,
+)
+
+outbox_log = Table(
+    "outbox_log",
+    outbox_metadata,
+    Column("one", SmallInteger, primary_key=True, autoincrement=False),  # always 1
+    Column("epoch", BigInteger, nullable=False),  # random, of the last `init --source`: it fences those before
+    Column("slot", _ascii(63), nullable=False),  # PostgreSQL: name of slot and publication
+    Column("messages", SmallInteger, nullable=False),  # 1: logical messages count as events
+    Column("first_id", BigInteger, nullable=False),  # no event up to here waits in the log
+    Column("seen_id", BigInteger, nullable=False),  # the highest id that the log had shown by read_to
+    Column("read_to", _long_text, nullable=False),  # the position; empty while `init` closes a gap
+    Column("read_at", _moment, nullable=False),
+    Column("lost", _long_text, nullable=False),  # why it cannot be read from there; empty when it can
+    **_engine,
+)
+
 outbox_replay = Table(
     "outbox_replay",
     outbox_metadata,
@@ -283,7 +314,7 @@ outbox_meta = Table(
     Column("schema_version", Integer, nullable=False),
     Column("partitions", SmallInteger, nullable=False),
     Column("hash_name", _ascii(32), nullable=False),
-    Column("mode", _ascii(16), nullable=False),  # polling; later: trigger, cdc
+    Column("mode", _ascii(16), nullable=False),  # see .modes
     Column("lease", _ascii(9), nullable=False, server_default="row", info=_SINCE_2),  # as in outbox_relay
     **_engine,
 )

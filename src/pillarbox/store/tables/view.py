@@ -2,14 +2,14 @@
 
 One row for each event and destination. A column means the same in every branch; NULL says "does not apply". Status is
 
-* ``PENDING``     can be sent now,
+* ``PENDING``     can be sent now, from the ready table or from the log,
 * ``PROCESSING``  may be on its way: ``locked_by`` owns its partition until ``locked_until`` and has handed it out,
 * ``RETRY``       failed, tried again at ``next_retry_at``; ``last_error`` says why,
 * ``SCHEDULED``   not to be sent before ``next_retry_at``,
 * ``HELD``        behind another event of its key or destination; ``last_error`` says which and why,
 * ``DEAD``        given up, with ``last_error``; a person decides,
 * ``BURIED``      given up for good by a person,
-* ``SENT``        a receipt says so; ``broker_partition`` and ``broker_offset`` where the broker has them,
+* ``SENT``        a receipt or a range says so; ``broker_partition`` and ``broker_offset`` where the broker has them,
 * ``ORPHAN``      an event without work and without receipt: a foreign writer, or a row deleted by hand.
 
 Select by ``event_id``, or only the columns you need: ``payload_text`` is converted for each row that shows it, and the
@@ -65,10 +65,43 @@ _NULL_TEXT: Final = {"postgresql": "CAST(NULL AS text)", "mysql": "CAST(NULL AS 
 _NULL_NUMBER: Final = {"postgresql": "CAST(NULL AS bigint)", "mysql": "CAST(NULL AS SIGNED)", "sqlite": "NULL"}
 
 
-def create(dialect_name: str, *, schema: int = SCHEMA_VERSION) -> str:
-    """The CREATE VIEW statement for a dialect (``mariadb`` is ``mysql``), for tables of this or an older schema."""
+def of_range(column: str, event: str = "e") -> str:
+    """SQL for a column of the range that has the event with this alias, NULL without one; see :mod:`..prune.ranges`."""
+    return (
+        f"CASE WHEN {event}.log_lane IS NOT NULL THEN (SELECT g.{column} FROM outbox_range g WHERE g.last_id ="
+        f" (SELECT n.last_id FROM outbox_range n WHERE n.last_id >= {event}.id ORDER BY n.last_id LIMIT 1)"
+        f" AND g.first_id <= {event}.id"
+        " AND (SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id) END"
+    )
+
+
+IN_LOG: Final = "e.log_lane IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
+"""SQL: the event ``e`` is the business of the relay that reads the log."""
+
+WITHOUT_ROWS: Final = (
+    f"CASE WHEN {of_range('last_id')} IS NOT NULL THEN 'SENT' WHEN {IN_LOG} THEN 'PENDING' ELSE 'ORPHAN' END"
+)
+"""SQL for the status of an event ``e`` that has neither work nor a receipt."""
+
+_FROM_LOG: Final = {
+    "status": WITHOUT_ROWS,
+    "sent_at": of_range("sent_at"),
+    "sent_by": of_range("relay"),
+}
+
+
+def create(dialect_name: str, *, schema: int = SCHEMA_VERSION, ranges: bool = True) -> str:
+    """The CREATE VIEW statement for a dialect (``mariadb`` is ``mysql``), for tables of this or an older schema.
+
+    ``ranges`` False: from before the log could be read.
+    """
     dialect = "mysql" if dialect_name == "mariadb" else dialect_name
-    branches = (_ready(dialect, schema), _parked(dialect), _receipt(dialect), _orphan(dialect, schema))
+    branches = (
+        _ready(dialect, schema),
+        _parked(dialect),
+        _receipt(dialect),
+        _without_rows(dialect, schema, ranges and schema >= 3),
+    )
     return f"CREATE VIEW {VIEW} AS\n" + "\nUNION ALL\n".join(branches)
 
 
@@ -112,7 +145,7 @@ def _receipt(dialect: str) -> str:
     )
 
 
-def _orphan(dialect: str, schema: int) -> str:
+def _without_rows(dialect: str, schema: int, ranges: bool) -> str:
     """The receipt is looked for first: most events have one. The hot table has no index by id alone: its key is probed
     once for each partition, also when somebody emptied their table, or added to them."""
     partitions = " UNION ".join(f"SELECT {number} AS partition_no" for number in range(PARTITIONS))
@@ -121,7 +154,7 @@ def _orphan(dialect: str, schema: int) -> str:
     return _branch(
         dialect,
         source="(SELECT id, 0 AS dest FROM outbox_event) w JOIN outbox_event e ON e.id = w.id",
-        status="'ORPHAN'",
+        **(_FROM_LOG if ranges else {"status": "'ORPHAN'"}),
         where=(
             "NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = w.id)\n"
             f"  AND NOT EXISTS (SELECT 1 FROM ({partitions}) p, outbox_ready r\n"

@@ -1,0 +1,60 @@
+"""Events that the log carries away: one row with its key's hash in ``log_lane``, or on PostgreSQL no row at all."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from .mysql import insert_events, statements
+from .postgres import EVENT_TYPES
+from .rows import COLUMNS, MARKS, Executor, Row, deliveries_of, read_ids
+
+PREFIX: Final = "'pillarbox ' || CAST(CAST('outbox_event' AS regclass) AS oid)"
+"""SQL for what tells the logical messages of this outbox from all others in the database."""
+
+_INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_lane, recorded_at)"
+_ONE: Final = f"{_INSERT} VALUES ({MARKS}, ?, clock_timestamp()) RETURNING id"
+_MANY: Final = (
+    f"WITH e AS ({_INSERT} SELECT {COLUMNS}, log_lane, clock_timestamp()"
+    f" FROM unnest({', '.join(f'CAST(? AS {kind}[])' for kind in (*EVENT_TYPES, 'bigint'))})"
+    f" WITH ORDINALITY AS g({COLUMNS}, log_lane, place) ORDER BY place) SELECT 1"
+)
+# The id is drawn all the same: should the event fail, it becomes a row with its place in its key's order.
+_EMIT: Final = (
+    f"SELECT count(pg_logical_emit_message(true, {PREFIX},"
+    " int8send(nextval(pg_get_serial_sequence('outbox_event', 'id'))) || body))"
+    " FROM unnest(CAST(? AS bytea[])) AS body"
+)
+
+
+def write_alone(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> None:
+    """One statement; on MySQL one for each MiB."""
+    if dialect_name != "postgresql":
+        for part in statements(rows):
+            insert_events(execute, part, alone=True)
+        return
+    each = [(*row.message, row.more_destinations, row.key_hash) for row in rows]
+    if len(each) == 1:
+        execute.returned(_ONE, each[0])
+    else:
+        execute.returned(_MANY, [list(column) for column in zip(*each, strict=True)])
+
+
+def emit(execute: Executor, rows: Sequence[Row]) -> None:
+    """Logical messages, which count only if the transaction commits."""
+    execute.returned(_EMIT, [[body_of(row) for row in rows]])
+
+
+def body_of(row: Row) -> bytes:
+    """A line of JSON, in which the payload's length stands for the payload, and then the payload."""
+    message = row.message
+    head = [*message[:6], message.occurred_at.isoformat(), *message[7:9], len(message.payload), *message[10:]]
+    return b"%b\n%b" % (json.dumps([*head, row.more_destinations, row.key_hash]).encode(), message.payload)
+
+
+def make_ready(execute: Executor, rows: Sequence[Row]) -> None:
+    """Give events that were written alone their ready rows after all."""
+    sql = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES (?, ?, ?, ?)"
+    for part in statements(rows):
+        execute.insert_each(sql, deliveries_of(part, read_ids(execute, part)))

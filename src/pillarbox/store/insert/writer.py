@@ -1,0 +1,72 @@
+"""Writing events the way the outbox's mode says, which may change while the application runs.
+
+Ready rows are right in every mode. An event alone is right only while somebody will read the log, so that permission
+is a lease: it is checked *after* the insert, and the way back to polling waits until every lease has ended.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from ..tables import modes
+from .alone import make_ready
+from .insert import Executor, Row, insert_with
+
+ASK_EVERY: Final = 60.0
+"""Seconds between two looks at the mode while it is polling."""
+
+_MODE: Final = "SELECT mode FROM outbox_meta WHERE one = 1"
+_MODE_AND_AGE: Final = (
+    "SELECT mode, CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
+    " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END FROM outbox_meta WHERE one = 1"
+)
+
+
+class Writer:
+    """For one outbox, and any number of threads. ``mode`` is what a first look has found."""
+
+    def __init__(self, dialect_name: str, mode: str, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._dialect = dialect_name
+        self._monotonic = monotonic
+        self._known = (mode, float("-inf") if mode in modes.ALONE else monotonic() + ASK_EVERY)
+
+    def write(self, execute: Executor, rows: Sequence[Row], before: str, ask: Executor | None = None) -> str:
+        """Insert the rows; returns the mode, which is ``before`` for the transaction's next events.
+
+        A transaction that has an event alone goes on that way: a ready row behind it could be sent first. The way back
+        waits for its end. ``ask`` runs the questions, if another executor is to.
+        """
+        if before in modes.ALONE or not rows or rows[0].later is not None or self._dialect == "sqlite":
+            insert_with(execute, self._dialect, rows, before)
+            return before
+        mode = self._mode(ask or execute)
+        insert_with(execute, self._dialect, rows, mode)
+        if mode not in modes.ALONE or self._mode(ask or execute) == mode:
+            return mode
+        if mode == modes.MESSAGE:
+            insert_with(execute, self._dialect, rows)
+        else:
+            make_ready(execute, rows)
+        return modes.POLLING
+
+    def _mode(self, execute: Executor) -> str:
+        mode, until = self._known
+        now = self._monotonic()
+        if now < until:
+            return mode
+        mode, age = self._ask(execute)
+        until = now - age + modes.TRUSTED_FOR if mode in modes.ALONE else now + ASK_EVERY
+        self._known = (mode, until)
+        return mode if now < until else modes.POLLING
+
+    def _ask(self, execute: Executor) -> tuple[str, float]:
+        """The mode, and how many seconds old that answer may be: the caller's snapshot may be an old one."""
+        if self._dialect == "postgresql":
+            found = execute.returned(_MODE_AND_AGE, ())
+            return (found[0][0], float(found[0][1])) if found else (modes.POLLING, 0.0)
+        found = execute.returned(_MODE, ())
+        if found and found[0][0] in modes.ALONE:
+            found = execute.returned(f"{_MODE} LOCK IN SHARE MODE", ())  # sees past the snapshot
+        return found[0][0] if found else modes.POLLING, 0.0

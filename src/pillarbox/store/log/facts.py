@@ -1,0 +1,45 @@
+"""The log as an operator sees it, and the one thing that may be done to it without a relay."""
+
+from __future__ import annotations
+
+from sqlalchemy import Connection, Engine
+
+from ...ports.facts import LogFacts
+from ..connections.transactions import Transactions
+from ..tables.catalog import has_table
+from . import state
+from .sources import retained, source_of
+
+
+def stored(connection: Connection) -> LogFacts | None:
+    """What the tables say, which takes no further rights; None for an outbox that polls."""
+    found = state.load(connection) if has_table(connection, "outbox_log") else None
+    if found is None:
+        return None
+    lost = found.lost or ("" if found.read_to else state.UNFINISHED)
+    return LogFacts(found.slot, found.read_to, found.age, bool(found.messages), lost)
+
+
+def with_server(connection: Connection, found: LogFacts) -> LogFacts:
+    """And what the server keeps. MySQL tells that only with REPLICATION CLIENT."""
+    return found._replace(**retained(connection)._asdict())
+
+
+def drop_slot_over(engine: Engine, limit: int, *, dry_run: bool = False) -> str:
+    """Drop the slot if it keeps more than ``limit`` bytes of WAL; says so, or nothing.
+
+    The events stay in the table. An outbox that has events without a row keeps its slot.
+    """
+    tables = Transactions(engine)
+    found = tables.read(stored)
+    if found is None or not found.slot or (behind := tables.read(retained).behind) <= limit:
+        return ""
+    keeps = f"The slot {found.slot} kept {behind / 2**20:,.0f} MiB of WAL"
+    if found.messages:
+        return f"{keeps}, and stays: it may have events that are in no table."
+    if dry_run:
+        return f"{keeps}, and would be dropped."
+    said = f"{keeps}, and was dropped by `prune --drop-slot-over`."
+    tables.write(lambda connection: state.store_loss(connection, said))
+    tables.write(lambda connection: source_of(engine).remove(connection, found.slot))
+    return said

@@ -1,0 +1,81 @@
+"""The thread that reads the log. While nobody takes its events it reads no more, and the server waits."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from .source import Logged, Piece, Stream
+
+AHEAD: Final = 4_000
+AHEAD_BYTES: Final = 4 << 20
+_WAIT: Final = 0.1  # seconds until the thread looks whether it shall end
+
+
+class Feed:
+    """Reads ``stream`` from ``position`` on, and calls ``wake`` when there are events, or an error."""
+
+    def __init__(self, stream: Stream, position: str, wake: Callable[[], None]) -> None:
+        self.stream = stream
+        self.stored = position
+        """The position that the server is told."""
+        self._wake = wake
+        self._changed = threading.Condition()
+        self._events: list[Logged] = []
+        self._bytes = 0
+        self._at = (position, 0)
+        self._error: Exception | None = None
+        self._ending = False
+        self._thread = threading.Thread(target=self._run, name="pillarbox-log", daemon=True)
+        self._thread.start()
+
+    def take(self, seconds: float = 0.0) -> Piece:
+        """All that was read since the last call, waiting at most so long for news; then what ended the stream."""
+        with self._changed:
+            if seconds and not self._events and self._error is None:
+                self._changed.wait(seconds)
+            if self._error is not None and not self._events:
+                raise self._error
+            events, self._events, self._bytes = self._events, [], 0
+            self._changed.notify_all()
+            return Piece(events, *self._at)
+
+    def close(self) -> None:
+        """End the thread, which hangs up."""
+        with self._changed:
+            self._ending = True
+            self._changed.notify_all()
+        self._thread.join(2.0)
+
+    def _run(self) -> None:
+        try:
+            while not self._ending:
+                if self._await_room():
+                    self._put(self.stream.take(_WAIT))
+                self.stream.confirm(self.stored)
+        except Exception as error:  # noqa: BLE001 - raised again in the relay's own thread, by take()
+            self._error = error
+            self._wake()
+        finally:
+            self.stream.close()
+
+    def _await_room(self) -> bool:
+        with self._changed:
+            return self._changed.wait_for(lambda: len(self._events) < AHEAD and self._bytes < AHEAD_BYTES, _WAIT)
+
+    def _put(self, piece: Piece) -> None:
+        size = size_of(piece.events)
+        with self._changed:
+            is_news = bool(piece.events) and not self._events
+            self._events += piece.events
+            self._bytes += size
+            self._at = (piece.position, piece.offset)
+            self._changed.notify_all()
+        if is_news:
+            self._wake()
+
+
+def size_of(events: list[Logged]) -> int:
+    """Bytes of payloads and headers."""
+    return sum([len(one.message.payload) + len(one.message.headers or "") for one in events])

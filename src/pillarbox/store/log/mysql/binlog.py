@@ -1,0 +1,119 @@
+"""The binary log's events, of which one table's inserts are kept. Pure: bytes in, events or LogLost out."""
+
+from __future__ import annotations
+
+import re
+import struct
+import zlib
+from collections.abc import Sequence
+from typing import Final
+
+from ....errors import LogLost
+from ..source import Logged
+from .rows import BROKEN, Layout
+
+_QUERY, _ROTATE, _FORMAT, _XID, _TABLE_MAP, _ROWS_V1, _INCIDENT, _ROWS, _COMPRESSED = 2, 4, 15, 16, 19, 23, 26, 30, 40
+_COMPRESSED_ROWS: Final = (166, 169)  # MariaDB's log_bin_compress
+_INSERTS: Final = frozenset({_ROWS, _ROWS_V1, *_COMPRESSED_ROWS})
+_BODY: Final = 19
+_INTACT: Final = 0x2144DF1C  # the CRC-32 of any bytes with their own CRC-32 behind them
+_header = struct.Struct("<IB4xII").unpack_from  # time, kind, size, where the next one begins
+_query = struct.Struct("<8xB2xH").unpack_from  # lengths of the database's name and of the variables before it
+_STATEMENT: Final = re.compile(
+    rb"\s*(?:/\*.{0,2000}?\*/\s*)?(INSERT|REPLACE|TRUNCATE|ALTER)\s+(?:(?:IGNORE|INTO|TABLE|ONLINE)\s+)*"
+    rb"(?:`?([^`\s.(]+)`?\.)?`?(\w+)",
+    re.I | re.S,
+)
+
+
+class Decoder:
+    """For one stream. ``places``: see :class:`.rows.Layout`.
+
+    In ``file``, begun at the time ``born``, it has read up to ``offset``; a transaction may begin at ``boundary``.
+    ``altered``: ALTER TABLE was seen, and ``places`` may be wrong until somebody has looked.
+    """
+
+    def __init__(self, database: str, table: str, places: Sequence[int]) -> None:
+        self.file = ""
+        self.born = self.offset = self.boundary = 0
+        self.altered = False
+        self.places = places
+        self._names = (database.encode(), table.encode())
+        self._key = b"".join(bytes([len(name)]) + name + b"\0" for name in self._names)
+        self._tail = 0  # bytes of the checksum
+        self._table = self._map = b""
+        self._layout: Layout | None = None
+
+    def decode(self, data: bytes) -> Sequence[Logged]:
+        """The events in one event of the log. LogLost (PB-102) for what cannot be read, or may hide some."""
+        try:
+            time, kind, size, end = _header(data)
+            if size != len(data):
+                raise ValueError("length")
+            if end > self.offset:  # 0 in what the server makes up, and it wraps in a file beyond 4 GiB
+                self.offset = end
+                if kind == _XID:
+                    self.boundary = end
+            if kind in _INSERTS:
+                return self._rows(kind, data) if data[_BODY : _BODY + 6] == self._table else ()
+            if kind == _TABLE_MAP:
+                self._table_map(data)
+            elif kind == _QUERY:
+                self._statement(data)
+            elif kind in (_ROTATE, _FORMAT, _COMPRESSED, _INCIDENT):
+                self._rare(kind, time, data)
+        except BROKEN as error:
+            raise LogLost(f"The event before {self._place} cannot be read ({type(error).__name__}).") from error
+        return ()
+
+    @property
+    def _place(self) -> str:
+        return f"{self.file}:{self.offset}"
+
+    def _checked(self, data: bytes, start: int) -> bytes:
+        if self._tail and zlib.crc32(data) != _INTACT:
+            raise ValueError("checksum")
+        return data[start : len(data) - self._tail]
+
+    def _table_map(self, data: bytes) -> None:
+        """One comes before the rows of each statement. A table's number may be another's after a while."""
+        number = data[_BODY : _BODY + 6]
+        if data.startswith(self._key, _BODY + 8):
+            self._table, columns = number, self._checked(data, _BODY + 8 + len(self._key))
+            if columns != self._map:
+                self._layout, self._map = Layout(columns, self.places), columns
+        elif number == self._table:
+            self._table = b""
+
+    def _rows(self, kind: int, data: bytes) -> list[Logged]:
+        if kind in _COMPRESSED_ROWS or self._layout is None:
+            raise LogLost(f"Events before {self._place} are compressed: turn log_bin_compress off.")
+        extra = data[_BODY + 8] + (data[_BODY + 9] << 8) if kind == _ROWS else 0
+        return self._layout.rows(self._checked(data, _BODY + 8 + extra))
+
+    def _statement(self, data: bytes) -> None:
+        length, variables = _query(data, _BODY)
+        at = _BODY + 13 + variables
+        found = _STATEMENT.match(data, at + length + 1, len(data) - self._tail)
+        if found is None or (found[2] or data[at : at + length], found[3]) != self._names:
+            return
+        if found[1].upper() == b"TRUNCATE":
+            raise LogLost("outbox_event was truncated: its ids may have begun again.")
+        if found[1].upper() != b"ALTER":
+            raise LogLost(
+                f"Events before {self._place} are logged as a statement: a writer's binlog_format is not ROW."
+            )
+        self.altered = True
+
+    def _rare(self, kind: int, time: int, data: bytes) -> None:
+        if kind == _ROTATE:
+            # Whether the server puts a checksum here depends on its version, and on the file before.
+            name = data[_BODY + 8 : -4 if zlib.crc32(data) == _INTACT else None]
+            self.file, self.born = name.decode(), 0
+            self.offset = self.boundary = int.from_bytes(data[_BODY : _BODY + 8], "little")
+        elif kind == _FORMAT:
+            self.born, self._tail = time, 4 * (data[-5] == 1)
+        elif kind == _COMPRESSED:
+            raise LogLost(f"A transaction before {self._place} is compressed: turn binlog_transaction_compression off.")
+        else:
+            raise LogLost(f"The server says that changes before {self._place} are missing in its log.")

@@ -1,0 +1,70 @@
+"""Where a reader of the binary log stands: file and offset on the same server, GTIDs on any other."""
+
+from __future__ import annotations
+
+import json
+import struct
+from itertools import takewhile
+from typing import NamedTuple
+
+from sqlalchemy import Connection
+
+from ...connections.raw import fetch
+
+
+class Position(NamedTuple):
+    """``born``: when the file was begun, which tells it from one of the same name after a RESET; 0 for not known.
+
+    ``gtids``: transactions that are all before the offset, though maybe not all of those; empty without GTIDs.
+    """
+
+    server: str
+    file: str
+    born: int
+    offset: int
+    gtids: str
+
+    @classmethod
+    def parse(cls, text: str) -> Position:
+        """From what is stored."""
+        return cls(**json.loads(text))
+
+    def __str__(self) -> str:
+        return json.dumps(self._asdict())
+
+
+def as_number(file: str, offset: int) -> int:
+    """Places in one server's log, so that they compare.
+
+    >>> as_number("binlog.000010", 4) > as_number("binlog.000009", 2**32)
+    True
+    """
+    return int(file.rpartition(".")[2] or 0) << 48 | offset
+
+
+def is_mariadb(connection: Connection) -> bool:
+    """A URL does not tell."""
+    return bool(getattr(connection.dialect, "is_mariadb", False))
+
+
+def current(connection: Connection) -> Position:
+    """The end of the log. GTIDs are asked for first: so none of them is behind the offset."""
+    if is_mariadb(connection):
+        facts, status = "@@server_id, @@gtid_binlog_pos", "MASTER"
+    else:
+        facts = "@@server_uuid, IF(@@gtid_mode = 'ON', @@global.gtid_executed, '')"
+        status = "BINARY LOG" if (connection.dialect.server_version_info or ()) >= (8, 2) else "MASTER"
+    ((server, gtids),) = fetch(connection, f"SELECT {facts}")
+    file, offset, *_ = (fetch(connection, f"SHOW {status} STATUS") or [("", 0)])[0]
+    return Position(str(server), file, 0, offset, gtids.replace("\n", ""))
+
+
+def encoded(gtids: str) -> bytes:
+    """MySQL's ``uuid:1-5:7,uuid:1-3`` for COM_BINLOG_DUMP_GTID. Tagged ones are left out, and so are read again."""
+    servers = []
+    for one in gtids.split(","):
+        uuid, *parts = one.strip().split(":")
+        spans = [part.split("-") for part in takewhile(lambda part: part[0].isdigit(), parts)]
+        packed = b"".join(struct.pack("<QQ", int(span[0]), int(span[-1]) + 1) for span in spans)
+        servers.append(bytes.fromhex(uuid.replace("-", "")) + struct.pack("<Q", len(spans)) + packed)
+    return struct.pack("<Q", len(servers)) + b"".join(servers)

@@ -1,0 +1,155 @@
+"""The dump connection: PyMySQL connects and logs in, and the rest is read from its socket."""
+
+from __future__ import annotations
+
+import secrets
+import struct
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from pymysql import err
+from sqlalchemy import Connection
+
+from ....errors import LogLost
+from ..source import Logged, Piece
+from .binlog import Decoder
+from .position import Position, as_number, current, encoded
+
+_SILENCE: Final = 20.0  # seconds; the server says something every second
+_DUMP, _DUMP_GTID = 0x12, 0x1E
+_FULL: Final = 0xFFFFFF  # a packet of this size goes on in the next one
+_CANNOT_READ: Final = 1236
+_SESSION: Final = (
+    "SET @master_binlog_checksum = @@global.binlog_checksum, @source_binlog_checksum = @@global.binlog_checksum,"
+    " @master_heartbeat_period = 1000000000, @source_heartbeat_period = 1000000000, @mariadb_slave_capability = 4,"
+    " net_write_timeout = 600 /*M!100101 , max_statement_time = 0 */"
+)
+
+
+class Packets:
+    """Cuts what a socket gives into MySQL's packets."""
+
+    def __init__(self) -> None:
+        self._rest = bytearray()
+        self._parts: list[bytes] = []
+
+    def feed(self, more: bytes) -> Iterator[bytes]:
+        """Those that are whole now."""
+        self._rest += more
+        if len(self._rest) < 4 + int.from_bytes(self._rest[:3], "little"):
+            return
+        data, at = bytes(self._rest), 0
+        while (end := at + 4 + int.from_bytes(data[at : at + 3], "little")) <= len(data):
+            packet, at = data[at + 4 : end], end
+            if len(packet) == _FULL:
+                self._parts.append(packet)
+            elif self._parts:
+                packet, self._parts = b"".join([*self._parts, packet]), []
+                yield packet
+            else:
+                yield packet
+        del self._rest[:at]
+
+
+class MysqlStream:
+    """See :class:`..source.Stream`. ``driver`` is PyMySQL's connection to ``server``, and this stream's from now on.
+
+    ``places`` asks where our columns are. It has read the beginning of its first file when it is made.
+    """
+
+    def __init__(
+        self, driver: Any, server: str, start: Position, decoder: Decoder, places: Callable[[], Sequence[int]]
+    ) -> None:
+        self._driver = driver
+        self._server = server
+        self._position = start
+        self._decoder = decoder
+        self._places = places
+        self._packets = Packets()
+        self._events: list[Logged] = []
+        self._coming: Position | None = None  # its GTIDs are ours once its offset is
+        self._heard_at = time.monotonic()
+        try:
+            self._ask(start)
+            while not decoder.born:
+                self._receive(1.0, 64)
+            if start.server == server and start.born not in (0, decoder.born):
+                raise LogLost(f"{start.file} is not the file that was read: the log was reset, or the server restored.")
+        except BaseException:
+            self.close()
+            raise
+
+    def take(self, seconds: float) -> Piece:
+        """See Stream.take."""
+        self._receive(seconds, 1 << 19)
+        at, gtids, coming = self._decoder, self._position.gtids, self._coming
+        if at.born:
+            if coming is not None and as_number(at.file, at.boundary) >= as_number(coming.file, coming.offset):
+                gtids, self._coming = coming.gtids, None
+            self._position = Position(self._server, at.file, at.born, at.boundary, gtids)
+        events, self._events = self._events, []
+        return Piece(events, str(self._position), as_number(at.file, at.offset))
+
+    @property
+    def born(self) -> int:
+        """Of the file that it reads."""
+        return self._decoder.born
+
+    def confirm(self, position: str) -> None:
+        """The server keeps its files for a time, whoever has read them."""
+
+    def look(self, connection: Connection) -> bool:
+        """See Stream.look. GTIDs are noted here, now and then, instead of with each transaction."""
+        end = current(connection)
+        if end.server == self._server and self._coming is None:
+            self._coming = end
+        return end.server == self._server
+
+    def close(self) -> None:
+        """See Stream.close."""
+        self._driver._force_close()
+
+    def _ask(self, start: Position) -> None:
+        replica = 2**31 + secrets.randbits(31)  # of two with the same id, the server drops one
+        command, body = _DUMP, struct.pack("<IHI", start.offset, 0, replica) + start.file.encode()
+        with self._driver.cursor() as cursor:
+            cursor.execute(_SESSION)
+            if start.server != self._server and "mariadb" in self._driver.get_server_info().lower():
+                cursor.execute("SET @slave_connect_state = %s, @slave_gtid_strict_mode = 1", (start.gtids,))
+                body = struct.pack("<IHI", 4, 0, replica)
+            elif start.server != self._server:
+                gtids = encoded(start.gtids)
+                command, body = _DUMP_GTID, struct.pack("<HIIQI", 4, replica, 0, 4, len(gtids)) + gtids
+        self._driver._execute_command(command, body)
+
+    def _receive(self, seconds: float, most: int) -> None:
+        socket, decoder = self._driver._sock, self._decoder
+        if socket.gettimeout() != seconds:
+            socket.settimeout(seconds)
+        try:
+            data = socket.recv(most)
+        except TimeoutError:
+            if time.monotonic() - self._heard_at > _SILENCE:
+                raise TimeoutError(f"the log has been silent for {_SILENCE:g} s") from None
+            return
+        if not data:
+            raise ConnectionError("the server has hung up")
+        self._heard_at = time.monotonic()
+        for packet in self._packets.feed(data):
+            if packet[0]:
+                raise _refusal(packet)
+            self._events += decoder.decode(packet[1:])
+            if decoder.altered:
+                if self._places() != decoder.places:
+                    raise LogLost("ALTER TABLE has moved the columns of outbox_event.")
+                decoder.altered = False
+
+
+def _refusal(packet: bytes) -> Exception:
+    if packet[0] != 0xFF:
+        return ConnectionError("the server has ended the stream")
+    code, text = int.from_bytes(packet[1:3], "little"), packet[9:].decode(errors="replace")
+    if code == _CANNOT_READ and not any(word in text for word in ("net_", "Unknown error", "server_id")):
+        return LogLost(f"The server cannot give its log from the stored position: {text.rstrip('.')}.")
+    return err.OperationalError(code, text)

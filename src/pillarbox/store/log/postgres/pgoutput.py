@@ -1,0 +1,126 @@
+"""pgoutput's messages (protocol 1, binary) as events. Pure: bytes in, events or LogLost out."""
+
+from __future__ import annotations
+
+import json
+import struct
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from ....errors import LogLost
+from ....event.message import Message
+from ..source import COLUMNS, Logged
+
+_INSERT, _BEGIN, _COMMIT, _RELATION, _MESSAGE, _TRUNCATE = b"IBCRMT"
+_NULL, _BINARY = b"nb"
+_TEXT: Final = (25, 1043)
+_TYPES: Final = {"id": (20,), "log_lane": (20,), "schema_version": (23,), "payload": (17,), "occurred_at": (1184,)}
+_EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
+
+_u16, _u32, _u64 = (struct.Struct(f">{kind}").unpack_from for kind in "HIQ")
+_int4, _int8 = struct.Struct(">i").unpack, struct.Struct(">q").unpack
+_new: Any = tuple.__new__  # quicker than the constructors of named tuples
+
+
+class Decoder:
+    """For one stream. ``table`` is the oid of outbox_event; ``prefix`` that of our logical messages, if any count.
+
+    ``committed``: where the last whole transaction ends. ``xid``: the one that is being read, 0 between two.
+    """
+
+    def __init__(self, table: int, prefix: bytes | None) -> None:
+        self.committed = 0
+        self.xid = 0
+        self._table = table
+        self._prefix = prefix
+        self._count = 0
+        self._places: list[int] | None = None  # where our columns are, unless they are all that there is
+
+    def decode(self, data: bytes) -> Logged | None:
+        """The event in one message, if it has one. LogLost (PB-102) for what cannot be read."""
+        try:
+            kind = data[0]
+            if kind == _INSERT:
+                return self._insert(data) if _u32(data, 1)[0] == self._table else None
+            if kind == _BEGIN:
+                self.xid = _u32(data, 17)[0]
+            elif kind == _COMMIT:
+                self.committed, self.xid = _u64(data, 10)[0], 0
+            elif kind == _MESSAGE:
+                return self._message(data)
+            elif kind == _RELATION and _u32(data, 1)[0] == self._table:
+                self._relation(data)
+            elif kind == _TRUNCATE:
+                raise LogLost("outbox_event was truncated: its ids may have begun again.")
+        except (IndexError, ValueError, TypeError, AttributeError, OverflowError, struct.error) as error:
+            raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error
+        return None
+
+    def _insert(self, data: bytes) -> Logged:
+        values = _values(data, self._count)
+        if self._places is not None:
+            values = [values[place] for place in self._places]
+        row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, lane = values
+        message = (
+            event_id.decode(),
+            name.decode(),
+            _int4(version)[0],
+            None if kind is None else kind.decode(),
+            None if of is None else of.decode(),
+            None if key is None else key.decode(),
+            _EPOCH + timedelta(0, 0, _int8(at)[0]),
+            None if headers is None else headers.decode(),
+            content.decode(),
+            bytes(payload),
+            to.decode(),
+            None if routing is None else routing.decode(),
+        )
+        lane, more = None if lane is None else _int8(lane)[0], None if more is None else more.decode()
+        found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, self.xid, True))
+        return found
+
+    def _relation(self, data: bytes) -> None:
+        """The table's layout: sent before its first row, and again after each change."""
+        at = data.index(0, data.index(0, 5) + 1) + 2  # behind schema, name and replica identity
+        (count,), at = _u16(data, at), at + 2
+        types: dict[str, int] = {}
+        for _ in range(count):
+            end = data.index(0, at + 1)
+            types[data[at + 1 : end].decode()] = _u32(data, end + 1)[0]
+            at = end + 9
+        if wrong := [name for name in COLUMNS if types.get(name) not in _TYPES.get(name, _TEXT)]:
+            raise LogLost(f"outbox_event has another layout in the log: {', '.join(wrong)} missing or of another type.")
+        self._count = count
+        self._places = None if tuple(types) == COLUMNS else [[*types].index(name) for name in COLUMNS]
+
+    def _message(self, data: bytes) -> Logged | None:
+        """See :func:`pillarbox.store.insert.alone.body_of`. One outside a transaction is never ours."""
+        end = data.index(0, 10)
+        if data[10:end] != self._prefix or not data[1] & 1:
+            return None
+        head, _, payload = data[end + 13 :].partition(b"\n")
+        *fields, more, lane = json.loads(head)
+        if _u32(data, end + 1)[0] != len(data) - end - 5 or fields[9] != len(payload):
+            raise ValueError("length")
+        fields[6], fields[9] = datetime.fromisoformat(fields[6]), payload
+        return Logged(_u64(data, end + 5)[0], int(lane), Message(*fields), more, self.xid, in_table=False)
+
+
+def _values(data: bytes, count: int) -> list[Any]:
+    """Lengths only lead forward, so a wrong one cannot end where the message does."""
+    values: list[bytes | None] = []
+    at = 8
+    for _ in range(count):
+        kind = data[at]
+        if kind == _BINARY:
+            start = at + 5
+            at = start + _u32(data, at + 1)[0]
+            values.append(data[start:at])
+        elif kind == _NULL:
+            values.append(None)
+            at += 1
+        else:
+            raise ValueError("kind")
+    if at != len(data) or _u16(data, 6)[0] != count:
+        raise ValueError("length")
+    return values

@@ -1,0 +1,228 @@
+"""Slot and publication: making them, looking at them, taking them away."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from typing import Any, Final
+
+from sqlalchemy import Connection, exc
+
+from ....errors import DatabaseBusy, InitBusy, LogUnfit
+from ...connections.failures import Fault, fault_of
+from ...connections.pooler import is_pooled
+from ...connections.raw import fetch, numbers
+from ...insert.alone import PREFIX
+from ...tables.naming import naming_of
+from ..source import COLUMNS, Logged, Retained
+from .pgoutput import Decoder
+from .stream import APPLICATION, PostgresStream, lsn
+
+_PATIENCE: Final = 5.0
+_NO_SLOT_LEFT: Final = "53400"
+_SETTINGS: Final = (
+    "SELECT current_setting('wal_level'), quote_ident(rolname), rolsuper OR rolreplication OR EXISTS"
+    " (SELECT 1 FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(g.oid, 'member'))"
+    " FROM pg_roles WHERE rolname = session_user"
+)
+_SLOT: Final = (
+    "SELECT to_jsonb(s), database = current_database(), CAST(pg_current_wal_lsn() AS text),"
+    " EXISTS (SELECT 1 FROM pg_stat_replication r WHERE NOT EXISTS"
+    " (SELECT 1 FROM pg_replication_slots o WHERE o.active_pid = r.pid AND o.slot_type = 'logical')"
+    f" AND r.application_name <> '{APPLICATION}'), current_setting('synchronized_standby_slots', true)"
+    " FROM pg_replication_slots s WHERE slot_name = %s"
+)
+_PUBLISHED: Final = (
+    "SELECT 1 FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid WHERE p.pubname = %s"
+    " AND p.pubinsert AND p.pubviaroot AND r.prrelid = 'outbox_event'::regclass AND to_jsonb(r) ->> 'prqual' IS NULL"
+)
+# Drawing an id locks the sequence until the transaction ends. PREPARE changes its virtual name, but not its xid.
+_WRITERS: Final = (
+    "WITH l AS MATERIALIZED (SELECT * FROM pg_locks) SELECT COALESCE(CAST(transactionid AS text), virtualtransaction)"
+    " FROM l WHERE mode = 'ExclusiveLock' AND virtualtransaction IN (SELECT virtualtransaction FROM l"
+    " WHERE mode = 'RowExclusiveLock' AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+    " AND relation IN ('outbox_event'::regclass, pg_get_serial_sequence('outbox_event', 'id')::regclass))"
+)
+
+
+class PostgresSource:
+    """See :class:`..source.Source`."""
+
+    def check(self, connection: Connection) -> None:
+        """See Source.check."""
+        if _version(connection) < 14:
+            raise LogUnfit("Reading the log takes PostgreSQL 14 or newer.", fix="Stay with polling, or upgrade.")
+        if is_pooled(connection.connection.driver_connection):
+            raise LogUnfit(
+                "The URL leads to a pooler such as PgBouncer, and the log cannot be read through one.",
+                fix="Give the relay and `init` the server's own address; applications may keep the pooler.",
+            )
+        ((level, user, may),) = fetch(connection, _SETTINGS)
+        needs = {} if may else {f"{user} has no REPLICATION right": f"ALTER ROLE {user} REPLICATION;"}
+        if level != "logical":
+            needs[f"wal_level is {level}"] = "ALTER SYSTEM SET wal_level = logical; and restart the server."
+        if needs:
+            raise LogUnfit.lacking(needs)
+
+    def slot_name(self, connection: Connection) -> str:
+        """See Source.slot_name. Names of slots are server-wide."""
+        sql = "SELECT current_database(), relnamespace::regnamespace::text, relname::text FROM pg_class"
+        place = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
+        return f"pillarbox_{sha256('.'.join(place).encode()).hexdigest()[:16]}"
+
+    def prepare(self, connection: Connection, slot: str) -> str:
+        """See Source.prepare. The publication first: a slot cannot decode what was written before there was one."""
+        self.drop_slot(connection, slot)
+        if not _is_published(connection, slot):
+            _publish(connection, slot)
+        if fetch(connection, _SLOT, (slot,)):
+            raise LogUnfit(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
+        failover = ", failover => true" if _version(connection) >= 17 else ""
+        connection.exec_driver_sql("SET lock_timeout = 0")  # it waits for open transactions, and holds up nobody
+        try:
+            sql = f"SELECT CAST(lsn AS text) FROM pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
+            return str(fetch(connection, sql, (slot,))[0][0])
+        except exc.DBAPIError as error:
+            if _NO_SLOT_LEFT not in (getattr(error.orig, name, None) for name in ("sqlstate", "pgcode")):
+                raise
+            more = "drop one that nobody reads, or raise max_replication_slots and restart the server."
+            raise LogUnfit.lacking({"all replication slots are in use": more}) from error
+
+    def remove(self, connection: Connection, slot: str) -> None:
+        """See Source.remove. A publication of somebody else's stays, and costs nothing."""
+        self.drop_slot(connection, slot)
+        if fetch(
+            connection, "SELECT 1 FROM pg_publication WHERE pubname = %s AND pg_has_role(pubowner, 'usage')", (slot,)
+        ):
+            connection.exec_driver_sql(f"DROP PUBLICATION {slot}")
+
+    def drop_slot(self, connection: Connection, slot: str) -> None:
+        """Never that of another database, of which this one may be a copy."""
+        _evict(connection, slot)
+        ours = "FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
+        fetch(connection, f"SELECT pg_drop_replication_slot(slot_name) {ours}", (slot,))
+
+    def retained(self, connection: Connection, slot: str, position: str) -> Retained:
+        """See Source.retained."""
+        rows = fetch(connection, _SLOT, (slot,))
+        if not rows:
+            return Retained(f"The slot {slot} does not exist: dropped, or left behind by a failover or a restore.")
+        ((found, is_here, end, has_standby, synchronized),) = rows
+        if not is_here:
+            return Retained(f"The slot {slot} belongs to the database {found['database']}, of which this is a copy.")
+        lost = _lost(found, position, end)
+        if not lost and not _is_published(connection, slot):
+            lost = f"The publication {slot} is gone, or leaves out inserts or columns of outbox_event."
+        failover = _failover(found, synchronized) if has_standby else ""
+        return Retained(lost, lsn(end) - lsn(found["restart_lsn"] or end), found["safe_wal_size"], None, failover)
+
+    def open(self, connection: Connection, slot: str, position: str, *, messages: bool) -> PostgresStream:
+        """See Source.open. It logs in as ``connection`` did."""
+        _evict(connection, slot)
+        ((table, prefix),) = fetch(connection, f"SELECT 'outbox_event'::regclass::oid, {PREFIX}")
+        decoder = Decoder(table, prefix.encode() if messages else None)
+        return PostgresStream(_login(connection), slot, position, decoder, messages=messages)
+
+    def end(self, connection: Connection) -> int:
+        """See Source.end. A record of our own, since a commit may be visible before it is flushed; and in a
+        transaction, so that it is flushed soon."""
+        return lsn(fetch(connection, "SELECT CAST(pg_logical_emit_message(true, 'pillarbox', '') AS text)")[0][0])
+
+    def await_commits(self, connection: Connection, events: Sequence[Logged]) -> None:
+        """See Source.await_commits. A commit is in the log before a synchronous standby has confirmed it."""
+        sql = "SELECT 1 FROM pg_locks WHERE mode = 'ExclusiveLock' AND transactionid::text::bigint = ANY(%s::bigint[])"
+        xids = (numbers({one.xid for one in events}),)
+        if not _until(lambda: not fetch(connection, sql, xids), _PATIENCE):
+            raise DatabaseBusy(
+                "A transaction with events is in the log, but its commit does not end.",
+                fix="It waits for a synchronous standby: see pg_stat_replication.",
+            )
+
+    def await_writers(self, connection: Connection, seconds: float) -> None:
+        """See Source.await_writers."""
+        writers = set(fetch(connection, _WRITERS))
+        if not _until(lambda: writers.isdisjoint(fetch(connection, _WRITERS)), seconds):
+            raise InitBusy(
+                f"A transaction that has added events is still open after {seconds:g} s.",
+                fix="End it (pg_stat_activity, pg_prepared_xacts), and run the command again.",
+            )
+
+
+def _lost(slot: dict[str, Any], position: str, end: str) -> str:
+    name, confirmed = slot["slot_name"], slot["confirmed_flush_lsn"] or end
+    if slot["wal_status"] == "lost" or slot.get("invalidation_reason"):
+        return (
+            f"The server has invalidated the slot {name} ({slot.get('invalidation_reason', 'max_slot_wal_keep_size')})."
+        )
+    if lsn(confirmed) > lsn(position):
+        return f"The slot {name} is at {confirmed}, beyond {position}: somebody else read it, or tables were restored."
+    return f"The log ends at {end}, before {position}: this is another server." if lsn(end) < lsn(position) else ""
+
+
+def _failover(slot: dict[str, Any], synchronized: str | None) -> str:
+    if not slot.get("failover"):
+        return "The server has a standby, and the slot is not copied to it: that takes PostgreSQL 17."
+    return "" if synchronized else "synchronized_standby_slots is empty: the relay may be ahead of the standby."
+
+
+def _is_published(connection: Connection, name: str) -> bool:
+    listed = "SELECT to_jsonb(t) -> 'attnames' FROM pg_publication_tables t WHERE pubname = %s"
+    has_all = any(names is None or set(COLUMNS) <= set(names) for (names,) in fetch(connection, listed, (name,)))
+    return has_all and bool(fetch(connection, _PUBLISHED, (name,)))
+
+
+def _publish(connection: Connection, name: str) -> None:
+    columns = f" ({', '.join(COLUMNS)})" if _version(connection) >= 15 else ""
+    sql = (
+        f"DROP PUBLICATION IF EXISTS {name}; CREATE PUBLICATION {name} FOR TABLE outbox_event{columns}"
+        " WITH (publish = 'insert, truncate', publish_via_partition_root = true);"
+    )
+    try:
+        connection.exec_driver_sql(sql)
+    except exc.DBAPIError as error:
+        if fault_of(error) is not Fault.REFUSED:
+            raise
+        raise LogUnfit.lacking({"this user may not create the publication": naming_of(connection)(sql)}) from error
+
+
+def _evict(connection: Connection, slot: str) -> None:
+    """A relay that is frozen keeps the slot though its lease has ended. Anybody else is left alone."""
+    holder = (
+        "SELECT pid, application_name FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid"
+        " WHERE slot_name = %s AND database = current_database()"
+    )
+    for pid, name in fetch(connection, holder, (slot,)):
+        if name == APPLICATION:
+            fetch(connection, f"SELECT pg_terminate_backend({pid:d})")
+        if name != APPLICATION or not _until(lambda: not fetch(connection, holder, (slot,)), _PATIENCE):
+            raise LogUnfit(
+                f"The slot {slot} is in use by process {pid} ({name or 'no name'}).",
+                fix="Stop that reader, and give it a slot of its own.",
+            )
+
+
+def _login(connection: Connection) -> dict[str, Any]:
+    """Of several hosts, the one that it has reached."""
+    driver: Any = connection.connection.driver_connection
+    info = driver.info
+    given = info.get_parameters() if hasattr(info, "get_parameters") else info.dsn_parameters  # psycopg2
+    return {**given, "host": info.host, "port": info.port, "password": info.password or None}
+
+
+def _dropping(slot: str) -> str:
+    return f"If nobody reads it: SELECT pg_drop_replication_slot('{slot}');"
+
+
+def _version(connection: Connection) -> int:
+    return int((connection.dialect.server_version_info or (0,))[0])
+
+
+def _until(is_so: Callable[[], bool], seconds: float) -> bool:
+    deadline, pause = time.monotonic() + seconds, 0.0005
+    while not is_so():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(pause)
+        pause = min(pause * 2, 0.1)
+    return True

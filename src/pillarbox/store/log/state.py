@@ -1,0 +1,130 @@
+"""What a reader of the log keeps in the tables: its position, ranges, and the events that it hands over to them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, text
+
+from ...ports import Lease
+from ..connections import clock
+from ..connections.raw import fetch, in_parts
+from ..insert.rows import COLUMNS
+from ..prune.events import destinations
+from ..prune.ranges import Range, unless_there
+from ..tables import modes
+from ..tables.limits import storable
+from .buffer import Mark
+from .source import Logged
+
+UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
+
+
+class State(NamedTuple):
+    """The row of ``outbox_log``; see the schema. ``age``: seconds since ``read_to`` was written."""
+
+    epoch: int
+    slot: str
+    messages: int
+    first_id: int
+    seen_id: int
+    read_to: str
+    lost: str
+    age: float
+
+
+class Deposed(Exception):
+    """Not all partitions are this reader's any more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fence:
+    """The right to read the log: the leases of all partitions."""
+
+    owner: str
+    leases: frozenset[Lease]
+
+    @property
+    def holds(self) -> str:
+        """SQL, with the owner as its parameter. Each lease has a random nonce, so their sum tells them from others."""
+        nonces = sum(one.nonce for one in self.leases)
+        return f"(SELECT SUM(nonce) FROM outbox_partition WHERE owner = %s) = {nonces:d}"
+
+    def check(self, connection: Connection) -> None:
+        """Raise Deposed unless it holds now, and so has held for all that was read before."""
+        if not fetch(connection, f"SELECT {self.holds}", (self.owner,))[0][0]:
+            raise Deposed
+
+    def lock(self, connection: Connection) -> None:
+        """The same until the transaction ends."""
+        sql = "SELECT partition_no, token, nonce, owner FROM outbox_partition ORDER BY partition_no FOR UPDATE"
+        if {row[:3] for row in fetch(connection, sql) if row[3] == self.owner} != self.leases:
+            raise Deposed
+
+
+def mode_of(connection: Connection) -> str:
+    """One of :mod:`..tables.modes`."""
+    found = fetch(connection, "SELECT mode FROM outbox_meta WHERE one = 1")
+    return str(found[0][0]) if found else modes.POLLING
+
+
+def load(connection: Connection) -> State | None:
+    """None for an outbox that polls."""
+    columns = ", ".join([*State._fields[:-1], clock.age(connection, "read_at")])
+    found = connection.execute(text(f"SELECT {columns} FROM outbox_log WHERE one = 1")).first()
+    return None if found is None else State._make([*found[:-1], float(found[-1])])
+
+
+def highest_id(connection: Connection) -> int:
+    """Of the events that are committed."""
+    return int(fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0)
+
+
+def store_mark(connection: Connection, mark: Mark) -> None:
+    """From here the next reader begins."""
+    sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE one = 1"
+    connection.exec_driver_sql(sql, tuple(mark))
+
+
+def store_loss(connection: Connection, reason: str) -> None:
+    """No reader goes on until `init` has closed the gap."""
+    connection.exec_driver_sql("UPDATE outbox_log SET lost = %s WHERE one = 1 AND lost = ''", (storable(reason),))
+
+
+def store_ranges(connection: Connection, relay: str, ranges: Sequence[Range]) -> None:
+    """Over those of an attempt whose answer was lost, or of ids that were drawn before."""
+    names = ("first_id", "event_id", "sent_at", "relay")
+    if connection.dialect.name == "postgresql":
+        again = "ON CONFLICT (last_id) DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name in names)
+    else:
+        again = "ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in names)
+    for part in in_parts(ranges, 1_000):
+        rows = ",".join([f"({last:d},{first:d},%s,{clock.now(connection)},%s)" for first, last, _ in part])
+        sql = f"INSERT INTO outbox_range (last_id, {', '.join(names)}) VALUES {rows} {again}"
+        connection.exec_driver_sql(sql, tuple(value for one in part for value in (one.event_id, relay)))
+
+
+def queue(connection: Connection, events: Sequence[Logged], partitions: int) -> None:
+    """Make these events what a polling writer would have made them."""
+    if messages := [(one.id, *one.message, one.more_destinations) for one in events if not one.in_table]:
+        sql = f"INSERT INTO outbox_event (id, {COLUMNS}, recorded_at) VALUES ({'%s, ' * 14}clock_timestamp())"
+        connection.exec_driver_sql(f"{sql} ON CONFLICT DO NOTHING", messages)
+    _make_ready(connection, [(one.id, one.key_hash or 0, one.more_destinations) for one in events], partitions)
+
+
+def queue_rows(connection: Connection, ids: Sequence[int], partitions: int) -> None:
+    """The same for events in the table that were written alone."""
+    for part in in_parts(ids, 1_000):
+        sql = f"SELECT id, log_lane, more_destinations FROM outbox_event WHERE id IN ({','.join(map(str, part))})"
+        _make_ready(connection, fetch(connection, sql), partitions)
+
+
+def _make_ready(connection: Connection, events: Iterable[tuple[int, int, str | None]], partitions: int) -> None:
+    rows = [
+        (lane % partitions, row, dest, lane) for row, lane, more in events for dest in range(destinations(more) or 1)
+    ]
+    for part in in_parts(sorted(rows), 2_000):
+        sql = f"INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES {','.join(map(str, part))}"
+        connection.exec_driver_sql(sql + unless_there(connection, "lane"))

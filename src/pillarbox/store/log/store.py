@@ -1,0 +1,240 @@
+"""The store that follows the outbox's mode: it polls, or it reads the log, and the relay does not notice which.
+
+A change of the mode ends all leases, so the mode that is read with a claim holds for as long as that claim.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine
+
+from ...errors import DatabaseUnavailable, WrongSource
+from ...ports import HasWork, Lease, Members, Partition, Progress, Reading, Settled, Settlement, Span, WorkKey
+from ..operator.in_log import in_log
+from ..prune.dialect import dialect_of
+from ..relay import ownership
+from ..relay.ownership import Wanted
+from ..relay.statements import Renewal
+from ..relay.store import DatabaseStore
+from ..tables import modes
+from .buffer import merged
+from .reader import LogReader
+from .state import Deposed, Fence, mode_of
+
+_NOTHING: Final = Reading((), (), False)
+_ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}
+_CATCH_UP: Final = 3.0  # seconds
+
+
+class LogStore(DatabaseStore):
+    """A DatabaseStore that is a ports.Log, too. ``source`` polling or log: WrongSource (PB-103) with the other one.
+
+    While the log is the source, one relay owns all partitions and the others stand by. Calls may then raise LogUnfit
+    (PB-101) and LogLost (PB-102) as well.
+
+    >>> from pillarbox.store.connections.engines import relay_engine
+    >>> LogStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0).is_read()
+    False
+    """
+
+    def __init__(self, engine: Engine, *, source: str = "auto", keep_sent: bool = True, **options: Any) -> None:
+        super().__init__(engine, keep_sent=keep_sent, **options)
+        self._source = source
+        self._keep_sent = keep_sent
+        self._by_log = False
+        self._wake: Callable[[], None] = lambda: None
+        self._claimed: dict[int, Partition] = {}  # since the last reader, while the log is the source
+        self._log: LogReader | None = None
+        self._progress: dict[int, Progress] = {}  # of batches that were settled in memory
+        self._after_crash = False
+
+    # ports.Log ------------------------------------------------------------------------------------------------------
+
+    def is_read(self) -> bool:
+        """See ports.Log.is_read."""
+        return self._by_log
+
+    def wakes(self, wake: Callable[[], None]) -> None:
+        """See ports.Log.wakes."""
+        self._wake = wake
+
+    def is_drained(self) -> bool:
+        """See ports.Log.is_drained."""
+        with self._fenced():
+            if (reader := self._current()) is not None:
+                return reader.catch_up(_CATCH_UP) and not len(reader.buffer)
+        return not self._by_log or not self._database.read(in_log).events
+
+    # ports.Ownership ------------------------------------------------------------------------------------------------
+
+    def members(self) -> Members:
+        """See ports.Ownership.members. For the log there is one relay, which has all partitions or none."""
+        with self._fenced():
+            found = super().members()
+        mine = [one.owner == self.relay_id for one in found.partitions]
+        if not any(mine):
+            self._resign()
+            self._by_log = self._database.read(self._is_by_log)
+        if not self._by_log:
+            return found
+        leads = mine[0] or all(one.free or is_mine for one, is_mine in zip(found.partitions, mine, strict=True))
+        return Members([self.relay_id], found.partitions if leads else [])
+
+    def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
+        """See ports.Ownership.acquire. No lease serves two readers: a batch of the first must not be settled."""
+        if self._log is not None:
+            self._resign()
+            self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
+            self._log, self._progress = None, {}
+        taken = super().acquire(partition_nos)
+        if self._by_log:
+            taken = [one._replace(low_id=0) for one in taken]  # commits come in any order of ids
+            self._claimed |= {one.lease.partition_no: one._replace(holds=()) for one in taken}
+        return taken
+
+    def release(self, progress: Sequence[Progress]) -> None:
+        """See ports.Ownership.release."""
+        with self._fenced():
+            if self._log is not None and self._claimed:
+                self._log.checkpoint()
+        self._resign()
+        super().release(progress)
+
+    # ports.Deliveries -----------------------------------------------------------------------------------------------
+
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> Reading:
+        """See ports.Deliveries.read. What is in memory was read as the owner, as a batch under way was."""
+        if not self._by_log:
+            return super().read(spans, limit, max_bytes, held)
+        with self._fenced():
+            if (reader := self._current()) is not None:
+                return self._read_both(reader, sorted({span.partition_no for span in spans}), limit, max_bytes)
+        return _NOTHING
+
+    def has_work(self, spans: Sequence[Span]) -> HasWork:
+        """See ports.Deliveries.has_work."""
+        with self._fenced():
+            found = super().has_work(spans)
+            if (reader := self._current()) is not None:
+                reader.unread.update([span.partition_no for span in spans if found.ready])
+                return found._replace(ready=found.ready or len(reader.buffer) > 0, relays=1)
+        return found._replace(relays=0) if self._by_log else found  # another number: it looks at the members
+
+    def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
+        """See ports.Deliveries.move_due. So often the ready table is read, too, for what operators put there."""
+        with self._fenced():
+            if (reader := self._current()) is not None:
+                reader.unread.update(one.partition_no for one in leases)
+            return super().move_due(leases, limit)
+        return {}
+
+    def charge(self, lease: Lease, key: WorkKey, parked: bool) -> int:
+        """See ports.Deliveries.charge."""
+        with self._fenced():
+            if self._log is not None:
+                self._log.hand_over(self._log.buffer.get([key]))
+        return super().charge(lease, key, parked)
+
+    def settle(self, settlement: Settlement) -> Settled:
+        """See ports.Deliveries.settle. A batch from the log that is all confirmed waits for the next checkpoint."""
+        reader, leases = self._log, [one.lease for one in settlement.progress]
+        if reader is None or reader.fence.leases.isdisjoint(leases):
+            return super().settle(settlement)
+        with self._fenced():
+            return self._settle_both(reader, settlement)
+        return Settled(0, 0, lost=leases)
+
+    def close(self) -> None:
+        """Hang up, too."""
+        self._resign()
+        super().close()
+
+    # The log --------------------------------------------------------------------------------------------------------
+
+    def _claim(self, connection: Connection, wanted: Wanted) -> list[Partition]:
+        taken = super()._claim(connection, wanted)
+        self._by_log = self._is_by_log(connection)
+        return taken
+
+    def _is_by_log(self, connection: Connection) -> bool:
+        mode = mode_of(connection)
+        if mode not in _ACCEPTS[self._source]:
+            wanted = modes.POLLING if self._source == "auto" else self._source
+            raise WrongSource(
+                f"The outbox is in mode {mode!r}, and this relay's source is {self._source!r}.",
+                fix=f"Run `pillarbox init --source {wanted}`; a relay without a source follows polling and log alike.",
+            )
+        return mode in modes.BY_LOG
+
+    def _current(self) -> LogReader | None:
+        """The reader, with all that the log has brought; None unless all partitions are ours."""
+        if not self._by_log or len(self._claimed) < self._look()[1]:
+            return None
+        if self._log is None:
+            fence = Fence(self.relay_id, frozenset(one.lease for one in self._claimed.values()))
+            parts = (self._engine, self._database, dialect_of(self._look()[0]), fence, self._wake, self._write_progress)
+            self._log = LogReader(*parts, by_table=not self._keep_sent)
+            self._after_crash = any(one.crashes for one in self._claimed.values())
+        if self._after_crash:  # an empty read would mean that all which was on its way is through
+            self._log.catch_up(_CATCH_UP)
+            self._after_crash = False
+        self._log.advance()
+        if self._log.newest is not None:
+            self._newest.note(Reading([self._log.newest], (), False))
+            self._log.newest = None
+        return self._log
+
+    def _read_both(self, reader: LogReader, numbers: list[int], limit: int, max_bytes: int) -> Reading:
+        if unread := [number for number in numbers if number in reader.unread]:
+            table = super().read([Span(number, 0, reader.seen_id) for number in unread], limit, max_bytes, ())
+            self._database.read(reader.fence.check)  # else it only seems that nothing is ready
+            if keys := [one.key for one in table.deliveries] + [one.key for one in table.orphans]:
+                reader.buffer.remove(reader.buffer.get(keys))
+                return merged(table, reader.buffer.read(numbers, sys.maxsize, sys.maxsize), limit)
+            reader.unread.difference_update(unread)
+        return reader.buffer.read(numbers, limit, max_bytes)
+
+    def _settle_both(self, reader: LogReader, settlement: Settlement) -> Settled:
+        buffer, keys = reader.buffer, [one.key for one in settlement.sent]
+        in_crash_loop = any(one.crashes > 1 for one in settlement.progress)  # each step has to outlive the relay
+        reader.hand_over(buffer.get([one.key for one in settlement.parked] + (keys if in_crash_loop else [])))
+        of_log = [*filter(buffer.has, keys)]
+        if of_log and len(of_log) == len(keys) and not (settlement.parked or settlement.holds):
+            self._progress |= {one.lease.partition_no: one for one in settlement.progress}
+            settled = Settled(0, 0)
+        else:
+            for one in settlement.progress:
+                self._progress.pop(one.lease.partition_no, None)
+            of_table = [one for one in settlement.sent if not buffer.has(one.key)]
+            settled = super().settle(replace(settlement, sent=of_table))
+        buffer.confirm(of_log)
+        return settled._replace(sent=settled.sent + len(of_log))
+
+    def _write_progress(self, connection: Connection) -> None:
+        """Once: it renews their leases, and one that the relay has given up has to end."""
+        progress, self._progress = sorted(self._progress.values()), {}
+        if progress:
+            self._statements.advance(connection, Renewal(self.relay_id, self._lease), progress)
+
+    @contextmanager
+    def _fenced(self) -> Iterator[None]:
+        """Leaves the block when the log is another relay's, and gives up what is left of the partitions."""
+        try:
+            yield
+        except Deposed:
+            self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
+            self._resign()
+        except DatabaseUnavailable:
+            if self._log is not None:
+                self._log.hang_up()
+            raise
+
+    def _resign(self) -> None:
+        self._claimed = {}
+        if self._log is not None:
+            self._log.hang_up()

@@ -1,0 +1,222 @@
+"""From polling to the log and back, and a new start after a lost position. Applications and relays may run meanwhile.
+
+Each step that changes what relays may read ends all their leases in its own transaction. A run that is killed leaves a
+state in which nothing is lost, and the next run goes on from there; of two at once, the later one wins.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Final, TypeVar
+
+from sqlalchemy import Connection, Engine
+
+from ... import faultpoints
+from ...errors import ConfigError, InitBusy
+from ..connections import clock
+from ..connections.raw import fetch
+from ..connections.server import look_at
+from ..connections.transactions import Transactions
+from ..prune.dialect import dialect_of
+from ..prune.ranges import drop_stale, waiting
+from ..relay.connection import KeptConnection
+from ..tables import modes
+from . import state
+from .buffer import Mark
+from .sources import retained, source_of
+
+T = TypeVar("T")
+
+_PAGE: Final = 10_000
+_MESSAGES_LOST: Final = "Events without a row that were not sent by then cannot be brought back."
+
+
+def use_log(engine: Engine, *, table: bool = True, deadline: float = 60.0) -> list[str]:
+    """Have the outbox sent from the database's log; says what it did. After a lost position, it closes the gap.
+
+    ``engine`` is a :func:`.relay_engine`. ``table`` False (PostgreSQL): events are logical messages and no rows.
+    Open transactions with events are waited for ``deadline`` seconds. Raises LogUnfit (PB-101) before anything is
+    changed, InitBusy (PB-009), ConfigError (PB-001).
+    """
+    if not table and engine.dialect.name != "postgresql":
+        raise ConfigError("Only PostgreSQL takes events without a table.", fix="Leave --no-table out.")
+    with _switch(engine, deadline) as switch:
+        return switch.to_log(modes.LOG if table else modes.MESSAGE)
+
+
+def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
+    """The way back: what waits in the log gets ready rows, and the slot is dropped. Raises InitBusy (PB-009)."""
+    tables = Transactions(engine)
+    if tables.read(state.mode_of) == modes.POLLING and tables.read(state.load) is None:
+        return ["Relays poll the outbox."]
+    with _switch(engine, deadline) as switch:
+        return switch.to_polling()
+
+
+@contextmanager
+def _switch(engine: Engine, deadline: float) -> Iterator[_Switch]:
+    try:
+        with closing(KeptConnection(engine, Transactions(engine))) as database:
+            yield _Switch(engine, database, deadline)
+    finally:
+        engine.dispose()  # with its session's settings
+
+
+class _Switch:
+    def __init__(self, engine: Engine, database: KeptConnection, deadline: float) -> None:
+        self._source = source_of(engine)
+        self._dialect = dialect_of(Transactions(engine).read(look_at))
+        self._database = database
+        self._read = database.read
+        self._deadline = deadline
+        self._epoch = secrets.randbits(62)
+
+    def to_log(self, mode: str) -> list[str]:
+        self._read(self._source.check)
+        before, stored = self._database.write(self._claim)
+        if before not in modes.BY_LOG:
+            position = self._new_position(stored)
+            self._step(lambda c: _begin(c, mode, Mark(position, state.highest_id(c))))
+            return ["Relays read the log from now on; running applications follow within a minute."]
+        if not (lost := self._read(retained).lost):
+            if before != mode:
+                self._step(lambda connection: _set_mode(connection, mode))
+            return ["Relays read the log."]
+        self._step(_halt)
+        position = self._new_position(stored)
+        queued, highest = self._close_gap()
+        self._step(lambda connection: _begin(connection, mode, Mark(position, highest)))
+        done = f"Queued {queued:,} unsent events from the table; relays read the log again."
+        return [lost, done, *([_MESSAGES_LOST] if stored.messages else [])]
+
+    def to_polling(self) -> list[str]:
+        before, stored = self._database.write(self._claim)
+        queued, said = 0, []
+        if before in modes.BY_LOG:
+            self._step(lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE one = 1"))
+            time.sleep(modes.TRUSTED_FOR * 1.1)
+            self._await_writers()
+            said = self._await_messages() if stored.messages else []
+            self._step(_halt)
+            queued, _ = self._close_gap()
+        self._step(lambda connection: _set_mode(connection, modes.POLLING))
+        self._read(lambda connection: self._source.remove(connection, stored.slot))
+        self._step(lambda connection: connection.exec_driver_sql("DELETE FROM outbox_log"))
+        return [*said, f"Queued {queued:,} unsent events from the table; relays poll from now on."]
+
+    def _claim(self, connection: Connection) -> tuple[str, state.State]:
+        """The slot's name is written before the slot is made: none is ever left that nobody knows of."""
+        _lock_partitions(connection)
+        mode = state.mode_of(connection)
+        if not connection.exec_driver_sql(f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE one = 1").rowcount:
+            first = 0 if mode in modes.BY_LOG else state.highest_id(connection)
+            connection.exec_driver_sql(
+                "INSERT INTO outbox_log (one, epoch, slot, messages, first_id, seen_id, read_to, read_at, lost)"
+                f" VALUES (1, %s, %s, 0, %s, 0, '', {clock.now(connection)}, '')",
+                (self._epoch, self._source.slot_name(connection), first),
+            )
+        stored = state.load(connection)
+        assert stored is not None
+        return mode, stored
+
+    def _step(self, work: Callable[[Connection], T]) -> T:
+        def fenced(connection: Connection) -> T:
+            _lock_partitions(connection)
+            if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
+                raise InitBusy("Another `pillarbox init --source …` has taken over.")
+            return work(connection)
+
+        done = self._database.write(fenced)
+        faultpoints.reach("source.after-step")
+        return done
+
+    def _new_position(self, stored: state.State) -> str:
+        slot = self._read(self._source.slot_name)
+        if slot != stored.slot:  # the database was renamed or copied
+            self._read(lambda connection: self._source.remove(connection, stored.slot))
+            self._step(lambda connection: connection.exec_driver_sql("UPDATE outbox_log SET slot = %s", (slot,)))
+        return self._read(lambda connection: self._source.prepare(connection, slot))
+
+    def _await_writers(self) -> None:
+        self._read(lambda connection: self._source.await_writers(connection, self._deadline))
+
+    def _await_messages(self) -> list[str]:
+        """What is in no table, only a relay can bring out of the log."""
+        from .postgres.stream import lsn
+
+        end, until = self._read(self._source.end), time.monotonic() + self._deadline
+        while (stored := self._read(state.load)) is not None and stored.read_to and lsn(stored.read_to) < end:
+            if lost := self._read(retained).lost:
+                return [lost, _MESSAGES_LOST]
+            if time.monotonic() > until:
+                raise InitBusy("Events without a row may wait in the log.", fix="Let a relay run, and run this again.")
+            time.sleep(0.1)
+        return []
+
+    def _close_gap(self) -> tuple[int, int]:
+        """Queue every untouched event, a page of ids at a time. Returns how many, and the highest id.
+
+        The first wait is for commits that the log had before its new position, the second for lower ids.
+        """
+        after = self._step(_first_id)
+        self._await_writers()
+        highest = self._read(state.highest_id)
+        self._await_writers()
+        queued = 0
+        while after < highest:
+            count, after = self._step(partial(self._queue_page, after=after, highest=highest))
+            queued += count
+        self._step(lambda connection: drop_stale(connection, after, 2**63 - 1))
+        return queued, highest
+
+    def _queue_page(self, connection: Connection, after: int, highest: int) -> tuple[int, int]:
+        partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0]
+        first = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {after:d}")[0][0] or highest
+        last = min(first + _PAGE, highest)
+        drop_stale(connection, after, last)
+        ids = waiting(connection, self._dialect, first, last, partitions)
+        state.queue_rows(connection, ids, partitions)
+        return len(ids), last
+
+
+def _first_id(connection: Connection) -> int:
+    """No event up to here was written alone, unless ids have begun again: then the row that had it is another."""
+    sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id WHERE e.log_lane IS NULL"
+    first = int((fetch(connection, f"{sql} AND l.lost = ''") or [(0,)])[0][0])
+    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first:d} WHERE one = 1")
+    return first
+
+
+def _lock_partitions(connection: Connection) -> None:
+    """First, as everybody does."""
+    fetch(connection, "SELECT partition_no FROM outbox_partition ORDER BY partition_no FOR UPDATE")
+
+
+def _end_leases(connection: Connection) -> None:
+    """And the watermarks: events get ready rows whatever their ids."""
+    free = "owner = '', leased_until = '1970-01-01 00:00:00', handed_to = 0, low_id = 0"
+    connection.exec_driver_sql(f"UPDATE outbox_partition SET {free}")
+
+
+def _halt(connection: Connection) -> None:
+    """Without a position no relay reads anything: a later event would overtake one that is not queued yet."""
+    connection.exec_driver_sql("UPDATE outbox_log SET read_to = '' WHERE one = 1")
+    _end_leases(connection)
+
+
+def _begin(connection: Connection, mode: str, mark: Mark) -> None:
+    state.store_mark(connection, mark)
+    connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE one = 1")
+    _set_mode(connection, mode)
+
+
+def _set_mode(connection: Connection, mode: str) -> None:
+    if state.mode_of(connection) != mode:  # on MySQL the update waits for writers that have asked for the mode
+        connection.exec_driver_sql("UPDATE outbox_meta SET mode = %s WHERE one = 1", (mode,))
+    if mode == modes.MESSAGE:
+        connection.exec_driver_sql("UPDATE outbox_log SET messages = 1 WHERE one = 1")
+    _end_leases(connection)

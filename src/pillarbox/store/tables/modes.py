@@ -1,0 +1,28 @@
+"""``outbox_meta.mode``: how events get from ``add`` to the relay. Writers and relays both follow it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+POLLING: Final = "polling"
+"""``add`` writes the event and its ready rows; relays read those."""
+
+LOG: Final = "log"
+"""``add`` writes the event alone; one relay reads the database's log."""
+
+MESSAGE: Final = "message"
+"""PostgreSQL: ``add`` writes into the log and into no table."""
+
+LEAVING: Final = "leaving"
+"""On the way back to polling: ``add`` writes ready rows again, and the log is still read."""
+
+ALONE: Final = frozenset({LOG, MESSAGE})
+"""Modes in which an event gets no ready row."""
+
+BY_LOG: Final = ALONE | {LEAVING}
+"""Modes in which the log is read."""
+
+KNOWN: Final = BY_LOG | {POLLING}
+
+TRUSTED_FOR: Final = 5.0
+"""Seconds for which a writer may go on writing events alone without asking again. The way back waits for so long."""
