@@ -41,7 +41,7 @@ from pillarbox.publish.registry import make_publisher
 consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=[{to!r}], retry=RetryPolicy(0.1, 0.1, 2))
 
 @consumer.on("order.created")
-def reserve(event: Received[dict], session):
+def reserve(event: Received[dict]):
     if event.payload["text"] == "poison" and not os.path.exists("mended"):
         raise ValueError("no such article")
 

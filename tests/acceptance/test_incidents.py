@@ -66,8 +66,8 @@ def follow(scene: Scene, inline: Inline, line: str) -> None:
         scene.start_relay()
     elif words[0] == "reconcile":
         found = inline.run(*words, "--inbox", scene.inbox, "--json", env=scene.shop.env).json
-        assert found["counts"]["ghost"] == scene.ghosts, found
+        assert found["found"]["ghost"] == scene.ghosts, found
     else:
-        asks = "--reason" in words and words[0] != "ack"
+        asks = "replay" in words
         done = inline.run(*words, *["--yes"] * asks, env=scene.shop.env)
         assert done.code == 0 or (words == ["doctor"] and done.out), done

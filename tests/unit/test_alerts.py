@@ -4,7 +4,6 @@ import json
 import re
 from pathlib import Path
 
-import pytest
 import typer
 
 from pillarbox.cli.app import make_app
@@ -40,7 +39,6 @@ def test_each_cause_has_a_runbook_and_the_documents_list_them_all() -> None:
     )
 
 
-@pytest.mark.skip("until all commands are there")
 def test_the_runbooks_name_only_commands_options_and_runbooks_that_exist() -> None:
     root = typer.main.get_command(make_app())
     for line in re.findall(r"(?:`|until )pillarbox ([^`;]+)", "".join(map(runbook, runbooks()))):

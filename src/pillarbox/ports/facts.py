@@ -99,7 +99,7 @@ class HoldFacts(NamedTuple):
 class Failures(NamedTuple):
     """Deliveries that are DEAD, in RETRY, or wait for the end of an OUTAGE of their destination, for one reason.
 
-    ``event_id`` and ``row`` are those of one of them; the id is None when their events are gone.
+    ``event_id`` is that of one of them; None when their events are gone.
     """
 
     state: str
@@ -110,7 +110,6 @@ class Failures(NamedTuple):
     keys: int
     since: datetime
     event_id: str | None
-    row: int
 
 
 class Orphans(NamedTuple):

@@ -68,7 +68,7 @@ def dead_letters(facts: Facts) -> Iterator[Finding]:
         title = f"{'About ' if scale > 1 else ''}{counted(events, 'dead letter')}"
         if one.event_id is None:
             title, advice = f"{title} without an event", "The events were deleted by hand. Bury what is left:"
-            commands = [f"pillarbox dead bury row:{one.row} --reason TEXT"]
+            commands = ["pillarbox dead bury --without-event --reason TEXT"]
         else:
             title, advice = (
                 f"{title} of type {one.event_type!r} for {one.destination!r}",

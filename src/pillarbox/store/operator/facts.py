@@ -104,7 +104,7 @@ def failures(connection: Connection) -> list[Failures]:
     for (state, to, event_type, _), rows in groups.items():
         since = min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows)
         one, keys = rows[0], len({row.lane for row in rows})
-        found.append(Failures(state, to, event_type, one.error, len(rows), keys, aware(since), one.event_id, one.id))
+        found.append(Failures(state, to, event_type, one.error, len(rows), keys, aware(since), one.event_id))
     return sorted(found, key=lambda one: -one.events)
 
 
