@@ -38,7 +38,7 @@ bench: $(VENV)/.dev  ## the product against a raw loop, on the same servers in t
 	@$(PY) -m services run -- $(PY) -m bench $(ARGS)
 
 long: $(VENV)/.dev  ## the tests that take minutes; long measurements: make bench ARGS="record --long steady"
-	@$(PY) -m services run -- $(PY) -m pytest --durations=10 -m long $(ARGS)
+	@$(PY) -m services run -- $(PY) -m pytest --durations=10 --corners-are-long -m long $(ARGS)
 
 venv: $(VENV)/.dev  ## .venv with every package of requirements/dev.txt
 

@@ -20,7 +20,7 @@ AGAIN = 12
 """How many tests may be run again; more have not failed by chance."""
 
 TESTS_FAILED, NO_TESTS = 1, 5  # pytest's exit statuses
-SIDE_BY_SIDE = ["-n", WORKERS, "--dist", "worksteal", "--maxfail", "50"]
+SIDE_BY_SIDE = ["-n", WORKERS, "--dist", "worksteal", "--maxfail", "50", "--corners-are-long"]
 FAILED_ONES_ALONE = ["--last-failed", "--last-failed-no-failures", "none"]
 
 

@@ -2,16 +2,19 @@
 
 import gc
 import logging
+import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-pytest_plugins = ["tests.services_fixtures"]
+pytest_plugins = ["tests.matrix", "tests.services_fixtures"]
 
 
 def pytest_collection_finish() -> None:
     """Thousands of tests and all their imports stay for good: the collector need not stop each test to walk them."""
     gc.freeze()
+    os.environ.setdefault("PYTHONPATH", str(Path(__file__).parent / "children"))
 
 
 class _Alarms(logging.Handler):

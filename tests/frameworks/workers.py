@@ -52,7 +52,7 @@ def die_once_at(point: str) -> None:
 @contextmanager
 def worker(folder: Path, *arguments: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
     """``python arguments`` in the folder; it is killed with its children at the end."""
-    path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", ".")])
+    path = os.pathsep.join([str(ROOT), ".", os.environ.get("PYTHONPATH", ".")])
     environment = {**os.environ, "PYTHONPATH": path, "C_FORCE_ROOT": "1", **variables}
     with subprocess.Popen([sys.executable, *arguments], cwd=folder, env=environment, start_new_session=True) as process:
         try:

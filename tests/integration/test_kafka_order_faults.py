@@ -13,6 +13,7 @@ from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.conformance.publisher_order import assert_stopped_at, in_order, resend
 from pillarbox.testing.conformance.publisher_world import Arrived, messages
 from tests.kafka_broker import KafkaBroker
+from tests.matrix import in_rounds
 from tests.publisher_pump import OrderedPump
 from tests.servers import unique
 
@@ -28,11 +29,14 @@ def broker(lone_kafka: KafkaBroker) -> KafkaBroker:
 
 
 @pytest.mark.parametrize("trouble", ["cut", "lose_answers", "refuse", "freeze"])
-def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(broker: KafkaBroker, trouble: str) -> None:
+@in_rounds(1, long=2)
+def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(
+    broker: KafkaBroker, trouble: str, rounds: int
+) -> None:
     """C055: what was sent without a report is sent again, before all that stands behind it."""
     there = Topic(broker.topic(unique("t"), 2))
     with closing(open_publisher(broker.url, deadline=4)) as publisher, OrderedPump(publisher, there) as pump:
-        for _ in range(2):
+        for _ in range(rounds):
             getattr(broker.proxy, trouble)()
             if trouble != "cut":  # the client gets over that by itself
                 pump.wait_for_trouble()

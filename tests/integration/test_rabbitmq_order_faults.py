@@ -15,6 +15,7 @@ from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.conformance.publisher_order import assert_stopped_at, in_order, resend
 from pillarbox.testing.conformance.publisher_world import message, messages
 from tests.management import Management
+from tests.matrix import in_rounds
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 
@@ -132,10 +133,13 @@ def test_a_key_with_more_than_the_deadline_allows_goes_on_with_the_next_call(bro
 
 
 @pytest.mark.parametrize("trouble", ["cut", "lose_answers", "refuse", "freeze"])
-def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(broker: RabbitBroker, trouble: str) -> None:
+@in_rounds(1, long=3)
+def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(
+    broker: RabbitBroker, trouble: str, rounds: int
+) -> None:
     """C055: what was sent without a confirm is sent again, before all that stands behind it."""
     with closing(broker.publisher(deadline=2)) as publisher, OrderedPump(publisher, QUEUE) as pump:
-        for _ in range(3):
+        for _ in range(rounds):
             pump.wait_for_trouble(make=getattr(broker.proxy, trouble))  # a cut between two batches troubles nobody
             broker.proxy.heal()
             pump.wait_for_confirms(400)

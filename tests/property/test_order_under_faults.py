@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.relay import housekeeping, rebalancing, watermark
+from tests.matrix import in_rounds
 from tests.property.hunt import play
 from tests.property.rounds import Outcome
 from tests.property.worlds import MemoryWorld, SqlWorld
@@ -75,9 +76,10 @@ def test_in_memory() -> None:
 @pytest.mark.services
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
-def test_on_a_database(worlds: list[SqlWorld]) -> None:
-    """M04 to M08: 30 rounds on each."""
-    report(play(worlds, seeds(1_000, 30)))
+@in_rounds(12, long=30)
+def test_on_a_database(worlds: list[SqlWorld], rounds: int) -> None:
+    """M04 to M08."""
+    report(play(worlds, seeds(1_000, rounds)))
 
 
 @pytest.mark.services
