@@ -14,7 +14,7 @@ from ..connections import clock
 from ..connections.clock import aware
 from ..tables.catalog import has_table
 from ..tables.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
-from .backlog import ranges, union
+from .backlog import first_ready, ranges, union
 from .dead import destination_of
 from .in_log import in_log
 
@@ -47,11 +47,7 @@ def relays(connection: Connection) -> list[RelayFacts]:
 
 def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     """Each with the first row of its range in ``outbox_ready``, or in the log."""
-    heads = union(
-        f"SELECT partition_no, id FROM {one.rows} ORDER BY id LIMIT 1"
-        for one in ranges(connection)
-        if one.state == "READY"
-    )
+    heads = first_ready(connection)
     if (waits := in_log(connection)).ids:
         both = f"{heads} UNION ALL SELECT partition_no, id FROM {waits.first(SAMPLE)}"
         heads = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"

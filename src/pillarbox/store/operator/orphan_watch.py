@@ -17,7 +17,7 @@ from ..tables import modes
 from ..tables.schema import outbox_event, outbox_meta
 from ..tables.view import IN_LOG
 from . import notes
-from .backlog import ranges, union
+from .backlog import first_ready, ranges, union
 
 WINDOW: Final = 5_000
 """Row ids that one statement covers."""
@@ -43,10 +43,8 @@ def sweep(connection: Connection, by: str) -> bool:
     if not _has_ready_rows(connection):
         return False
     last = _edge(connection, "MAX")
-    heads = union(
-        f"SELECT id FROM {one.rows} ORDER BY id LIMIT 1" for one in ranges(connection) if one.state == "READY"
-    )
-    end = min(connection.scalars(text(heads)), default=last + 1) - 1
+    heads = first_ready(connection)
+    end = (connection.scalar(text(f"SELECT MIN(id) FROM ({heads}) w")) or last + 1) - 1
     swept = next((one.last_id for one in notes.newest(connection, notes.SWEPT, 1)), 0)
     first = connection.scalar(text(f"SELECT MIN(id) FROM outbox_event WHERE id > {swept:d}"))
     if first is None or first > min(end, last - WINDOW // 2):  # each look sees these anyway
