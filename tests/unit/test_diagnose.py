@@ -38,15 +38,27 @@ CASES = {
     "the only one is silent": (facts(relay(heard=19)), ["critical no-relay"]),
     "one of two is silent": (facts(relay(heard=19), relay("b")), ["critical relay-stalled"]),
     "who has said why is not missed": (facts(relay("a", 19, "broker-away", "down")), ["critical broker-away"]),
-    "a password of the broker": (facts(relay("a", 1, "broker-away", "Kafka refused the user name")), ["critical access-refused"]),
-    "locked out, beyond its lease": (facts(relay("a", 99, "refused", "[PB-008] denied")), ["critical access-refused", "critical no-relay"]),
+    "a password of the broker": (
+        facts(relay("a", 1, "broker-away", "Kafka refused the user name")),
+        ["critical access-refused"],
+    ),
+    "locked out, beyond its lease": (
+        facts(relay("a", 99, "refused", "[PB-008] denied")),
+        ["critical access-refused", "critical no-relay"],
+    ),
     "locked out, and replaced": (facts(relay("b"), relay("a", 99, "refused", "[PB-008] denied"), waits=None), []),
-    "a lock explains a stall": (facts(relay("a", 19, "stalled"), locks=[Lock(7, "ada", 30, "LOCK", "KILL 7;")]), ["critical lock"]),
+    "a lock explains a stall": (
+        facts(relay("a", 19, "stalled"), locks=[Lock(7, "ada", 30, "LOCK", "KILL 7;")]),
+        ["critical lock"],
+    ),
     "one crash is an accident": (facts(relay(), waits=1, crashes=1), []),
     "two are a loop": (facts(relay(), crashes=2), ["critical crash-loop"]),
     "catching up": (facts(relay(), minutes=SENT, written=50), ["notice backlog"]),
     "falling behind": (facts(relay(), minutes=SENT, written=150), ["warning backlog"]),
-    "relays that were not read are not missed": (facts(waits=None, unread={"relays": "slow"}), ["warning partial-view"]),
+    "relays that were not read are not missed": (
+        facts(waits=None, unread={"relays": "slow"}),
+        ["warning partial-view"],
+    ),
     "replicas": (refusing("Broker: Not enough in-sync replicas"), ["critical too-few-replicas"]),
     "a name is no reason": (refusing("'leaders' is full", "leaders"), ["critical destination-refuses"]),
 }

@@ -46,7 +46,9 @@ def ranges(connection: Connection) -> list[Range]:
 def first_ready(connection: Connection) -> str:
     """SQL for each partition's lowest id, or NULL. By MIN: MySQL takes thirty times as long to plan a LIMIT 1."""
     ready = [one for one in ranges(connection) if one.state == "READY"]
-    return " UNION ALL ".join(f"SELECT {n} AS partition_no, MIN(id) AS id FROM {one.rows}" for n, one in enumerate(ready))
+    return " UNION ALL ".join(
+        f"SELECT {n} AS partition_no, MIN(id) AS id FROM {one.rows}" for n, one in enumerate(ready)
+    )
 
 
 def union(selects: Iterable[str]) -> str:

@@ -17,7 +17,7 @@ from ..tables import modes
 from ..tables.schema import outbox_event, outbox_meta
 from ..tables.view import IN_LOG
 from . import notes
-from .backlog import first_ready, ranges, union
+from .backlog import first_ready, ranges
 
 WINDOW: Final = 5_000
 """Row ids that one statement covers."""
