@@ -11,10 +11,13 @@ from typing import Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
 from ...event.destination import Destination
+from ...policy.partitions import UNORDERED, hash_of
 from ..tables.catalog import has_table
 from ..tables.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 
 PAGE: Final = 500
+_WINDOW: Final = 20_000
+"""Row ids that one statement looks at: a filter that fits few of a million must not run into its time limit."""
 _ROW: Final = "row:"
 _UNANSWERED: Final = ("unknown", "crash-loop", "orphan", "lost")
 """What an error begins with after which the broker may have the event."""
@@ -147,6 +150,7 @@ _SELECT = select(
     outbox_parked.c.target,
 ).select_from(outbox_parked.outerjoin(outbox_event, outbox_event.c.id == outbox_parked.c.id))
 _DEAD = outbox_parked.c.state == "DEAD"
+_FIRST_DEAD = select(func.min(outbox_parked.c.id)).where(_DEAD)
 
 
 def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphans: bool) -> Iterator[DeadRow]:
@@ -154,14 +158,22 @@ def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphan
     if which.without_event:
         wanted = [outbox_event.c.event_id.is_(None)]
     if which.key is not None:
-        wanted.append(outbox_event.c.event_key == which.key)
+        lane = outbox_parked.c.lane  # saves the look at most events
+        wanted += [or_(lane == hash_of(which.key), lane >= UNORDERED), outbox_event.c.event_key == which.key]
     if which.event_type is not None:
         wanted.append(outbox_event.c.event_type == which.event_type)
     if which.destination is not None:
         wanted.append(_may_go_to(which.destination))
     if which.error is not None:
         wanted.append(outbox_parked.c.error.contains(which.error, autoescape=True))
-    number, dest = after, 2**15 - 1
+    while (first := connection.scalar(_FIRST_DEAD.where(outbox_parked.c.id > after))) is not None:
+        after = first + _WINDOW
+        rows = _pages(connection, first, [*wanted, outbox_parked.c.id <= after])
+        yield from (row for row in rows if which.destination in (None, row.goes_to.name))
+
+
+def _pages(connection: Connection, first: int, wanted: Sequence[ColumnElement[bool]]) -> Iterator[DeadRow]:
+    number, dest = first, -1
     while True:
         # The index (state, id) in order, from where the last page ended.
         behind = or_(outbox_parked.c.id > number, and_(outbox_parked.c.id == number, outbox_parked.c.dest > dest))
@@ -171,7 +183,7 @@ def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphan
             .limit(PAGE)
         )
         rows = [DeadRow._make(row) for row in page]
-        yield from (row for row in rows if which.destination in (None, row.goes_to.name))
+        yield from rows
         if len(rows) < PAGE:
             return
         number, dest = rows[-1].id, rows[-1].dest
