@@ -102,5 +102,5 @@ def _shown(found: Mapping[str, Found]) -> object:
             back_to = f"{one.back_to:%Y-%m-%d %H:%M:%S} UTC" if one.back_to else f"row {one.next}"
             parts.append(f"Searched back to {back_to}; for older events add --before {one.next}")
         elif not one.trouble:
-            parts.append("The search is complete; pruned events are not in it.")
+            parts.append("The search is complete, as far as the table keeps events.")
     return Group(*parts)

@@ -15,12 +15,19 @@ from sqlalchemy import ColumnElement, Connection, func, literal_column, null, se
 from ...event.destination import Destination
 from ...policy.partitions import PARTITIONS
 from ..connections import clock
-from ..connections.raw import in_parts
-from ..tables.schema import outbox_meta, outbox_parked, outbox_ready, outbox_receipt
-from .events import PARKED, EventRow, first_from, numbered, using
+from ..connections.raw import fetch, in_parts
+from ..tables import modes
+from ..tables.catalog import has_table
+from ..tables.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
+from ..tables.view import WITHOUT_ROWS, of_range
+from .events import PARKED, EventRow, first_from, using
 
 _LISTED: Final = 200  # 16 partitions times so many ids: below the size at which MySQL scans
 _DENSE: Final = 8
+
+_Fields = tuple[Any, ...]
+"""Those of a DeliveryState from ``state`` on."""
+_ORPHAN: Final[_Fields] = ("ORPHAN",)
 
 
 class DeliveryState(NamedTuple):
@@ -47,22 +54,59 @@ class DeliveryState(NamedTuple):
 
 def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
     """In the order of ``events``. One that was pruned since it was read is left out."""
-    rows: dict[tuple[int, int], tuple[Any, ...]] = {}
-    for number, dest, state, at, due_at, *rest in rows_of(connection, [one.id for one in events]):
-        if state == "SENT" or (number, dest) not in rows:
-            rows[number, dest] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
-    found = [
-        DeliveryState(event, dest, *rows.get((event.id, dest), ("ORPHAN",)))
+    rows = _with_rows(connection, [one.id for one in events])
+    bare = [one.id for one in events if any((one.id, dest) not in rows for dest in range(len(one.destinations)))]
+    others = _without_rows(connection, bare) if bare else {}
+    # Once more: a range may have become receipts between the two.
+    rows |= _with_rows(connection, [number for number, fields in others.items() if fields == _ORPHAN])
+    others |= {number: _ORPHAN for number, _ in rows if number in others}  # the log speaks for whole events only
+    return [
+        DeliveryState(event, dest, *fields)
         for event in events
         for dest in range(len(event.destinations))
+        if (fields := rows.get((event.id, dest)) or others.get(event.id))
     ]
-    there = {one.id for one in numbered(connection, [one.event.id for one in found if one.state == "ORPHAN"])}
-    return [one for one in found if one.state != "ORPHAN" or one.event.id in there]
+
+
+def keeps_events(connection: Connection) -> bool:
+    """False where ``add`` writes into the log alone: that an event is not in the table says nothing then."""
+    return bool(connection.scalar(select(outbox_meta.c.mode)) != modes.MESSAGE)
+
+
+def has_ranges(connection: Connection) -> bool:
+    """False for tables from before the log could be read."""
+    return has_table(connection, outbox_range.name)
 
 
 def oldest_sent(connection: Connection) -> tuple[int, datetime] | None:
-    """Row id and time of the oldest event with a receipt, or else of the oldest: pruning has come no further."""
-    return first_from(connection, connection.scalar(select(func.min(outbox_receipt.c.id))) or 0)
+    """Row id and time of the oldest event that is sent, or else of the oldest: pruning has come no further."""
+    firsts = [connection.scalar(select(func.min(outbox_receipt.c.id)))]
+    if has_ranges(connection):
+        firsts.append(connection.scalar(select(outbox_range.c.first_id).order_by(outbox_range.c.last_id).limit(1)))
+    return first_from(connection, min(filter(None, firsts), default=0))
+
+
+def _with_rows(connection: Connection, ids: Sequence[int]) -> dict[tuple[int, int], _Fields]:
+    rows: dict[tuple[int, int], _Fields] = {}
+    for number, dest, state, at, due_at, *rest in rows_of(connection, ids):
+        if state == "SENT" or (number, dest) not in rows:
+            rows[number, dest] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
+    return rows
+
+
+def _without_rows(connection: Connection, ids: Sequence[int]) -> dict[int, _Fields]:
+    """Of those that are still there: sent from the log, waiting in it, or orphans; by the view's own words."""
+    said = (
+        (WITHOUT_ROWS, of_range("sent_at"), of_range("relay"))
+        if has_ranges(connection)
+        else ("'ORPHAN'", "NULL", "NULL")
+    )
+    found: dict[int, _Fields] = {}
+    for part in in_parts(ids, 1_000):
+        sql = f"SELECT e.id, {', '.join(said)} FROM outbox_event e WHERE e.id IN ({','.join(map(str, part))})"
+        for number, state, at, relay in fetch(connection, sql):
+            found[number] = (state,) if at is None else (state, clock.aware(at), None, None, relay)
+    return found
 
 
 def rows_of(connection: Connection, ids: Sequence[int]) -> Iterator[Sequence[Any]]:

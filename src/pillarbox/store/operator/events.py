@@ -91,7 +91,7 @@ def matching(
         (_e.event_key, query.key),
         (_e.event_type, query.event_type),
     )
-    found = _SELECT.where(*(column == value for column, value in equal if value is not None))
+    found: Select[Any] = _SELECT.where(*(column == value for column, value in equal if value is not None))
     if query.since is not None:
         found = found.where(_e.recorded_at >= query.since.astimezone(UTC))
     if query.until is not None:

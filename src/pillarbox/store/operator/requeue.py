@@ -10,12 +10,14 @@ from collections.abc import Callable, Sequence
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text
 
 from ...policy.partitions import hash_of, key_hash_of, partition_of
+from ...policy.retention import stretches
 from ...ports import OrderingKey
 from ..connections import clock
+from ..prune import ranges
 from ..tables.limits import storable
 from ..tables.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from . import holds
-from .deliveries import DeliveryState, deliveries_of, rows_of
+from .deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
 from .events import numbered, using, within
 from .orphans import ERROR
 from .replay import REQUEUED
@@ -29,6 +31,9 @@ def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:
     rows = connection.execute(
         using(unsent, outbox_event).where(within(e.id, window), or_(s.id.is_(None), several))
     ).all()
+    if rows and has_ranges(connection):
+        sent = ranges.covered(connection, window.start, window.stop - 1)
+        rows = [row for row in rows if row[0] not in sent]
     with_work = {row[0] for row in rows_of(connection, [number for number, more in rows if not more])}
     doubtful = numbered(connection, [number for number, more in rows if more or number not in with_work])
     return [one for one in deliveries_of(connection, doubtful) if one.state == "ORPHAN"]
@@ -70,8 +75,17 @@ def _park(connection: Connection, found: Sequence[DeliveryState], key: Callable[
 
 def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> None:
     if keys := [{"i": one.event.id, "d": one.dest} for one in found if one.state == "SENT"]:
+        if has_ranges(connection):  # a range cannot have a hole: it becomes receipts
+            for first, last in stretches(sorted(key["i"] for key in keys), gap=ranges.LONGEST):
+                _expand(connection, first, last)
         s = outbox_receipt.c
         connection.execute(delete(outbox_receipt).where(s.id == bindparam("i"), s.dest == bindparam("d")), keys)
+
+
+def _expand(connection: Connection, first: int, last: int) -> None:
+    after: int | None = first - 1
+    while after is not None and after < last:
+        after = ranges.expand(connection, after=after, to=last + ranges.LONGEST)
 
 
 def _record(connection: Connection, found: Sequence[DeliveryState], by: str, reason: str) -> None:
