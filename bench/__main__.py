@@ -31,6 +31,7 @@ from bench.commands import (
     record,
     relays,
     steady,
+    traces,
     write,
 )
 from bench.servers import NoServer
@@ -53,6 +54,7 @@ COMMANDS = (
     outage,
     publish,
     steady,
+    traces,
     record,
     figures,
 )

@@ -33,6 +33,7 @@ def fill(
     keys: int = AGGREGATES,
     *,
     ordered: bool = True,
+    headers: str | None = None,
 ) -> None:
     """Write events with row ids 1 to ``events`` for ``destination``, committed, and have the server look at them.
 
@@ -41,7 +42,7 @@ def fill(
     payload = payload_of(payload_bytes)
     for start in range(0, events, ROWS_PER_STATEMENT):
         ids = range(start + 1, min(start + ROWS_PER_STATEMENT, events) + 1)
-        rows = list(event_rows(ids, destination, payload, keys))
+        rows = [row | {"headers": headers} for row in event_rows(ids, destination, payload, keys)]
         write(connection, outbox_event, rows)
         write(connection, outbox_ready, [ready_row(row, ordered=ordered) for row in rows])
         connection.commit()

@@ -29,6 +29,7 @@ class Job:
     batch: int
     profile: bool = False
     one_at_a_time: bool = False
+    traced: bool = False
 
 
 @dataclass(frozen=True, slots=True)

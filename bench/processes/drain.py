@@ -35,6 +35,8 @@ def work(job: Job) -> Figures:
         from bench.raw import run
     else:
         from bench.product import run
+    if job.traced:
+        _switch_traces_on()
     watch = Stopwatch()
     if not job.profile:
         run(job, watch)
@@ -44,3 +46,17 @@ def work(job: Job) -> Figures:
     text = io.StringIO()
     pstats.Stats(profiler, stream=text).sort_stats("tottime").print_stats(LINES)
     return watch.figures(text.getvalue())
+
+
+def _switch_traces_on() -> None:
+    """The SDK, with an exporter that writes each span as JSON while the drain lasts, and sends it nowhere."""
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
+    from opentelemetry.trace import set_tracer_provider
+
+    from pillarbox.tracing import sending
+
+    provider, exporter = TracerProvider(), ConsoleSpanExporter(out=io.StringIO(), formatter=lambda s: s.to_json(None))
+    provider.add_span_processor(BatchSpanProcessor(exporter, schedule_delay_millis=100))
+    set_tracer_provider(provider)
+    sending.tracer()  # what happens once in a process is no cost of an event

@@ -25,7 +25,7 @@ def test_each_cause_that_needs_a_person_rings_one_alert(tmp_path: Path) -> None:
 
 def test_the_board_asks_in_valid_promql_for_metrics_that_exist(tmp_path: Path) -> None:
     text = (DEPLOY / "grafana.json").read_text().replace("$__rate_interval", "1m")
-    assert {one for one in re.findall(r"pillarbox_\w+", text) if "consumer" not in one} <= set(names())
+    assert set(re.findall(r"pillarbox_\w+", text)) <= set(names())
     queries = [target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"]]
     rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries)]
     (tmp_path / "board.yaml").write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))

@@ -8,6 +8,7 @@ from typing import Final
 from rich.text import Text
 
 from ..doctor import Evidence, Report, Result, Verdict
+from .output import printable
 
 _STYLES: Final = {
     Verdict.FAIL: "bold red",
@@ -68,5 +69,4 @@ def _result(result: Result, evidence: list[Evidence]) -> Iterator[Text]:
 
 
 def _line(label: str, text: str, style: str = "dim") -> Text:
-    printable = "".join(one if one.isprintable() else "?" for one in text)  # names come from events and servers
-    return Text.assemble((f"{label:>11}", style), "  ", printable)
+    return Text.assemble((f"{label:>11}", style), "  ", printable(text))

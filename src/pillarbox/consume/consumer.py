@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from ..clock import Clock, SystemClock
 from ..errors import BadConsumer, BadHandler, PillarboxError
 from ..event.limits import check_name
+from ..policy.health import Health
 from ..policy.retry import RetryPolicy
 from ..policy.waiting import Waiting, may_pass
 from ..store.connections.logins import Database
@@ -27,7 +28,9 @@ from .brokers import Broker, check_scheme, make_source, may_reach
 from .engine import consumer_async_engine, consumer_engine, is_async_url
 from .handler_signature import HandlerKind
 from .handlers import HandlerRegistry, make_handler
+from .health import Vitals, judge
 from .inbox_connection import InboxConnection
+from .instruments import Instruments
 from .lifecycle import PauseFlag, Running, StopFlag, draining_signals
 from .poll_loop import POLL_SECONDS, PollLoop
 from .settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
@@ -133,6 +136,9 @@ class Consumer:
         self._stop = StopFlag()
         self._pause = PauseFlag()
         self._busy = threading.Lock()
+        self._waiting = Waiting(_log, f"consumer {name}", "what it needs", self._clock.monotonic)
+        self._loop: PollLoop | None = None
+        self.instruments = Instruments(name, broker.partition(":")[0].lower() if isinstance(broker, str) else "other")
 
     def on(self, event_type: type | str) -> Callable[[H], H]:
         """Decorator: run the function for each event of this type, in the transaction that also marks it as applied.
@@ -227,6 +233,17 @@ class Consumer:
         database = self._database_now()
         return is_async_url(database) if isinstance(database, str) else isinstance(database, AsyncEngine)
 
+    def health(self) -> Health:
+        """Whether it lives and whether it can apply events, for a probe of your own. From memory, in any thread."""
+        loop = self._loop
+        vitals = Vitals(None, [self._waiting.reason]) if loop is None else loop.vitals()
+        running, timeout = self._busy.locked(), self._settings.handler_timeout
+        return judge(vitals, self._clock.now(), running=running, paused=self.paused, handler_timeout=timeout)
+
+    def login(self) -> Database:
+        """How others get a connection of their own to its database."""
+        return self._database_now()
+
     def _database_now(self) -> Engine | AsyncEngine | str:
         found = self._database() if callable(self._database) else self._database
         return found.render_as_string(hide_password=False) if isinstance(found, URL) else found
@@ -267,12 +284,11 @@ class Consumer:
 
     def _consume_on(self, ready: Callable[[], None], *, patient: bool) -> None:
         """Open everything anew after what may pass; not ``patient``: only once it was open."""
-        waiting = Waiting(_log, f"consumer {self.name}", "what it needs", self._clock.monotonic)
         was_open = threading.Event()
 
         def opened() -> None:
             was_open.set()
-            waiting.over()
+            self._waiting.over()
             ready()
 
         while True:
@@ -284,7 +300,7 @@ class Consumer:
                 known = patient and isinstance(error, PillarboxError)
                 if not (was_open.is_set() or known) or not may_pass(error):
                     raise
-                until = time.monotonic() + waiting.pause(error, _PAUSE)
+                until = time.monotonic() + self._waiting.pause(error, _PAUSE)
             while time.monotonic() < until and not self._stop.is_set():
                 time.sleep(POLL_SECONDS)
             if self._stop.is_set():
@@ -298,19 +314,22 @@ class Consumer:
             workers.check()
             cleanup.callback(source.close)
             source.open()
-            ready()
-            PollLoop(
+            self._loop = PollLoop(
                 self.name,
                 self._settings,
                 source=source,
                 workers=workers,
                 handlers=self.handlers,
                 stats=self.stats,
+                instruments=self.instruments,
                 stop=self._stop,
                 pause=self._pause,
                 clock=self._clock,
                 chance=self._chance,
-            ).run()
+            )
+            cleanup.callback(setattr, self, "_loop", None)
+            ready()
+            self._loop.run()
 
 
 def _check_name(name: object) -> str:

@@ -20,6 +20,8 @@ from .acknowledger import Acknowledger
 from .forwarder import Forwarder
 from .handler_timeout import HandlerWatchdog
 from .handlers import HandlerRegistry
+from .health import Vitals
+from .instruments import Instruments
 from .lifecycle import DrainInterrupted, StopFlag
 from .processor import Processor
 from .scheduler import Scheduler
@@ -49,6 +51,7 @@ class PollLoop:
         workers: Workers,
         handlers: HandlerRegistry,
         stats: ConsumerStats,
+        instruments: Instruments,
         stop: StopFlag,
         pause: StopFlag,
         clock: Clock,
@@ -62,7 +65,9 @@ class PollLoop:
         self._source = source
         self._queue = queue
         self._workers = workers
-        self._processor = Processor(name, handlers, settings, chance, holds, queue.count, lambda: queue.closed)
+        self._processor = Processor(
+            name, handlers, settings, chance, holds, queue.count, lambda: queue.closed, instruments
+        )
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.count("timeouts", 1))
         self._acknowledger = Acknowledger(name, queue, source, stats, clock, many)
         self._forwarder = Forwarder(name, queue, source, stats, chance)
@@ -71,6 +76,14 @@ class PollLoop:
         self._clock = clock
         self._served = 0.0
         self._looked = 0.0
+        self._began = clock.monotonic()
+
+    def vitals(self) -> Vitals:
+        """For any thread. A source that knows when its broker is away says so in ``trouble``."""
+        in_hand = self._queue.in_hand()
+        database = self._processor.waiting.reason if in_hand else ""  # with nothing to apply, that is old news
+        moved_ago = self._clock.monotonic() - max(self._served, self._began)
+        return Vitals(moved_ago, [database, getattr(self._source, "trouble", "")], in_hand)
 
     def run(self) -> None:
         """Consume until told to stop; what is finished by then is acknowledged."""

@@ -30,7 +30,8 @@ from .decisions import (
 )
 from .handlers import ForeignMessage, HandlerRegistry, Prepared, Unhandled, prepare
 from .inbox_connection import InboxConnection
-from .inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result, apply_event, apply_events
+from .inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
+from .instruments import Instruments
 from .scheduler import Job
 from .settings import ConsumerSettings, Policy
 from .work_queue import Settled
@@ -55,6 +56,7 @@ class Processor:
     holds: Callable[[Incoming], bool]
     count: Callable[[str, int], None]
     stopping: Callable[[], bool]
+    instruments: Instruments
     outages: int = 0
     waiting: Waiting = field(init=False)
 
@@ -116,7 +118,8 @@ class Processor:
             if nobody or id(job.queue) in stuck or (number and self.stopping()):
                 steps.append((job, Untouched()))
                 continue
-            step = self._judge(job, event, apply_event(inbox, self.name, event), inbox)
+            found = self.instruments.apply(inbox, (event,))
+            step = self._judge(job, event, found[0] if isinstance(found, dict) else found, inbox)
             steps.append((job, step))
             if not isinstance(step, Finish | Discard):
                 nobody = isinstance(step, WaitOut) and step.everybody
@@ -125,7 +128,7 @@ class Processor:
         return steps
 
     def _batch(self, events: Sequence[Todo], inbox: InboxConnection) -> list[Settled]:
-        results = apply_events(inbox, self.name, [event for _, event in events])
+        results = self.instruments.apply(inbox, [event for _, event in events])
         if isinstance(results, DatabaseAway) and not (results.in_handler or results.locked_by):
             (job, event), *others = events
             return [(job, self._judge(job, event, results, inbox)), *((other, Untouched()) for other, _ in others)]

@@ -77,12 +77,16 @@ class Scheduler:
         self._ready: deque[KeyQueue] = deque()
         self._waiting: list[tuple[float, int, KeyQueue]] = []
         self._numbers = 0
-        self._in_hand = 0
+        self._in_hand: set[Job] = set()
         self._bytes = 0
         self._out = 0
 
     def __len__(self) -> int:
-        return self._in_hand
+        return len(self._in_hand)
+
+    def in_hand(self) -> list[Incoming]:
+        """All that is not finished, in no order."""
+        return [job.incoming for job in self._in_hand]
 
     @property
     def out(self) -> int:
@@ -92,14 +96,14 @@ class Scheduler:
     @property
     def room(self) -> int:
         """How many more may be fetched."""
-        return 0 if self._bytes >= self._most_bytes else max(0, self._most - self._in_hand)
+        return 0 if self._bytes >= self._most_bytes else max(0, self._most - len(self._in_hand))
 
     def add(self, incoming: Incoming) -> Job:
         """Queue a message behind those of its source and key."""
         queue = self._queue_of(incoming)
         job = Job(incoming, self._numbers, queue, failures=incoming.attempts, alone=incoming.attempts > 0)
         self._numbers += 1
-        self._in_hand += 1
+        self._in_hand.add(job)
         self._bytes += job.size
         queue.jobs.append(job)
         self._offer(queue)
@@ -214,7 +218,7 @@ class Scheduler:
             jobs.popleft()
         else:
             jobs.remove(job)
-        self._in_hand -= 1
+        self._in_hand.remove(job)
         self._bytes -= job.size
 
 

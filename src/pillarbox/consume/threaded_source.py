@@ -75,6 +75,11 @@ class ThreadedSource(ABC):
             self.arrived_bytes -= sum([len(incoming.body) for incoming in found])
             return found
 
+    @property
+    def trouble(self) -> str:
+        """Why it has no subscription now; empty while it has one."""
+        return self._waiting.reason
+
     def ask(self, work: Coroutine[Any, Any, T]) -> T:
         """Run it in the loop and return its result; BrokerUnavailable (PB-005) when that takes far too long."""
         try:

@@ -160,6 +160,11 @@ class WorkQueue:
         with self._lock:
             return self.working == 0 and self._until_work(self._clock.monotonic()) > 0.0
 
+    def in_hand(self) -> list[Incoming]:
+        """What was fetched and is not finished; for any thread."""
+        with self._lock:
+            return self._scheduler.in_hand()
+
     def rest(self, most: float) -> float:
         """Seconds until there is something to do again, ``most`` at most."""
         with self._lock:

@@ -13,7 +13,7 @@ from typing import Any
 from django.apps import apps
 from django.db import Error, connections, reset_queries
 from django.utils.module_loading import module_has_submodule
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -24,6 +24,7 @@ from ..consume.inbox_connection import InboxConnection
 from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction
 from ..wiring import broker_to_read
 from . import conf
+from .engines import login_of
 from .shared_connection import atomic_engine
 
 log = logging.getLogger("pillarbox.consume")
@@ -131,6 +132,10 @@ class Consumer(consume.Consumer):
     def asynchronous(self) -> bool:
         """Never: Django's transactions are not."""
         return False
+
+    def login(self) -> Engine:
+        """As Django logs in."""
+        return login_of(conf.alias_of(self.using))
 
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, many: bool) -> Callable[[H], H]:
         register: Callable[[H], H] = super()._register(event_type, local_names, many=many)

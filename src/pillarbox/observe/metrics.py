@@ -16,6 +16,7 @@ from .snapshot import Observed, Snapshot
 
 if TYPE_CHECKING:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+    from prometheus_client.registry import Collector
 
     Family = CounterMetricFamily | GaugeMetricFamily
 
@@ -75,7 +76,36 @@ OUTBOX_GAUGES: Final[Mapping[str, str]] = {
 }
 """Exported as ``pillarbox_outbox_<name>``."""
 
+CONSUMER_COUNTERS: Final[Mapping[str, str]] = {
+    "received": "Messages that the broker delivered",
+    "applied": "Events whose handlers ran and committed",
+    "duplicates": "Events that the inbox had already",
+    "unhandled": "Events that were skipped for want of a handler",
+    "skipped": "Messages that were skipped as foreign or too new",
+    "discarded": "Events dropped by on_error",
+    "dead": "Messages set aside as dead letters",
+    "dropped": "Messages that the broker took back",
+    "acknowledged": "Messages that the broker was told are finished",
+    "retried": "Failed attempts that are tried again",
+    "database_away": "Waits for the database",
+    "broker_away": "Calls to the broker that failed",
+    "split": "Batches that failed and were applied event by event",
+    "timeouts": "Handlers that were interrupted",
+}
+"""Exported as ``pillarbox_consumer_<name>_total``."""
+
+CONSUMER_GAUGES: Final[Mapping[str, str]] = {
+    "live": "1 while the loop moves",
+    "ready": "1 while it has its database and its broker",
+    "paused": "1 while it is paused",
+    "in_hand": "Messages fetched and not finished",
+    "behind_seconds": "Age of the oldest event in hand, since it occurred; 0 with none",
+    "effects_in_doubt": "Calls to the outside in doubt for over a minute, counted up to 1,000",
+}
+"""Exported as ``pillarbox_consumer_<name>``."""
+
 OTHERS: Final[Mapping[str, str]] = {
+    "pillarbox_consumer_handler_seconds": "Length of a transaction: marks, handlers and commit",
     "pillarbox_outbox_look_errors_total": "Looks at the backlog that failed",
     "pillarbox_relay_restarts_total": "Times that a relay was started again after it had failed",
     "pillarbox_build_info": "1, with the version as label",
@@ -91,6 +121,8 @@ def names() -> list[str]:
         *(f"pillarbox_relay_{name}_total" for name in RELAY_COUNTERS),
         *(f"pillarbox_relay_{name}" for name in RELAY_GAUGES),
         *(f"pillarbox_outbox_{name}" for name in OUTBOX_GAUGES),
+        *(f"pillarbox_consumer_{name}_total" for name in CONSUMER_COUNTERS),
+        *(f"pillarbox_consumer_{name}" for name in CONSUMER_GAUGES),
         *OTHERS,
     ]
 
@@ -115,6 +147,11 @@ Render = Callable[[str], tuple[bytes, str]]
 
 def make_renderer(observed: Observed) -> Render:
     """The renderer. MissingDriver (PB-003) when prometheus_client is not installed."""
+    return renderer_of(_Collector(observed))
+
+
+def renderer_of(collector: Collector) -> Render:
+    """The same for any collector, with the metrics of the process."""
     try:
         from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
         from prometheus_client.exposition import choose_encoder
@@ -124,7 +161,7 @@ def make_renderer(observed: Observed) -> Render:
             fix="pip install 'pillarbox[metrics]'",
         ) from error
     registry = CollectorRegistry()
-    registry.register(_Collector(observed))
+    registry.register(collector)
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
 
@@ -143,11 +180,16 @@ class _Collector:
         return []  # else registering would collect once, before there is anything
 
     def collect(self) -> Iterator[Family]:
-        yield _gauge("pillarbox_build_info", OTHERS["pillarbox_build_info"], ["version"], [([version("pillarbox")], 1)])
+        yield build_info()
         snapshots = self._observed.snapshots()
         yield from _relay_counters(snapshots)
         yield from _relay_gauges(snapshots)
         yield from _outboxes(self._observed.backlogs())
+
+
+def build_info() -> Family:
+    """The version."""
+    return _gauge("pillarbox_build_info", OTHERS["pillarbox_build_info"], ["version"], [([version("pillarbox")], 1)])
 
 
 def _relay_counters(snapshots: Sequence[Snapshot]) -> Iterator[Family]:

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
@@ -60,13 +60,17 @@ class ListenAddress(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-@contextmanager
-def serving(address: ListenAddress, observed: Observed) -> Iterator[ListenAddress]:
+def serving(address: ListenAddress, observed: Observed) -> AbstractContextManager[ListenAddress]:
     """Answer on ``address`` for the length of the block; gives the address with its true port.
 
     Raises CannotListen (PB-080), and MissingDriver (PB-003) without prometheus_client.
     """
-    pages = _pages(observed, make_renderer(observed))
+    return serving_pages(address, _pages(observed, make_renderer(observed)))
+
+
+@contextmanager
+def serving_pages(address: ListenAddress, pages: dict[str, Page]) -> Iterator[ListenAddress]:
+    """The same for any pages, by path."""
     try:
         server = _Server(address, pages)
     except OSError as error:  # also what name resolution raises
@@ -88,17 +92,23 @@ def serving(address: ListenAddress, observed: Observed) -> Iterator[ListenAddres
 Page = Callable[[str], Answer]
 
 
-def _pages(observed: Observed, render: Render) -> dict[str, Page]:
+def metrics_page(render: Render) -> Page:
+    """In the format that is asked for."""
+
     def metrics(accept: str) -> Answer:
         body, content_type = render(accept)
         return Answer(200, content_type, body)
 
+    return metrics
+
+
+def _pages(observed: Observed, render: Render) -> dict[str, Page]:
     return {
         "/health": lambda _accept: _verdict(observed.snapshots(), lambda one: one.health.live),
         "/ready": lambda _accept: _verdict(
             observed.snapshots(), lambda one: one.health.ready, findings=_findings(observed)
         ),
-        "/metrics": metrics,
+        "/metrics": metrics_page(render),
     }
 
 
@@ -120,7 +130,12 @@ def _verdict(snapshots: Sequence[Snapshot], is_well: Callable[[Snapshot], bool],
         {"relay": s.relay, "outbox": s.outbox, "process": s.process, **s.health._asdict(), "restarts": s.restarts}
         for s in snapshots
     ]
-    body = json.dumps({"ok": well, "relays": relays, **more}, default=str) + "\n"
+    return verdict_of(well, relays=relays, **more)
+
+
+def verdict_of(well: bool, **why: object) -> Answer:
+    """200 or 503, with the reasons as JSON."""
+    body = json.dumps({"ok": well, **why}, default=str) + "\n"
     return Answer(200 if well else 503, "application/json; charset=utf-8", body.encode())
 
 

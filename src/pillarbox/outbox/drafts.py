@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from .. import tracing
 from ..clock import Clock
 from ..errors import InvalidEvent, NoDestination
 from ..event.destination import Destination, To, destinations
@@ -54,6 +55,10 @@ class Drafter:
         message = to_message(
             event, first, event_id=made, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
         )
+        if tracing.is_on():
+            from ..tracing.propagation import with_current_trace
+
+            message = with_current_trace(message, event.headers or {})
         return Draft(event.id or made, message, more, event.ordered)
 
     def _route(self, event: Event[Any]) -> tuple[Destination, ...]:

@@ -7,12 +7,17 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from .. import tracing
 from ..errors import BrokerUnavailable
 from ..policy.partitions import UNORDERED
 from ..ports import Outcome, PipelinesBatches, Publisher, Unavailable, UnderWay
 from .batch import Batch
+
+if TYPE_CHECKING:
+    from ..tracing.sending import SendSpans
 
 DEPTH: Final = 2
 """Batches handed over at once: one on its way, one that follows without a pause."""
@@ -43,7 +48,7 @@ class Sender:
         self._finished: deque[Finished] = deque()
         self._news = threading.Condition()
         self._error: BaseException | None = None
-        self._begun: deque[tuple[Batch, UnderWay]] = deque()
+        self._begun: deque[tuple[Batch, int, UnderWay]] = deque()
         self._ahead = publisher if isinstance(publisher, PipelinesBatches) else None
         self._at_once = 1 if self._ahead is None else DEPTH
         self._ending = False
@@ -121,7 +126,7 @@ class Sender:
             except queue.Empty:
                 break
             if not self._ending and batch is not None:
-                self._begun.append((batch, self._begin(batch)))
+                self._begun.append((batch, time.time_ns(), self._begin(batch)))
         return bool(self._begun)
 
     def _begin(self, batch: Batch) -> UnderWay:
@@ -132,7 +137,7 @@ class Sender:
         return lambda seconds: self._publisher.publish(messages, unordered)
 
     def _await_first(self) -> None:
-        batch, wait = self._begun[0]
+        batch, began, wait = self._begun[0]
         may_begin_another = len(self._begun) < self._at_once and not self._ending
         try:
             outcomes = wait(_LOOK_EVERY if may_begin_another else _LONG)
@@ -140,7 +145,15 @@ class Sender:
             outcomes = [Unavailable(error.message)] * len(batch.send)
         if outcomes is not None:
             self._begun.popleft()
+            if tracing.is_on():
+                self._spans.record([delivery.message for delivery in batch.send], outcomes, began)
             self._heard_at = time.monotonic()
             with self._news:
                 self._finished.append(Finished(batch, outcomes))
                 self._news.notify_all()
+
+    @cached_property
+    def _spans(self) -> SendSpans:
+        from ..tracing.sending import SendSpans
+
+        return SendSpans(self._publisher.capabilities.scheme)

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Set as AbstractSet
+from contextlib import nullcontext
 from dataclasses import asdict
 from typing import Annotated, Final
 
@@ -15,7 +16,7 @@ import typer
 
 from ..command import Given, command
 from ..exit_codes import ExitCode
-from ..options import LOG
+from ..options import LOG, option
 from ..output import print_json
 
 log = logging.getLogger("pillarbox.consume")
@@ -34,21 +35,26 @@ def consume(
             help="Where the Consumer is, as package.module:attribute; under --app or manage.py, its name.",
         ),
     ] = None,
+    http: Annotated[str | None, option("--http HOST:PORT", "Answer /health, /ready and /metrics there.")] = None,
 ) -> None:
     """Apply events once. Database, broker, sources and drain time are the Consumer's own arguments, in your code.
 
     SIGTERM or Ctrl-C: the handler that runs is finished, what is done is acknowledged, then it ends.
     """
+    from ...consume.endpoints import serving
     from ...consume.lifecycle import DrainInterrupted
+    from ...observe.server import ListenAddress
     from ..loading import load_consumer
 
     given.load()
+    address = None if http is None else ListenAddress.parse(http)
     found = load_consumer(consumer, given.application)
     log.info("consumer %s: reading %s", found.name, ", ".join(found.sources))
     interrupted = False
     before = set(threading.enumerate())
     try:
-        found.run()
+        with serving(address, found) if address else nullcontext():
+            found.run()
     except DrainInterrupted:
         interrupted = True
         log.error("consumer %s: a handler was not done in time; it is rolled back, its event comes again", found.name)

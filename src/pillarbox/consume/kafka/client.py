@@ -7,8 +7,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from confluent_kafka import Consumer as Client
 from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.cimpl import Consumer as Client  # the package's own name may be instrumented
 
 from ...errors import AccessRefused, BadUrl, BrokerUnavailable, SourceMissing
 from ...publish.kafka.client import Client as ProducerClient

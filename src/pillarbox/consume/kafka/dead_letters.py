@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final, cast
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka.cimpl import Consumer
 
 from ...errors import BrokerUnavailable, SourceMissing
 from ...publish.kafka.client import Client as ProducerClient

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
-from confluent_kafka import Consumer as Client
+from confluent_kafka.cimpl import Consumer as Client
 
 from ...errors import BadConsumer, BadUrl, BrokerUnavailable
 from ...ports import Incoming
@@ -146,6 +146,11 @@ class KafkaSource:
         if found and len(found) < limit:
             found += self._incoming(self._open_client.consume(limit - len(found), timeout=0))
         return found
+
+    @property
+    def trouble(self) -> str:
+        """Why the last question about its topics failed; empty when it did not."""
+        return self._ids.failure and f"Kafka at {self._url.shown}: {self._ids.failure}"
 
     def holds(self, incoming: Incoming) -> bool:
         """False once the partition was revoked: the message comes again at its new owner."""

@@ -30,6 +30,8 @@ class TopicIds:
         self._ids: dict[str, str] = {}
         self._asked: Mapping[str, Future[Any]] = {}
         self._next = 0.0
+        self.failure = ""
+        """What was wrong at the last answer."""
         self.missing = False
         """Whether one of them was, at the last answer."""
 
@@ -38,6 +40,7 @@ class TopicIds:
         found = set()
         if self._asked and all(future.done() for future in self._asked.values()):
             errors = [future.exception() for future in self._asked.values()]
+            self.failure = next((str(error) for error in errors if error is not None), "")
             self.missing = any(
                 isinstance(error, KafkaException) and error.args[0].code() in MISSING for error in errors
             )

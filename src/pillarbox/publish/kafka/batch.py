@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from confluent_kafka import KafkaError, Producer
+from confluent_kafka import KafkaError
 from confluent_kafka import Message as Report
+from confluent_kafka.cimpl import Producer
 
 from ...event.message import Message, to_headers
 from ...ports import Confirmed, Outcome

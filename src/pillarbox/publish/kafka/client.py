@@ -11,8 +11,9 @@ import weakref
 from functools import partial
 from typing import Final, Literal
 
-from confluent_kafka import KafkaError, KafkaException, Producer, ThrottleEvent
+from confluent_kafka import KafkaError, KafkaException, ThrottleEvent
 from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import Producer  # the package's own name may be instrumented
 
 from ...errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError
 from .priming import Primed

@@ -13,6 +13,8 @@ from django.core.management import call_command
 from django.db import IntegrityError, OperationalError, connection, transaction
 from django.db.transaction import TransactionManagementError, atomic
 from django.test import TestCase, TransactionTestCase, override_settings
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
 from shop.models import Order
 from shop.orders import OrderPlaced, place_order
 
@@ -56,6 +58,16 @@ def lose_a_deadlock():
 
 
 class InAnyTestCase:
+    def test_an_event_carries_the_trace_of_its_request(self):
+        with (
+            mock.patch.object(trace, "_TRACER_PROVIDER", TracerProvider()),
+            trace.get_tracer("shop").start_as_current_span("POST") as span,
+            atomic(),
+        ):
+            event = outbox.add(placed(), to="orders")
+        (headers,) = column(f"SELECT headers FROM outbox_event WHERE event_id = '{event.id}'")
+        assert f'"traceparent":"00-{span.context.trace_id:032x}-{span.context.span_id:016x}-' in headers
+
     def test_a_rollback_takes_row_and_event_along(self):
         with captured_events() as events, suppress(KeyError), atomic():
             place_order(1)

@@ -1,0 +1,48 @@
+"""`pillarbox consume --http`: probes and metrics of a real process."""
+
+import re
+import signal
+import socket
+
+from pillarbox.consume.stats import ConsumerStats
+from pillarbox.observe.metrics import CONSUMER_COUNTERS, names
+
+from .events import Shop
+from .processes import Cli, Inline
+from .test_consume_process import module
+from .test_relay_endpoints import ANYWHERE, get, metric
+
+
+def test_it_says_what_it_waits_for_becomes_ready_and_counts(cli: Cli, inline: Inline, shop: Shop) -> None:
+    module(cli, shop)
+    shop.execute(
+        "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
+        " VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', '2020-01-01 00:00:00')"
+    )
+    shop.execute("ALTER TABLE inbox_event RENAME TO away")
+    shop.place(20)
+    assert inline.run("relay", "--until-empty", env=shop.env).code == 0
+    with cli.started("consume", "stock:consumer", *ANYWHERE) as consumer:
+        consumer.until(lambda: "PB-006" in get(consumer, "/ready")[1])
+        assert (get(consumer, "/health")[0], get(consumer, "/ready")[0]) == (200, 503)
+        shop.execute("ALTER TABLE away RENAME TO inbox_event")
+        consumer.until(lambda: metric(consumer, "pillarbox_consumer_applied_total") == 20)
+        consumer.until(lambda: metric(consumer, "pillarbox_consumer_effects_in_doubt") == 1)
+        assert get(consumer, "/ready")[0] == 200
+        assert metric(consumer, "pillarbox_consumer_handler_seconds_count") == 20
+        shown = re.findall(r"^# TYPE (\w+)", get(consumer, "/metrics")[1], re.MULTILINE)
+        assert {name for name in names() if name.startswith("pillarbox_consumer")} <= set(shown)
+        consumer.process.send_signal(signal.SIGTERM)
+        assert consumer.ended().says().code == 0
+
+
+def test_a_bad_address_or_a_taken_port_ends_it_with_a_sentence(cli: Cli, inline: Inline, shop: Shop) -> None:
+    module(cli, shop)
+    assert inline.run("consume", "stock:consumer", "--http", "9464").says("PB-001").code == 3
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        assert cli.run("consume", "stock:consumer", "--http", address).says("PB-080").code == 4
+
+
+def test_each_counter_is_a_metric() -> None:
+    assert set(CONSUMER_COUNTERS) == set(ConsumerStats().as_dict())

@@ -1,0 +1,96 @@
+"""A consumer to which nothing comes still knows that a server is away, and one that is stuck how far it is behind."""
+
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import httpx
+import pika
+import pytest
+
+from pillarbox import Consumer, Received, relay_for
+from pillarbox.consume import endpoints, health
+from pillarbox.lab.faults.proxy import FaultProxy
+from pillarbox.observe.server import ListenAddress
+from tests.acceptance.events import Shop
+from tests.kafka_broker import KafkaBroker
+from tests.nats_server import Streams
+from tests.servers import unique
+
+
+@contextmanager
+def proxied(url: str) -> Iterator[tuple[FaultProxy, str]]:
+    with FaultProxy(urlsplit(url).hostname, urlsplit(url).port) as proxy:
+        yield proxy, proxy.through(url)
+
+
+def is_unready_while_cut_off(proxy: FaultProxy, database: str, broker: str, source: str) -> None:
+    Shop.made(database, broker)
+    consumer = Consumer("stock", database=database, broker=broker, sources=[source])
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None: ...
+
+    with (
+        endpoints.serving(ListenAddress("127.0.0.1", 0), consumer) as address,
+        httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=30) as http,
+        consumer.start() as running,
+    ):
+        running.wait_until(lambda: http.get("/ready").status_code == 200, 50)
+        proxy.refuse()
+        proxy.cut()
+        running.wait_until(lambda: http.get("/ready").status_code == 503, 50)
+        assert http.get("/health").status_code == 200
+        proxy.heal()
+        running.wait_until(lambda: http.get("/ready").status_code == 200, 50)
+
+
+def test_without_its_database(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoints, "PACE", 0.1)
+    with proxied(postgres_url) as (proxy, url):
+        is_unready_while_cut_off(proxy, url, f"embedded:///{tmp_path / 'log.db'}", "orders")
+
+
+@pytest.mark.long
+def test_without_rabbitmq(sqlite_url: str, rabbitmq_url: str) -> None:
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
+        connection.channel().queue_declare("orders", durable=True)
+    with proxied(rabbitmq_url) as (proxy, url):
+        is_unready_while_cut_off(proxy, sqlite_url, url, "orders")
+
+
+@pytest.mark.long
+def test_without_nats(sqlite_url: str, nats_url: str) -> None:
+    with closing(Streams(nats_url)) as streams, proxied(nats_url) as (proxy, url):
+        streams.make(subject := unique("t"))
+        is_unready_while_cut_off(proxy, sqlite_url, url, subject)
+
+
+@pytest.mark.long
+def test_without_kafka(sqlite_url: str, lone_kafka: KafkaBroker) -> None:
+    is_unready_while_cut_off(lone_kafka.proxy, sqlite_url, lone_kafka.url, lone_kafka.topic(unique("t")))
+
+
+def test_a_handler_that_hangs_shows_as_lag_and_then_as_death(
+    sqlite_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, go_on = Shop.made(sqlite_url, f"embedded:///{tmp_path / 'log.db'}"), threading.Event()
+    shop.place(1)
+    shop.execute("UPDATE outbox_event SET occurred_at = '2020-01-01 00:00:00.000000'")
+    relay_for(shop.database, shop.broker).run(until_empty=True)
+    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"])
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None:
+        go_on.wait(60)
+
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.health().details["behind_seconds"] > 86_400, 30)
+        assert consumer.health().live
+        monkeypatch.setattr(health, "DEAD", 0.2)
+        running.wait_until(lambda: not consumer.health().live, 30)
+        go_on.set()
+        running.wait_until(lambda: consumer.health().live and not consumer.health().details["behind_seconds"], 30)
+    assert consumer.health().problems == ("the consumer does not run",)

@@ -1,0 +1,199 @@
+"""One trace from the request to the handler, as the SDK's exporter sees it."""
+
+import asyncio
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import wait
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pika
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter as Spans
+from opentelemetry.trace import SpanKind, StatusCode
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pillarbox import AsyncOutbox, Consumer, Event, Outbox, Received, RetryPolicy, Topic, relay_for, sqlite_engine
+from pillarbox.consume.dead_letters import dead_name
+from pillarbox.consume.retries import retry_name
+from pillarbox.event.limits import MAX_HEADERS_BYTES
+from pillarbox.ports import Confirmed, Rejected, Withheld
+from pillarbox.testing.conformance.publisher_world import message
+from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
+from tests.acceptance.events import Shop
+
+THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+
+
+@pytest.fixture
+def spans() -> Iterator[Spans]:
+    exporter, provider = Spans(), TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    with patch.object(trace, "_TRACER_PROVIDER", provider):  # the public way works once in a process
+        yield exporter
+
+
+@pytest.fixture
+def shop(sqlite_url: str, tmp_path: Path) -> Shop:
+    return Shop.made(sqlite_url, f"embedded:///{tmp_path / 'log.db'}")
+
+
+def span(name: str) -> Any:
+    return trace.get_tracer("shop").start_as_current_span(name)
+
+
+def below(spans: Spans, parent: Any) -> list[ReadableSpan]:
+    return [one for one in spans.get_finished_spans() if one.parent and one.parent[:2] == parent.context[:2]]
+
+
+def carry(shop: Shop, consumer: Consumer, events: int = 1) -> None:
+    relay_for(shop.database, shop.broker).run(until_empty=True)
+    with consumer.start(timeout=60) as running:
+        running.wait_until(lambda: running.stats.applied == events, timeout=60)
+
+
+def traced(parent: str = THEIRS, to: str = "orders") -> Any:
+    return message(Topic(to))._replace(headers=json.dumps({"traceparent": parent}))
+
+
+def test_one_trace_goes_from_the_request_to_the_handler(
+    spans: Spans, sqlite_url: str, broker_name: str, broker_url: str, request: pytest.FixtureRequest
+) -> None:
+    shop = Shop.made(sqlite_url, broker_url)
+    if broker_name == "kafka":
+        source = destination = request.getfixturevalue("make_topic")(1)
+        place = {"messaging.destination.partition.id": "0", "messaging.kafka.offset": 0}
+        admin = request.getfixturevalue("kafka_admin")
+        own = [dead_name(source, source), retry_name(source, source)]
+        request.addfinalizer(lambda: wait(admin.delete_topics(own).values(), 30))
+    else:
+        source, destination, place = "orders", "orders:order.created", {}
+        with pika.BlockingConnection(pika.URLParameters(broker_url)) as connection:
+            channel = connection.channel()
+            channel.exchange_declare(source, "topic", durable=True)
+            channel.queue_declare(source, durable=True)
+            channel.queue_bind(source, source, "#")
+    consumer = Consumer(source, database=shop.database, broker=broker_url, sources=[source])
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None:
+        with span("reserve"):
+            pass
+
+    with span("POST /orders") as posted:
+        (event_id,) = shop.place(1, to=source)
+    carry(shop, consumer)
+
+    *_, sent, processed = below(spans, posted)  # a new topic may refuse the first attempt
+    assert (sent.name, sent.kind) == (f"send {destination}", SpanKind.CLIENT)
+    assert dict(sent.attributes) == place | {
+        "messaging.system": broker_name,
+        "messaging.operation.name": "send",
+        "messaging.operation.type": "send",
+        "messaging.destination.name": destination,
+        "messaging.message.id": event_id,
+    }
+    assert (processed.name, processed.kind) == (f"process {source}", SpanKind.CONSUMER)
+    assert processed.attributes["messaging.consumer.group.name"] == source
+    assert [link.context.span_id for link in processed.links] == [posted.context.span_id]
+    assert [one.name for one in below(spans, processed)] == ["reserve"]
+
+
+def test_async_writers_and_handlers_are_in_the_trace_and_so_is_each_failure(spans: Spans, shop: Shop) -> None:
+    url = shop.database.replace("sqlite:", "sqlite+aiosqlite:")
+    consumer = Consumer("stock", database=url, broker=shop.broker, sources=["orders"], retry=RetryPolicy(base=0.01))
+
+    @consumer.on("placed")
+    async def reserve(event: Received) -> None:
+        with span("reserve"):
+            if not consumer.stats.retried:
+                raise KeyError("of a customer")
+
+    async def post() -> None:
+        engine = create_async_engine(url)
+        async with engine.begin() as connection:
+            await AsyncOutbox().add(connection, Event({}, type="placed"), to="orders")
+        await engine.dispose()
+
+    with span("POST /orders") as posted:
+        asyncio.run(post())
+    carry(shop, consumer)
+    _, failed, applied = below(spans, posted)
+    assert (failed.status.status_code, failed.attributes["error.type"]) == (StatusCode.ERROR, "KeyError")
+    assert (applied.status.is_ok, len(below(spans, applied))) == (True, 1)
+
+
+@pytest.mark.parametrize(
+    "own", [{"traceparent": THEIRS}, {"Traceparent": "x"}, {"full": "x" * (MAX_HEADERS_BYTES - 20)}]
+)
+def test_headers_that_name_a_trace_or_leave_no_room_stay_as_they_are(spans: Spans, shop: Shop, own: dict) -> None:
+    with span("POST /orders"), sqlite_engine(shop.database).begin() as connection:
+        Outbox().add_all(connection, [Event({}, type="a", headers=one) for one in (own, {"tenant": "7"})], to="orders")
+    kept, joined = (json.loads(text) for (text,) in shop.rows("SELECT headers FROM outbox_event ORDER BY id"))
+    assert (kept, set(joined)) == (own, {"tenant", "traceparent"})
+
+
+def test_a_batch_of_a_consumer_begins_a_trace_with_128_links(spans: Spans, shop: Shop) -> None:
+    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"], batch=200)
+
+    @consumer.on("order.created")
+    def reserve(event: Received) -> None: ...
+
+    with span("POST /orders"):
+        shop.place(150)
+    carry(shop, consumer, 150)
+    (batch,) = [one for one in spans.get_finished_spans() if one.kind is SpanKind.CONSUMER]
+    assert batch.attributes["messaging.batch.message_count"] == 150
+    assert (batch.parent, len(batch.links), batch.dropped_links) == (None, 128, 0)
+
+
+def test_a_relays_spans_and_links_are_bounded_by_the_second(spans: Spans) -> None:
+    relay = SendSpans("kafka", iter([0.0] * 31 + [1.0] * 30).__next__)
+    for _second in range(2):
+        spans.clear()
+        for _ in range(30):
+            relay.record([traced()] * 500, [Confirmed()] * 500, 1)
+        found = spans.get_finished_spans()
+        assert (len(found), sum(one.parent is not None for one in found)) == (EVENTS + BATCHES, EVENTS)
+        assert sum(len(one.links) + one.dropped_links for one in found) == 128
+
+
+def test_only_what_was_sampled_and_tried_has_a_span(spans: Spans) -> None:
+    batch = [traced(THEIRS[:-1] + "0"), traced("1" * 55, "other"), traced(), traced()]
+    SendSpans("kafka").record(batch, [Confirmed(), Confirmed(), Rejected("too large", True), Withheld("behind")], 1)
+    event, whole = spans.get_finished_spans()
+    assert (event.attributes["error.type"], event.status.description) == ("rejected", "too large")
+    assert (whole.name, whole.attributes["error.type"], len(whole.links)) == ("send", "rejected", 1)
+
+
+def test_a_broken_span_processor_holds_no_event_up(spans: Spans, shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+    class Broken(SpanProcessor):
+        def on_end(self, span: ReadableSpan) -> None:
+            raise RuntimeError
+
+    shop.place(3)
+    trace.get_tracer_provider().add_span_processor(Broken())
+    relay = relay_for(shop.database, shop.broker)
+    relay.run(until_empty=True)
+    assert (relay.stats.sent, caplog.messages.count("spans are lost")) == (3, 1)
+
+
+def test_off_nothing_is_imported_and_kafkas_instrumented_classes_are_not_used(shop: Shop) -> None:
+    program = f"""
+import sys, confluent_kafka
+del confluent_kafka.Producer, confluent_kafka.Consumer  # the names that automatic instrumentation replaces
+import pillarbox.consume.kafka, pillarbox.publish.kafka
+from pillarbox import *
+with sqlite_engine({shop.database!r}).begin() as connection:
+    Outbox().add(connection, Event({{}}, type="placed"), to="orders")
+relay_for({shop.database!r}, {shop.broker!r}).run(until_empty=True)
+assert "opentelemetry" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+    assert shop.rows("SELECT headers FROM outbox_event") == [(None,)]
