@@ -11,6 +11,8 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Final, NamedTuple
 
+import msgspec
+
 from ..errors import CannotDecode
 from .cloudevents import to_plain
 from .codec import JSON, as_utc_text
@@ -25,6 +27,8 @@ CONTENT_TYPE: Final = "contentType"
 KEY: Final = "key"  # only where the broker has no place for a key of its own (RabbitMQ, NATS)
 
 RESERVED_HEADERS: Final = frozenset({ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY})
+
+_decode: Final = msgspec.json.Decoder().decode
 
 
 class Message(NamedTuple):
@@ -59,7 +63,10 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
     if aggregate_id is not None:
         found.append((AGGREGATE_ID, aggregate_id))
     if own is not None:
-        found.extend(json.loads(own).items())
+        try:
+            found.extend(_decode(own).items())  # in an eighth of json's time: with traces, every event has headers
+        except (msgspec.DecodeError, UnicodeError):  # not written by `add`; json is more lenient
+            found.extend(json.loads(own).items())
     return found
 
 

@@ -24,9 +24,10 @@ from .propagation import context_of, origin_of
 log = logging.getLogger("pillarbox.tracing")
 
 # In a second, at most.
-EVENTS: Final = 50
-BATCHES: Final = 10
+EVENTS: Final = 25
+BATCHES: Final = 2
 LINKS: Final = MOST_LINKS
+SEARCHED: Final = 5_000  # events among which the sampled ones are looked for
 
 # Far quicker than to parse the headers of all that were not sampled: the flags' lowest bit says it.
 _SAMPLED: Final = re.compile(r'"traceparent": ?".{54}[13579bdf]"')
@@ -39,13 +40,14 @@ class SendSpans:
         self._scheme = scheme
         self._monotonic = monotonic
         self._renew_at = monotonic()
-        self._events = self._batches = self._links = 0  # left for this second
+        self._events = self._batches = self._links = self._searched = 0  # left for this second
         self._complained = False
 
     def record(self, messages: Sequence[Message], outcomes: Sequence[Outcome], began: int) -> None:
         """A batch that was handed over at ``began`` (nanoseconds since 1970) has ended now. Never raises."""
         if (now := self._monotonic()) >= self._renew_at:
-            self._renew_at, self._events, self._batches, self._links = now + 1, EVENTS, BATCHES, LINKS
+            self._renew_at = now + 1
+            self._events, self._batches, self._links, self._searched = EVENTS, BATCHES, LINKS, SEARCHED
         try:
             self._record(messages, outcomes, (began, time.time_ns()))
         except Exception:  # a sampler or processor of the user's must not hold events up
@@ -54,7 +56,8 @@ class SendSpans:
 
     def _record(self, messages: Sequence[Message], outcomes: Sequence[Outcome], times: tuple[int, int]) -> None:
         wanted = max(self._events, self._links if self._batches else 0)
-        sampled = [*islice(_sampled(messages, outcomes), wanted)]
+        sampled = [*islice(_sampled(messages[: self._searched], outcomes), wanted)]
+        self._searched = max(0, self._searched - len(messages))
         for message, outcome, context in sampled[: self._events]:
             self._events -= 1
             self._span([message], self._place(message, outcome), context, [], outcome, times)
@@ -99,7 +102,7 @@ class SendSpans:
 
 
 def _sampled(messages: Sequence[Message], outcomes: Sequence[Outcome]) -> Iterator[tuple[Message, Outcome, Context]]:
-    for message, outcome in zip(messages, outcomes, strict=True):
+    for message, outcome in zip(messages, outcomes, strict=False):
         if message.headers and _SAMPLED.search(message.headers) and not isinstance(outcome, Withheld):
             context = context_of(json.loads(message.headers))
             if origin_of(context).is_valid:
