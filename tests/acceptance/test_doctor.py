@@ -9,7 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from pillarbox.doctor.checks import CHECKS
+from pillarbox.doctor.prometheus import DEAD, LATE
 from pillarbox.lab.results import save_run
+from pillarbox.observe.metrics import names
 from tests.unit.lab_samples import ghosts, sample_run, surprise
 
 from .events import Shop
@@ -109,3 +111,8 @@ def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
 def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, option: str, code: str) -> None:
     done = inline.run("doctor", "--only", "backlog", option, "--json", env=shop.env)
     assert (done.code, done.json["unanswered"][0]["code"], verdicts(done.json)) == (4, code, {"backlog": "not visible"})
+
+
+def test_the_shipped_alerts_are_what_the_doctor_looks_for() -> None:
+    shipped = (Path(__file__).parents[2] / "deploy" / "alerts.yaml").read_text()
+    assert all(re.search(one.query, shipped) and one.metric in names() for one in (LATE, DEAD))

@@ -32,7 +32,7 @@ class Database:
         self.quote = engine.dialect.identifier_preparer.quote
         self._engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})
         self._errors = (exc.SQLAlchemyError, DatabaseUnavailable, OSError, engine.dialect.loaded_dbapi.Error)
-        self._part = part
+        self.part = part
         self._patience = patience
         self._tables_fit = False
 
@@ -46,14 +46,14 @@ class Database:
             found = connect_error(error, self.url)
         if isinstance(found, AccessRefused) and question is not grants.account:
             raise NotVisible(found.message, self.grant(right or self._to_read))
-        if isinstance(found, TablesMissing) and self._part == "inbox":  # consumers usually have their own database
+        if isinstance(found, TablesMissing) and self.part == "inbox":  # consumers usually have their own database
             raise NotVisible(found.message, "pillarbox doctor --inbox URL_OF_THE_CONSUMERS_DATABASE")
         raise self._patience.no_answer(found)
 
     def read(self, question: Callable[[Connection, *More], T], *more: *More) -> T:
         """About our tables, which have to be those of this release."""
         if not self._tables_fit:
-            self.ask(check_schema, self._part)
+            self.ask(check_schema, self.part)
             self._tables_fit = True
         return self.ask(question, *more)
 

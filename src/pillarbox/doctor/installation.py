@@ -12,6 +12,7 @@ from ..event.destination import Destination, Topic
 from ..publish.clients import known_scheme, load
 from ..publish.registry import PUBLISHERS
 from ..store.doctor import activity, rows
+from ..store.tables import modes
 from ..wiring import broker_to_read
 from .check import DoesNotApply, NotVisible, Seen, hidden
 from .database import Database
@@ -62,10 +63,10 @@ class Installation:
         if (more := len(self._destinations) - _MOST_DESTINATIONS) > 0:
             yield hidden(f"{more} more destinations were left out", "pillarbox doctor --destination NAME")
 
-    def needs_polling(self) -> None:
-        """Raise DoesNotApply where events leave through the database's log."""
-        if self.outbox.read(rows.mode) != "polling":
-            raise DoesNotApply("only for relays that poll")
+    def needs_relays(self) -> None:
+        """Raise DoesNotApply where a connector sends the events."""
+        if self.outbox.read(rows.mode) not in {modes.POLLING, *modes.BY_LOG}:
+            raise DoesNotApply("a connector sends these events, and no relay")
 
     @cached_property
     def transactions(self) -> list[activity.Transaction]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import urllib.request
 from http.client import HTTPException
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
 import msgspec
@@ -17,6 +18,20 @@ from .patience import ANSWER_SECONDS
 T = TypeVar("T")
 
 _MOST_BYTES: Final = 32 * 1024 * 1024
+
+
+class Alert(NamedTuple):
+    """``query`` is a pattern for its rule; a sample of ``metric`` is there whenever an outbox is scraped."""
+
+    about: str
+    query: str
+    metric: str
+
+
+LATE: Final = Alert("the age of events", "pillarbox_outbox_oldest_seconds", "pillarbox_outbox_oldest_seconds")
+DEAD: Final = Alert(
+    "dead letters", r'pillarbox_outbox_\w+\{[^}]*["|](DEAD|dead-letters)', "pillarbox_outbox_deliveries"
+)
 
 
 class _Rule(msgspec.Struct):
@@ -40,14 +55,13 @@ class _Answer(msgspec.Struct, Generic[T]):
     data: T
 
 
-def alert_on(at: Installation, metric: str, label: str = "") -> Seen:
-    """Looks for a rule that names ``metric`` and ``label``, and for a fresh sample."""
+def alert_on(at: Installation, wanted: Alert) -> Seen:
+    """Looks for its rule, and for a fresh sample."""
+    about, query, metric = wanted
     groups = _get(at, "rules?type=alert", _Answer[_Rules]).groups
-    alerts = [rule.name for group in groups for rule in group.rules if metric in rule.query and label in rule.query]
+    alerts = [rule.name for group in groups for rule in group.rules if re.search(query, rule.query)]
     if not alerts:
-        yield warned(
-            f"Prometheus has no alert on {metric} {label}".strip(), "Add deploy/alerts.yaml to its rule_files."
-        )
+        yield warned(f"Prometheus has no alert on {about}", "Add deploy/alerts.yaml to its rule_files.")
     elif not _get(at, f"query?{urlencode({'query': f'count({metric})'})}", _Answer[_Series]).result:
         yield warned(f"Prometheus has no fresh sample of {metric}", "pillarbox relay --http HOST:PORT  # and scrape it")
     else:

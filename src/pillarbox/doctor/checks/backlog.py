@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from ...store.doctor import rows
 from ...store.operator.backlog import oldest_age
+from ...store.tables import modes
 from ...wording import age
 from ..check import Seen, check, hidden, passed, warned
 from ..installation import Installation
-from ..prometheus import alert_on
+from ..prometheus import LATE, alert_on
 
 
 @check(
@@ -16,11 +17,11 @@ from ..prometheus import alert_on
     why="A stalled outbox raises no error in the application: only the age of its events shows it.",
 )
 def backlog(at: Installation) -> Seen:
-    if at.outbox.read(rows.mode) != "polling":
+    if at.outbox.read(rows.mode) not in (modes.POLLING, modes.LOG, modes.LEAVING):
         yield hidden("no table tells what waits in the database's log", "pillarbox status")
     elif (oldest := at.outbox.read(oldest_age, len(at.outbox.read(rows.partitions)))) is None:
         yield passed("no event waits")
     else:
         text = f"the oldest event has waited for {age(oldest)}"
         yield passed(text) if oldest < at.options.slow else warned(text, "pillarbox status")
-    yield from alert_on(at, "pillarbox_outbox_oldest_seconds")
+    yield from alert_on(at, LATE)

@@ -6,7 +6,7 @@ from ...store.doctor import rows
 from ...wording import counted
 from ..check import Seen, check, passed, warned
 from ..installation import Installation
-from ..prometheus import alert_on
+from ..prometheus import DEAD, alert_on
 
 
 @check(
@@ -21,4 +21,4 @@ def dead_letters(at: Installation) -> Seen:
         )
     else:
         yield passed("no dead letter waits")
-    yield from alert_on(at, "pillarbox_outbox_deliveries", "DEAD")
+    yield from alert_on(at, DEAD)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from ...store.doctor import rows
+from ...store.tables import modes
 from ...wording import age, counted
 from ..check import NotVisible, Seen, check, hidden, passed, warned
 from ..installation import Installation
@@ -42,7 +43,7 @@ def _on_rabbitmq(at: Installation) -> Seen:
     """A queue cannot be read without taking from it, so the exchanges' counters are held against the receipts."""
     from ...publish.rabbitmq.inspection import published_within
 
-    if at.config.retention.keep < _WINDOW + _LAG or at.outbox.read(rows.mode) != "polling":
+    if at.config.retention.keep < _WINDOW + _LAG or at.outbox.read(rows.mode) != modes.POLLING:
         raise NotVisible("no receipts are kept to compare RabbitMQ's counters with")
     taken = at.ask_broker(lambda url, destinations: published_within(url, destinations, _WINDOW))
     sent = at.outbox.read(rows.sent_within, _WINDOW + _LAG, _MOST)

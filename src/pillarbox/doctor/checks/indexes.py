@@ -16,7 +16,7 @@ from ..installation import Installation
     why="Without it each read scans and sorts the backlog, and slows down just when it is long.",
 )
 def indexes(at: Installation) -> Seen:
-    at.needs_polling()
+    at.needs_relays()
     ready, key = at.outbox.table("outbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
     found = ", ".join(at.outbox.read(definitions.primary_key, "outbox_ready"))
     if found == key:

@@ -14,7 +14,7 @@ from ..installation import Installation
     why="The events of a partition that nobody owns wait, without any error.",
 )
 def leases(at: Installation) -> Seen:
-    at.needs_polling()
+    at.needs_relays()
     partitions = at.outbox.read(rows.partitions)
     leased = sum(one.leased for one in partitions)
     text = f"{leased} of {counted(len(partitions), 'partition')} have an owner whose lease runs"

@@ -23,7 +23,7 @@ def least_rights(at: Installation) -> Seen:
     at.outbox.needs_a_server()
     if not at.options.roles:
         raise NotVisible("which user has which role is not known", _NAME_THEM)
-    at.needs_polling()
+    at.needs_relays()
     for user in dict.fromkeys(at.options.roles.values()):
         roles = [role for role, name in at.options.roles.items() if name == user]
         if of_outbox := [role for role in roles if role != "consumer"]:
@@ -57,7 +57,7 @@ def _on_tables(database: Database, user: str, roles: list[str], tables: list[str
     elif take:
         yield warned(f"{who} has more rights than it needs on {counted(len(take), 'table')}", "\n".join(take))
     elif not give:
-        yield passed(f"{who} may change what it needs to in our tables, and nothing else")
+        yield passed(f"{who} may change no more of the {database.part} than it needs to")
 
 
 def _on_sequence(database: Database, user: str) -> Seen:

@@ -14,7 +14,7 @@ _GRACE: Final = 2 * 86_400  # a pruner may run once a night
 
 @check("S0-17", title="Sent events are removed", why="An outbox that nobody prunes grows until the disk is full.")
 def pruning(at: Installation) -> Seen:
-    at.needs_polling()
+    at.needs_relays()
     oldest, keep = at.outbox.read(rows.oldest_receipt), at.config.retention.keep
     if oldest is None:
         yield passed("no sent event waits to be removed")

@@ -15,7 +15,7 @@ from ..installation import Installation
     why="With no relay nothing leaves; with a sender that takes no lease, everything leaves twice.",
 )
 def relays(at: Installation) -> Seen:
-    at.needs_polling()
+    at.needs_relays()
     living = at.outbox.read(rows.relays)
     if living:
         yield passed(f"{counted(len(living), 'relay')} alive: {', '.join(sorted(living)[:5])}")

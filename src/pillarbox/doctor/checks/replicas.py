@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ...store.doctor import settings
-from ..check import Seen, check, passed, warned
+from ...store.doctor import rows, settings
+from ...store.tables import modes
+from ..check import Seen, check, hidden, passed, warned
 from ..database import Database
 from ..installation import Installation
 
@@ -20,6 +21,8 @@ def replicas(at: Installation) -> Seen:
         yield passed("no replica is connected that could take over with less")
     elif waits:
         yield passed(f"commits wait for a replica: {', '.join(names[:5])}")
+    elif at.outbox.kind == "mysql" and len(names) == 1 and at.outbox.read(rows.mode) != modes.POLLING:
+        yield hidden(f"the log has one reader, {names[0]}: likely the one that sends events, and no replica")
     else:
         yield warned(f"commits wait for no reader of the log: {', '.join(names[:5])}", _synchronous(at.outbox))
 

@@ -52,9 +52,10 @@ def with_locks(connection: Connection) -> list[Transaction]:
 
 
 def publications(connection: Connection) -> list[str]:
-    """PostgreSQL: the publications through which a logical slot can read the events."""
+    """PostgreSQL: the publications of others through which a logical slot can read the events."""
     sql = (
         "SELECT quote_ident(pubname) FROM pg_publication_tables"
-        " WHERE tablename = 'outbox_event' AND schemaname = ANY(current_schemas(false)) LIMIT 10"
+        " WHERE NOT starts_with(pubname, 'pillarbox_')"
+        " AND tablename = 'outbox_event' AND schemaname = ANY(current_schemas(false)) LIMIT 10"
     )
     return [*connection.scalars(text(sql))]

@@ -55,8 +55,13 @@ def oldest_receipt(connection: Connection) -> float | None:
         " WHERE r.id < (SELECT MAX(id) FROM outbox_event) AND (SELECT COUNT(*) FROM outbox_parked p"
         " WHERE p.state IN ('DEAD', 'BURIED', 'HELD', 'RETRY') AND p.id = r.id) = 0"
     )
-    found = connection.scalar(text(sql))
-    return None if found is None else max(0.0, float(found))
+    of_range = (
+        f"SELECT {clock.age(connection, 'sent_at')} FROM (SELECT * FROM outbox_range ORDER BY last_id LIMIT 1) r"
+        " WHERE (SELECT MIN(id) FROM outbox_event WHERE id BETWEEN r.first_id AND r.last_id)"
+        " < (SELECT MAX(id) FROM outbox_event)"
+    )
+    ages = [connection.scalar(text(one)) for one in (sql, of_range)]
+    return max((max(0.0, float(one)) for one in ages if one is not None), default=None)
 
 
 def dead_letters(connection: Connection) -> int:
