@@ -151,3 +151,11 @@ def test_care_ends_when_so_many_were_sent_alone_that_none_of_them_can_be_the_cul
     Relay(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
     assert len(publisher.arrived) == 900
     assert 500 <= publisher.calls <= 510
+
+
+def test_the_database_hears_that_a_crash_loop_is_over_though_nothing_more_is_sent() -> None:
+    outbox = MemoryOutbox()
+    outbox.add(of_key(3))
+    crashed(outbox, 3)
+    with relay(outbox, MemoryPublisher()).started():
+        eventually(lambda: not outbox.tables.partitions[partition_of(hash_of("k"))].crashes)

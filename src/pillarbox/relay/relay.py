@@ -109,6 +109,7 @@ class Relay(Lifecycle):
         self._allowed = self.settings.batch  # grows again after an outage
         self._unsure_since: float | None = None  # the database was lost: the leases have to be confirmed
         self._active_until = 0.0
+        self._looping: set[int] = set()  # partitions of which the database says that they crash relays
 
     def health(self) -> Health:
         """Whether it lives, and whether it delivers now. Costs nothing and asks nobody; safe from other threads."""
@@ -199,11 +200,13 @@ class Relay(Lifecycle):
         if idle and self._owned and not self._breaker.is_open:
             found = self._housekeeping.look_for_work(now)
             self._rebalancing.when_idle(now, found.relays)
-            if not self._housekeeping.follow(found, now):
+            after_loop = self._looping or any(one.crashes > 1 for one in self._owned)
+            if not self._housekeeping.follow(found, now) and not after_loop:
                 return False
         else:
             self._rebalancing.at_work(now)
             self._housekeeping.at_work(now)
+        self._end_crash_loops()
         begun = self._begin_batch()
         if idle and not begun:  # there is work, and none was read: the partitions may be ours no more
             self._rebalancing.at_work(now)
@@ -305,6 +308,15 @@ class Relay(Lifecycle):
             if one.busy and one.handed_to:
                 one.handed_to = 0
                 self._store.settle(Settlement([one.progress()]))
+
+    def _end_crash_loops(self) -> None:
+        """Operators are to see that one is over, also when no later settlement of its partition says so."""
+        for one in self._owned:
+            if one.crashes > 1:
+                self._looping.add(one.number)
+            elif one.number in self._looping and not one.busy:
+                self._store.settle(Settlement([one.progress()]))
+                self._looping.remove(one.number)
 
     # Ending a batch -----------------------------------------------------------------------------------------------
 
