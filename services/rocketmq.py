@@ -26,6 +26,9 @@ SETTINGS = {
     "maxHashSlotNum": 10_000,
     "maxIndexNum": 200_000,
     "maxMessageSize": 1 << 20,
+    # On a busy machine a send is to wait, and not be refused after 0.2 s in a queue.
+    "brokerFastFailureEnable": "false",
+    "osPageCacheBusyTimeOutMills": 30_000,
     # A half message is asked about 15 times, as by default, but every 2 s instead of every 30 s.
     "transactionCheckInterval": 2000,
     "transactionTimeOut": 3000,
@@ -57,7 +60,7 @@ class RocketMQ:
         if process.pid() is None:
             process.spawn(self._java(self._home()), user=user_for("nobody"))
         # The proxy listens last, once the broker has recovered its store and registered.
-        process.wait(lambda: _listens(self.place.port(GRPC)), seconds=180)
+        process.wait(lambda: _listens(self.place.port(GRPC)), seconds=300)
 
     def start_part(self, part: str) -> None:
         self.start()

@@ -25,6 +25,8 @@ from pillarbox.lab.clients.kafka import processor
 from pillarbox.lab.sandboxes import DatabaseSandbox, broker_sandbox, database_sandbox
 from pillarbox.lab.strategies import RUNNABLE
 from pillarbox.lab.strategies.strategy import Shop
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.switching import use_log
 from tests.servers import PREFIX, read_settings
 
 Programs = Iterator[tuple[str, Callable[[Alarm], object]]]
@@ -48,6 +50,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
         database = stack.enter_context(database_sandbox(server_of(options.database).url, "bench"))
         shop = _engine(stack, database.shop_url)
         programs = dict(_in_the_database(stack, shop, database))
+        programs.update(_from_the_log(stack, server_of(options.database).url))
         programs.update(_in_the_broker(stack, shop, kafka, rocketmq))
         programs.update(_forwarding(stack, _engine(stack, database.consumers_url), kafka))
         times: dict[str, list[float]] = {name: [] for name in programs}
@@ -83,6 +86,13 @@ def _in_the_database(stack: ExitStack, shop: Engine, database: DatabaseSandbox) 
     yield "the row alone", row_alone
     yield "outbox", partial(RUNNABLE["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(bind=shop)))
     yield "two-phase commit", two_phases
+
+
+def _from_the_log(stack: ExitStack, server: str) -> Programs:
+    url = stack.enter_context(database_sandbox(server, "bench")).shop_url
+    use_log(relay_engine(url))
+    shop = _engine(stack, url)
+    yield "outbox, read from the log", partial(RUNNABLE["S5"].program, Shop(shop, Topic("alarms"), outbox=Outbox(shop)))
 
 
 def _in_the_broker(stack: ExitStack, engine: Engine, kafka: str, rocketmq: str) -> Programs:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -52,6 +53,7 @@ def application(task: Task, lab: LabConnection) -> None:
             try:
                 strategy.program(shop, alarm)
             except Exception as error:  # noqa: BLE001 - a request that fails is answered so, and the next one served
+                logging.warning("the request has failed: %r", error)  # shown if the cell cannot be finished
                 lab.tell("application.failed", error=f"{type(error).__name__}: {error}"[:300])
 
     while (order := lab.ask("application.ready")).get("alarm") is not None:
