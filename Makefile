@@ -1,6 +1,6 @@
-# `make help` lists the targets. PYTHON=/path/to/python picks the interpreter, ARGS="..." goes to pytest or to the bench.
+# `make help` lists the targets. PYTHON=/path/to/python picks the interpreter, ARGS="..." goes to pytest, the demo or the bench.
 .DEFAULT_GOAL := help
-.PHONY: help demo example alarms telemetry test check services services-down bench long lock venv clean
+.PHONY: help demo example alarms telemetry test check services services-down bench long browser picture lock venv clean
 VENV := .venv
 PY := $(VENV)/bin/python
 
@@ -8,7 +8,7 @@ help:  ## this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "make %-14s %s\n", $$1, $$2 }'
 
 demo: $(VENV)/.run  ## three ways to tell of 1,000 orders, processes killed while they work; needs no server
-	@$(VENV)/bin/pillarbox demo
+	@$(VENV)/bin/pillarbox demo $(ARGS)
 
 test: $(VENV)/.dev  ## every test; starts the real servers it can, and stops those that it started
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run --no-fsync -- $(PY) -m tests $(ARGS)
@@ -40,6 +40,12 @@ bench: $(VENV)/.dev  ## the product against a raw loop, on the same servers in t
 long: $(VENV)/.dev  ## the tests that take minutes; long measurements: make bench ARGS="record --long steady"
 	@$(PY) -m services run -- $(PY) -m pytest --durations=10 --corners-are-long -m long $(ARGS)
 
+browser: $(VENV)/.browser  ## the page in Chromium: each screen by axe, and the ten incidents cured on it
+	@$(PY) -m services run -- $(PY) -m pytest -m long tests/web $(ARGS)
+
+picture: $(VENV)/.browser  ## the README's picture of the page, from ten minutes of the demo
+	@$(PY) -m tests.web.picture
+
 venv: $(VENV)/.dev  ## .venv with every package of requirements/dev.txt
 
 lock: $(VENV)/.dev  ## choose new versions: requirements/*.in to requirements/*.txt
@@ -57,3 +63,6 @@ $(VENV)/.run: requirements/run.txt pyproject.toml requirements/venv
 
 $(VENV)/.dev: requirements/dev.txt pyproject.toml requirements/venv
 	@PYTHON="$(PYTHON)" requirements/venv $(VENV) dev
+
+$(VENV)/.browser: requirements/browser.txt $(VENV)/.dev
+	@$(PY) -m pip install --quiet --require-hashes -r $< && touch $@

@@ -334,6 +334,18 @@ class DemoFailed(PillarboxError, code="PB-060"):
     fix = "Read the log that the message quotes; on a slow machine, run it with fewer --orders."
 
 
+class LoginMissing(PillarboxError, code="PB-082"):
+    """The page would be open to people whom nobody has logged in."""
+
+    fix = "Keep it on 127.0.0.1 and come by `ssh -L`, or mount it in your application: Page(…, login=function)."
+
+
+class MetricsUnavailable(PillarboxError, code="PB-083"):
+    """A consumer's metrics cannot be read."""
+
+    fix = "Run it with `pillarbox consume --http HOST:PORT`, and name http://HOST:PORT/metrics."
+
+
 class CannotListen(PillarboxError, code="PB-080"):
     """An address cannot be listened on: that of the health and metrics endpoints, or of a proxy of the lab."""
 

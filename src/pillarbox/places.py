@@ -14,14 +14,15 @@ from .errors import BrokerUnavailable
 from .ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
 from .store.connections.engines import Timeouts
 from .store.connections.failures import shown
+from .store.connections.logins import Database
 from .store.connections.transactions import Transactions
-from .wiring import broker_to_read, open_engine, refuse_missing_file
+from .wiring import broker_to_read, config_for, open_engine, refuse_missing_file
 
 
 @contextmanager
 def open_places(
     outboxes: Mapping[str, Config],
-    inboxes: Sequence[str] = (),
+    inboxes: Sequence[Database] = (),
     consumers: Mapping[str, tuple[str, ...]] | None = None,
     *,
     deadline: int = 5,
@@ -39,7 +40,7 @@ def open_places(
             return shown(engine.url), Transactions(engine, tries=2)
 
         own = {name: database(config) for name, config in outboxes.items()}
-        given = dict(database(Config(database=url)) for url in inboxes)
+        given = dict(database(config_for(url)) for url in inboxes)
         yield Places(
             tuple(
                 OutboxPlace(name, own[name][1], _broker(config, deadline), config.retention.keep)

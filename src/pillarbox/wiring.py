@@ -256,13 +256,24 @@ def broker_url(config: Config) -> str:
     return _needed(config.broker, "broker", "kafka://host:9092")
 
 
+def config_for(database: Database, broker: str | None = None, table_prefix: str = "") -> Config:
+    """Settings for a caller that has no file. An engine stays as it is, so that how it logs in is kept."""
+    from .config import Config
+
+    if not isinstance(database, str) and not _is_database(database):
+        raise ConfigError(f"The database is a {type(database).__name__}.", fix="Pass an engine or a URL.")
+    return Config(table_prefix=table_prefix).model_copy(update={"database": database, "broker": broker})
+
+
 def database_of(config: Config) -> Database:
     """The configured database: its URL, or what ``module:attribute`` names. ConfigError (PB-001), NotImportable
     (PB-051)."""
     from .config.named import is_name
 
     text = database_url(config)
-    return cast("Database", _named(text, "an engine or URL", _is_database)) if is_name(text) else text
+    if _is_database(text) or not is_name(text):
+        return text
+    return cast("Database", _named(text, "an engine or URL", _is_database))
 
 
 def broker_of(config: Config) -> Any:

@@ -11,6 +11,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 
 from .options import DemoOptions
@@ -44,6 +45,15 @@ def run(options: DemoOptions) -> int:
     return 0 if outbox.balanced else 1
 
 
+def run_with_page(options: DemoOptions) -> int:
+    """A shop in which things go wrong, and the page on which to mend them, until Ctrl-C or for an hour."""
+    from .on_call import living_shop
+
+    with _ended_by_signals(), living_shop(options, partial(print, "Open the page:", flush=True)) as shop:
+        shop.play(partial(print, flush=True))
+    return 0
+
+
 @contextmanager
 def _ended_by_signals() -> Iterator[None]:
     """Ctrl-C, SIGTERM and a closed terminal unwind the stack, so that what was made is removed; the exit code tells."""
@@ -63,4 +73,4 @@ def _ended_by_signals() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-__all__ = ["DemoOptions", "run"]
+__all__ = ["DemoOptions", "run", "run_with_page"]

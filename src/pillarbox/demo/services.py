@@ -131,7 +131,9 @@ def _send(publisher: Publisher | None, event: Event[OrderPlaced], to: Destinatio
 
 def relay(task: dict[str, Any]) -> None:
     """As an application embeds it; the settings are small and short, so that kills find it at work."""
-    working = relay_for(task["shop_url"], task["broker_url"], RelaySettings(**task["relay"]))
+    working = relay_for(
+        task["shop_url"], task["broker_url"], RelaySettings(**task["relay"]), options=task.get("publisher")
+    )
     signal.signal(signal.SIGTERM, lambda *_: working.stop())
     working.run()
 

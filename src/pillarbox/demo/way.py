@@ -68,6 +68,12 @@ class Service:
             self.kills += 1
             self.start()
 
+    def kill(self) -> None:
+        """SIGKILL, wherever it is."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait(10)
+
     def ask_to_end(self) -> None:
         """SIGTERM, without waiting."""
         if self._process is not None and self._process.poll() is None:

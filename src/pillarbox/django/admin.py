@@ -1,4 +1,4 @@
-"""The admin: events, dead letters with replay, held keys."""
+"""The admin: events, dead letters with replay, held keys, and the page."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from django.core.paginator import Paginator
 from django.db import transaction
 from django.db.models import OuterRef, Subquery
 from django.http import HttpRequest, QueryDict
+from django.urls import URLPattern, path
 
 from ..ports import EVERY_KEY
 from ..store.operator.replay import replay
 from ..store.operator.states import states_of
-from . import conf
-from .models import DeadLetter, HeldKey, OutboxEvent
+from . import conf, page
+from .models import DeadLetter, HeldKey, OutboxEvent, Overview
 from .shared_connection import joined
 
 NEWEST: Final = 10_000
@@ -79,9 +80,9 @@ class EventAdmin(_ReadOnlyAdmin):
         return super().get_search_results(request, queryset, search_term if search_term.isascii() else "?")
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
-        page = super().get_changelist_instance(request)
-        _add_states(page.result_list, page.queryset.db)
-        return page
+        listed = super().get_changelist_instance(request)
+        _add_states(listed.result_list, listed.queryset.db)
+        return listed
 
     def status(self, event: Any) -> str:
         if not hasattr(event, "states"):
@@ -139,3 +140,14 @@ class DeadLetterAdmin(_WithEvent):
 @admin.register(HeldKey)
 class HeldKeyAdmin(_WithEvent):
     list_display = ("key", "destination", "mode", "event", "since", "due_at", "reason")
+
+
+@admin.register(Overview)
+class OverviewAdmin(_ReadOnlyAdmin):
+    def get_urls(self) -> list[URLPattern]:
+        answer = self.admin_site.admin_view(page.answer, cacheable=True)  # the page says what may be kept
+        return [
+            path("", self.admin_site.admin_view(page.first), name="pillarbox_overview_changelist"),
+            path("<str:alias>/", answer),
+            path("<str:alias>/<str:screen>", answer),
+        ]

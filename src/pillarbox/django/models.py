@@ -94,3 +94,13 @@ class HeldKey(_ReadOnly):
 
     class Meta(_ReadOnly.Meta):
         db_table = "outbox_lane"
+
+
+class Overview(OutboxEvent):
+    """Stands for the page in the admin's index, and has its permissions."""
+
+    class Meta:
+        proxy = True
+        verbose_name_plural = "overview"
+        default_permissions = ("view",)
+        permissions = (("operate_outbox", "Can replay, bury, release and resolve on the page"),)

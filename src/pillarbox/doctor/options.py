@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..errors import ConfigError
+from ..store.connections.logins import Database
 from ..store.doctor.grants import NEEDS
 
 
@@ -20,7 +21,7 @@ class Options:
     """
 
     only: Sequence[str] = ()  # names or points of checks; none: all
-    inbox: str | None = None  # the consumers' database, where that is not the outbox's
+    inbox: Database | None = None  # the consumers' database, where that is not the outbox's
     inbox_keep: float = 30 * 86_400
     destinations: Sequence[str] = ()  # instead of those of the newest events
     tables: Mapping[str, str] = field(default_factory=dict)  # by aggregate type

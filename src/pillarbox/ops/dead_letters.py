@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import time
@@ -36,6 +37,7 @@ __all__ = [
     "details",
     "look_up",
     "page",
+    "reason_id",
 ]
 
 _NUMBERS: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d[\d,.]*")
@@ -93,6 +95,11 @@ class DeadReasons:
     complete: bool
 
 
+def reason_id(error: str) -> str:
+    """A short name, the same for errors that differ in numbers and ids only."""
+    return hashlib.sha256(_NUMBERS.sub("#", error).encode()).hexdigest()[:16]
+
+
 def by_reason(connection: Connection, which: DeadFilter, *, seconds: float = 0.15) -> DeadReasons:
     """Dead letters in groups. It reads a page, and more for ``seconds`` or until it has a thousand groups."""
     deadline, counted, complete = time.monotonic() + seconds, 0, True
@@ -101,7 +108,7 @@ def by_reason(connection: Connection, which: DeadFilter, *, seconds: float = 0.1
         if len(groups) >= _MOST_REASONS or (counted >= PAGE and time.monotonic() > deadline):
             complete = False
             break
-        name = (row.event_type, row.goes_to.name, _NUMBERS.sub("#", row.error))
+        name = (row.event_type, row.goes_to.name, reason_id(row.error))
         groups[name], counted = _with(groups.get(name), row), counted + 1
     return DeadReasons(tuple(sorted(groups.values(), key=lambda one: -one.count)), counted, complete)
 

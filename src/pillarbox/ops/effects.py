@@ -29,6 +29,8 @@ class Decision:
     answer: str | None = None
 
     def __post_init__(self) -> None:
+        if self.kind not in ("done", "refused", "not_done"):
+            raise ConfigError(f"There is no verdict {self.kind!r}.", fix="Choose done, refused or not_done.")
         if not self.by or not self.reason:
             raise ConfigError("Who decides, and why, must be given.", fix="Pass --by and --reason.")
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from datetime import datetime, timedelta
 from uuid import UUID
 
@@ -94,6 +94,6 @@ def _ids(connection: Connection, query: Query) -> range:
 
 
 def _check(query: Query) -> None:
-    for text in filter(None, (query.aggregate_type, query.aggregate_id, query.key, query.event_type, query.error)):
+    for text in (one for one in astuple(query) if isinstance(one, str)):
         if "\0" in text or text.encode(errors="replace").decode() != text:
             raise ConfigError(f"No event can hold {text[:80]!r}.", fix="Search for text in UTF-8, without NUL.")

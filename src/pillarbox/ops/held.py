@@ -25,6 +25,13 @@ class HeldPage(NamedTuple):
     total: int
 
 
+class Seen(NamedTuple):
+    """A hold as it was when somebody decided about it: the id of its first event, and its mode."""
+
+    head: str | None
+    mode: str
+
+
 def page(connection: Connection, *, destination: str | None, limit: int, key: str | None = None) -> HeldPage:
     """The ``limit`` oldest holds, perhaps of one destination only, or those that one key waits for."""
     return HeldPage(
@@ -32,9 +39,9 @@ def page(connection: Connection, *, destination: str | None, limit: int, key: st
     )
 
 
-def release_key(tables: Transactions, key: str, destination: str | None) -> int:
+def release_key(tables: Transactions, key: str, destination: str | None, *, seen: Seen | None = None) -> int:
     """Let go what waits for this key, now, without its head if that is dead; returns how many holds there were."""
-    return tables.write(lambda c: _release(c, holds.streams_of_key(c, key, destination)))
+    return tables.write(lambda c: _release(c, _unchanged(c, key, destination, seen)))
 
 
 def release_destination(tables: Transactions, destination: str) -> int:
@@ -44,11 +51,23 @@ def release_destination(tables: Transactions, destination: str) -> int:
     return sum(tables.write(partial(_release, keys=part)) for part in parts)
 
 
-def skip(tables: Transactions, key: str, destination: str | None, *, by: str, reason: str) -> int:
+def skip(
+    tables: Transactions, key: str, destination: str | None, *, by: str, reason: str, seen: Seen | None = None
+) -> int:
     """Bury the event that holds up this key, and let go what waits behind it; returns how many holds there were."""
-    return tables.write(
-        lambda c: skip_in_transaction(c, holds.streams_of_key(c, key, destination), by=by, reason=reason)
-    )
+    return tables.write(lambda c: skip_in_transaction(c, _unchanged(c, key, destination, seen), by=by, reason=reason))
+
+
+def _unchanged(connection: Connection, key: str, destination: str | None, seen: Seen | None) -> list[OrderingKey]:
+    """The holds of a key; none if it is no longer as it was ``seen``."""
+    found = holds.streams_of_key(connection, key, destination)
+    if seen is None:
+        return found
+    holds.lock(connection, found)
+    now = [
+        Seen(one.head_event_id, one.mode) for one in holds.held_keys(connection, destination, 4, key) if one.key == key
+    ]
+    return found if now == [seen] else []
 
 
 def _release(connection: Connection, keys: Sequence[OrderingKey]) -> int:

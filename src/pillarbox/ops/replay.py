@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
@@ -51,8 +51,13 @@ class Counted:
 
 def count(connection: Connection, which: DeadFilter | Sequence[str], *, died_by: datetime | None = None) -> Counted:
     """The dead letters of a filter or of these event ids; with ``died_by``, those that were dead by then."""
-    ids, dests, last, doubtful = array("q"), array("h"), None, 0
     rows = (row for row in dead_rows(connection, which) if died_by is None or aware(row.error_at) <= died_by)
+    return count_rows(connection, rows)
+
+
+def count_rows(connection: Connection, found: Iterable[DeadRow]) -> Counted:
+    """The same of rows that the caller has chosen."""
+    ids, dests, last, doubtful, rows = array("q"), array("h"), None, 0, iter(found)
     while page := list(islice(rows, PAGE)):
         ids.extend(row.id for row in page)
         dests.extend(row.dest for row in page)

@@ -1,8 +1,8 @@
-"""The tables in which relays write down what operators ask."""
+"""The tables in which relays write down what operators ask, and the permissions of the page."""
 
 from typing import Any
 
-from django.db import migrations
+from django.db import migrations, models
 
 from ..apps import install_tables
 
@@ -16,4 +16,20 @@ def install(_apps: Any, editor: Any) -> None:
 class Migration(migrations.Migration):
     atomic = False
     dependencies = [("pillarbox", "0001_initial")]
-    operations = [migrations.RunPython(install, migrations.RunPython.noop)]
+    operations = [
+        migrations.RunPython(install, migrations.RunPython.noop),
+        migrations.CreateModel(
+            name="Overview",
+            fields=[],
+            bases=("pillarbox.outboxevent",),
+            managers=[("dumped", models.Manager())],
+            options={
+                "proxy": True,
+                "verbose_name_plural": "overview",
+                "default_permissions": ("view",),
+                "permissions": (("operate_outbox", "Can replay, bury, release and resolve on the page"),),
+                "indexes": [],
+                "constraints": [],
+            },
+        ),
+    ]

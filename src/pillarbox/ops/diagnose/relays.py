@@ -59,9 +59,7 @@ def missing(facts: Facts) -> Iterator[Finding]:
         return
     living = _living(facts)
     late = [one for one in facts.partitions if facts.age(one.oldest) > SILENT]
-    behind = {one.owner for one in late}
-    quiet = [one for one in living if one.state == "working" and facts.age(one.heard_at) > SILENT]
-    silent = [one for one in quiet if one.relay_id in behind]
+    silent = [one for one in living if is_silent(one, facts)]
     since = min((one.oldest for one in late if one.oldest), default=None)
     evidence = [
         f"relay {one.relay_id} has been silent for {facts.age(one.heard_at):.0f} s (killed, frozen, or cut off from the"
@@ -136,6 +134,12 @@ def backlog(facts: Facts) -> Iterator[Finding]:
             "backlog", "notice", "The relays are behind", "Watch the backlog shrink:", ["pillarbox status --watch 2"]
         )
     yield _sized(replace(found, evidence=evidence, since=since), facts)
+
+
+def is_silent(relay: RelayFacts, facts: Facts) -> bool:
+    """It has work, and has neither done any nor said why."""
+    behind = any(one.owner == relay.relay_id and facts.age(one.oldest) > SILENT for one in facts.partitions)
+    return behind and relay.state == "working" and facts.age(relay.heard_at) > SILENT
 
 
 def _living(facts: Facts) -> list[RelayFacts]:

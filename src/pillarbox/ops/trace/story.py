@@ -6,13 +6,16 @@ import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Final
+from typing import Final, Literal
 
 from ...store.operator.deliveries import DeliveryState
 from ...store.operator.marks import DEAD, IN_DOUBT
 from ...store.operator.replay import BURIED, REQUEUED
 from ..places import NO_TABLE
 from .facts import AtConsumer, Facts, InOutbox
+
+Mood = Literal["good", "bad", "open", "person"]
+"""A step went well, went wrong, is not over, or was somebody's decision."""
 
 _AT_BROKER: Final = {
     "there": "read back at",
@@ -29,6 +32,7 @@ class Step:
     place: str
     what: str
     words: str = ""
+    mood: Mood = "good"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +50,9 @@ def timeline(facts: Facts) -> tuple[Step, ...]:
     steps = _in_outbox(facts.outbox) if facts.outbox else []
     if facts.archived_at:
         steps.append(Step(facts.archived_at, "outbox", "pruned, and copied to outbox_archive"))
-    steps += [Step(None, "broker", f"{_AT_BROKER[presence]} {_position(one)}") for one, presence in facts.at_broker]
+    for one, presence in facts.at_broker:
+        said = f"{_AT_BROKER[presence]} {_position(one)}"
+        steps.append(Step(None, "broker", said, mood="bad" if presence == "missing" else "good"))
     return (*steps, *(step for one in facts.consumers for step in _by_time(_at_consumer(one))))
 
 
@@ -129,11 +135,15 @@ def _in_outbox(found: InOutbox) -> list[Step]:
     past = []
     for tried in found.attempts or ():
         how = "no answer from" if tried.outcome == "unknown" else "refused by"
-        past.append(Step(tried.tried_at, place, f"{how} {to.get(tried.dest)} (relay {tried.relay})", tried.error))
+        past.append(
+            Step(tried.tried_at, place, f"{how} {to.get(tried.dest)} (relay {tried.relay})", tried.error, "bad")
+        )
     for done in found.replays:
         verb = next((one for one in (BURIED, REQUEUED) if done.reason.startswith(one)), "replayed: ")
         what = f"{verb.rstrip(': ')} for {to.get(done.dest)} by {done.replayed_by}"
-        past.append(Step(done.replayed_at, place, what, f"{done.reason.removeprefix(verb)} (was: {done.error})"))
+        past.append(
+            Step(done.replayed_at, place, what, f"{done.reason.removeprefix(verb)} (was: {done.error})", "person")
+        )
     added = Step(event.recorded_at, place, f"{event.event_type} added and committed, row {event.id}")
     return [added, *_by_time(past), *(_state(one, place) for one in found.deliveries)]
 
@@ -143,7 +153,13 @@ def _state(one: DeliveryState, place: str) -> Step:
         return Step(one.at, place, f"sent to {_position(one)} (relay {one.relay})")
     due = f", due {one.due_at:%Y-%m-%d %H:%M:%S}" if one.due_at else ""
     since = one.at if one.state in ("DEAD", "HELD") else None
-    return Step(since, place, f"{one.state} for {one.destination.name}{due}", one.error or "")
+    return Step(
+        since,
+        place,
+        f"{one.state} for {one.destination.name}{due}",
+        one.error or "",
+        "bad" if one.state in ("DEAD", "ORPHAN") else "open",
+    )
 
 
 def _at_consumer(one: AtConsumer) -> Iterator[Step]:
@@ -151,10 +167,20 @@ def _at_consumer(one: AtConsumer) -> Iterator[Step]:
         what = f"effect {effect.step}: {effect.state} (attempt {effect.attempts})"
         if effect.step.startswith(":attempts"):  # a consumer keeps this count among its effects
             what = f"attempt {effect.attempts} failed"
-        yield Step(effect.started_at, one.name, "set aside" if effect.state == DEAD else what, effect.error or "")
+        yield Step(
+            effect.started_at,
+            one.name,
+            "set aside" if effect.state == DEAD else what,
+            effect.error or "",
+            "bad" if effect.error else "good" if effect.state == "done" else "open",
+        )
     for source, letter in one.dead_letters:
-        yield Step(letter.at, one.name, f"among its dead letters of {source}, at {letter.place}", letter.reason)
-    yield Step(one.applied_at, one.name, "applied" if one.applied_at else "no mark in its inbox")
+        yield Step(letter.at, one.name, f"among its dead letters of {source}, at {letter.place}", letter.reason, "bad")
+    yield (
+        Step(one.applied_at, one.name, "applied")
+        if one.applied_at
+        else Step(None, one.name, "no mark in its inbox", mood="open")
+    )
 
 
 def _position(one: DeliveryState) -> str:

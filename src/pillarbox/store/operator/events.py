@@ -6,12 +6,12 @@ A search looks at one window of row ids, so that its cost does not grow with the
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, Table, func, select, union_all
+from sqlalchemy import ColumnElement, Connection, Select, Table, func, or_, select, union_all
 
 from ...event.destination import Destination
 from ..connections import clock
@@ -45,7 +45,8 @@ class EventRow(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Query:
     """Which events; all that is given must fit. Times have a zone, and are compared with the database's clock at the
-    insert. ``error`` is a part of an error that the event has, or had."""
+    insert. ``error`` is a part of an error that the event has, or had; ``anything`` its key, its type or its
+    aggregate's id."""
 
     event_id: str | None = None
     aggregate_type: str | None = None
@@ -55,6 +56,7 @@ class Query:
     error: str | None = None
     since: datetime | None = None
     until: datetime | None = None
+    anything: str | None = field(default=None, kw_only=True)
 
 
 def using(query: Select[Any], table: Table, index: str = "PRIMARY") -> Select[Any]:
@@ -92,6 +94,8 @@ def matching(
         (_e.event_type, query.event_type),
     )
     found: Select[Any] = _SELECT.where(*(column == value for column, value in equal if value is not None))
+    if query.anything is not None:
+        found = found.where(or_(*(one == query.anything for one in (_e.event_key, _e.aggregate_id, _e.event_type))))
     if query.since is not None:
         found = found.where(_e.recorded_at >= query.since.astimezone(UTC))
     if query.until is not None:

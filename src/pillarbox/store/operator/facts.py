@@ -22,7 +22,7 @@ SAMPLE: Final = 1_000
 """Rows of one kind that are looked at, the newest; of holds, in each partition."""
 
 _NUMBERS: Final = re.compile(r"\d[\d,.]*")
-_CALL: Final = timedelta(minutes=5)  # an effect that began longer ago is not at work any more
+CALL: Final = timedelta(minutes=5)  # an effect that began longer ago is not at work any more
 
 
 def mode(connection: Connection) -> str:
@@ -119,25 +119,30 @@ def consumers(connection: Connection, within: float | None) -> tuple[list[SetAsi
     if not has_table(connection, inbox_effect.name):
         return [], []
     c, now = inbox_effect.c, clock.read(connection)
-
-    def newest(state: str, *conditions: Any) -> Any:
-        columns = c.consumer, c.event_id, c.answer, c.started_at, func.substr(c.error, 1, 500).label("error")
-        return select(*columns).where(c.state == state, *conditions).order_by(c.started_at.desc()).limit(SAMPLE)
-
-    dead = newest("dead", *([] if within is None else [c.started_at > now - timedelta(seconds=within)])).subquery()
-    marks = dead.outerjoin(
-        inbox_event, (inbox_event.c.consumer == dead.c.consumer) & (inbox_event.c.event_id == dead.c.event_id)
-    )
     aside: dict[tuple[str, str], list[Any]] = defaultdict(list)
-    for row in connection.execute(
-        select(dead).select_from(marks).where(inbox_event.c.event_id.is_(None)).order_by(dead.c.started_at)
-    ):
+    for row in set_aside(connection, now, within):
         aside[row.consumer, row.answer].append(row)
     doubts: dict[str, list[datetime]] = defaultdict(list)
-    for query in (newest("unknown"), newest("started", c.started_at < now - _CALL)):
+    for query in (_newest("unknown"), _newest("started", c.started_at < now - CALL)):
         for row in connection.execute(query):
             doubts[row.consumer].append(aware(row.started_at))
     return (
         [SetAside(*place, len(rows), aware(rows[0].started_at), rows[-1].error) for place, rows in aside.items()],
         [InDoubt(name, len(begun), min(begun)) for name, begun in doubts.items()],
     )
+
+
+def set_aside(connection: Connection, now: datetime, within: float | None) -> list[Any]:
+    """Rows of what was given up and not applied since, the oldest first; ``answer`` is the source."""
+    young = [] if within is None else [inbox_effect.c.started_at > now - timedelta(seconds=within)]
+    dead, mark = _newest("dead", *young).subquery(), inbox_event.c
+    marks = dead.outerjoin(inbox_event, (mark.consumer == dead.c.consumer) & (mark.event_id == dead.c.event_id))
+    return [
+        *connection.execute(select(dead).select_from(marks).where(mark.event_id.is_(None)).order_by(dead.c.started_at))
+    ]
+
+
+def _newest(state: str, *conditions: Any) -> Any:
+    c = inbox_effect.c
+    columns = c.consumer, c.event_id, c.answer, c.started_at, func.substr(c.error, 1, 500).label("error")
+    return select(*columns).where(c.state == state, *conditions).order_by(c.started_at.desc()).limit(SAMPLE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -59,6 +60,16 @@ def knows_any(connection: Connection, consumer: str, event_ids: Sequence[str]) -
     """Whether the consumer has applied one of these events."""
     found = select(_m.event_id).where(_m.consumer == consumer, _m.event_id.in_(event_ids))
     return connection.scalar(found.limit(1)) is not None
+
+
+def newest(connection: Connection, consumer: str, now: datetime) -> tuple[datetime, float] | None:
+    """When its newest event was applied, and how many seconds old that was. Ids of version 7 begin with their time."""
+    soon = f"{int(now.timestamp() + 3_600) * 1000:012x}"[:8]
+    found = using(select(_m.event_id, _m.applied_at), inbox_event).where(_m.consumer == consumer, _m.event_id < soon)
+    row = connection.execute(found.order_by(_m.event_id.desc()).limit(1)).first()
+    if row is None or not (made := re.match(r"([0-9a-f]{8})-([0-9a-f]{4})-7", row.event_id)):
+        return None
+    return aware(row.applied_at), aware(row.applied_at).timestamp() - int(made[1] + made[2], 16) / 1000
 
 
 def marks_since(

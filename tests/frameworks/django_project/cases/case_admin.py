@@ -1,13 +1,16 @@
 """The admin, over a dead letter that a real relay has made."""
 
+import re
+from unittest.mock import patch
+
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.db.transaction import atomic
-from django.test import TransactionTestCase, override_settings
+from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
 
 from pillarbox import Event, relay_for
-from pillarbox.django import clear_tables, engines, outbox
+from pillarbox.django import clear_tables, conf, engines, outbox, page
 from pillarbox.django.models import DeadLetter
 from pillarbox.ports import Rejected, Withheld
 from pillarbox.testing import MemoryPublisher
@@ -47,4 +50,29 @@ class Admin(TransactionTestCase):
         self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
         relay_for(engines.login_of("default"), "memory:").run(until_empty=True)
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
+        assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
+
+    @patch("pillarbox.web.readings.PATIENCE", 60)
+    def test_the_page_is_behind_the_admins_login_and_permissions(self):
+        self.addCleanup(clear_tables)
+        self.addCleanup(page.site_of(conf.current(), "default").close)
+        with atomic():
+            queued = outbox.add(Event({}, type="order.placed"))
+        relay_for(engines.login_of("default"), Refusing()).run(until_empty=True)
+        client, user = Client(enforce_csrf_checks=True), User.objects.create(username="ada", is_staff=True)
+        dead, bury = "/pillarbox/overview/default/dead", f"/pillarbox/overview/default/bury?id={queued.id}&to=orders"
+
+        assert client.get(dead).url.startswith("/login/")
+        client.force_login(user)
+        assert client.get(dead).status_code == 403
+        user.user_permissions.add(Permission.objects.get(codename="view_overview"))
+        self.assertContains(client.get("/"), "/pillarbox/overview/")
+        self.assertContains(client.get("/pillarbox/overview/", follow=True), "far too large")
+        assert client.get(bury).status_code == 403
+
+        user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
+        ticket = re.search(r'name="ticket" value="(.*?)"', client.get(bury).content.decode())[1]
+        form = "application/x-www-form-urlencoded"
+        assert client.post(bury, "reason=test&number=1", form).status_code == 403
+        assert client.post(bury, f"reason=test&number=1&ticket={ticket}", form).status_code == 303
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]

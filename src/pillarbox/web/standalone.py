@@ -1,0 +1,111 @@
+"""The page on its own: on this machine only, for who can read the terminal in which it runs."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Final
+
+import uvicorn
+from starlette import requests, responses
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from ..config import Config
+from ..errors import CannotListen, LoginMissing
+from ..observe.server import ListenAddress
+from .asgi import Adapter, outgoing
+from .messages import User, redirect
+from .options import PageOptions
+from .site import Site
+
+SESSION_SECONDS: Final = 8 * 3600
+_MOST_SESSIONS: Final = 50
+_LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
+_HOW_TO_ENTER: Final = "Open the newest address that the command has printed in its terminal. Each works once."
+
+
+class TokenLogin:
+    """An address with a token opens one session; then ``announce`` gets the next.
+
+    Browsers send a cookie to every port of a host. So the page lies under a random path, and its cookie is for that
+    path only: another server on this machine does not get it.
+    """
+
+    def __init__(self, site: Site, user: User, announce: Callable[[str], None], lasts: float) -> None:
+        self._adapter, self._user, self._announce, self._lasts = Adapter(site), user, announce, lasts
+        self._root = f"/{secrets.token_hex(6)}"
+        self._sessions: dict[str, float] = {}
+        self._new_token()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        request = requests.Request({**scope, "root_path": self._root}, receive)
+        token = request.query_params.get("token", "").encode()
+        if request.method == "GET" and hmac.compare_digest(token, self._token.encode()):
+            response = self._enter()
+        else:
+            known = time.time() < self._sessions.get(request.cookies.get("pillarbox", ""), 0.0)
+            response = await self._adapter.answer(request, self._user if known else None)
+        await response(scope, receive, send)
+
+    def _enter(self) -> responses.Response:
+        session = secrets.token_urlsafe(32)
+        self._sessions = dict([*self._sessions.items(), (session, time.time() + self._lasts)][-_MOST_SESSIONS:])
+        self._new_token()
+        response = outgoing(redirect(f"{self._root}/"))
+        response.set_cookie("pillarbox", session, path=self._root, httponly=True, samesite="lax")
+        return response
+
+    def _new_token(self) -> None:
+        self._token = secrets.token_urlsafe(24)
+        self._announce(f"{self._root}/?token={self._token}")
+
+
+@contextmanager
+def serving(
+    config: Config,
+    options: PageOptions,
+    user: User,
+    address: ListenAddress,
+    announce: Callable[[str], None],
+    session: float = SESSION_SECONDS,
+) -> Iterator[None]:
+    """Serve the page for the length of the block. Raises LoginMissing (PB-082), CannotListen (PB-080)."""
+    if address.host not in _LOOPBACK:
+        raise LoginMissing(f"Without an application's login the page is for this machine only, not for {address}.")
+    with closing(Site(config, options, secrets.token_hex(), _HOW_TO_ENTER)) as site, _listen(address) as listener:
+        site.sources.status()  # raises what no waiting can cure
+        bound = ListenAddress(address.host, listener.getsockname()[1])
+        with running(TokenLogin(site, user, lambda path: announce(f"http://{bound}{path}"), session), listener):
+            yield
+
+
+@contextmanager
+def running(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
+    """On a thread. There is no access log: it would hold tokens, and what people search for."""
+    settings = uvicorn.Config(
+        app, lifespan="off", ws="none", log_config=None, log_level="warning", access_log=False, server_header=False,
+        proxy_headers=False, timeout_graceful_shutdown=10,
+    )  # fmt: skip
+    server = uvicorn.Server(settings)
+    thread = threading.Thread(target=server.run, args=([listener],), name="pillarbox-web", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        server.should_exit = True
+        thread.join(15)
+
+
+def _listen(address: ListenAddress) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+    try:
+        listener = socket.create_server((address.host, address.port), family=family)
+    except OSError as error:
+        raise CannotListen(f"{address} cannot be listened on: {error.strerror or error}.") from error
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else each body waits 40 ms behind its headers
+    return listener
