@@ -1,0 +1,36 @@
+"""The machine's Chromium, driven by Playwright. `make browser` installs what this imports."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Browser, Page, sync_playwright
+
+DESK, PHONE = {"width": 1360, "height": 900}, {"width": 375, "height": 740}
+ZOOMED = {"width": 640, "height": 400}
+"""What a window of 1280 by 800 has at 200 %."""
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    program = shutil.which("chromium")
+    assert program, "apt-get install chromium fonts-inter fonts-noto-cjk"
+    with (
+        sync_playwright() as driver,
+        closing(driver.chromium.launch(executable_path=program, args=["--disable-gpu"])) as browser,
+    ):
+        yield browser
+
+
+def settled(page: Page) -> None:
+    """Until every panel has its answer."""
+    page.wait_for_load_state()
+    page.locator("[data-pending]").first.wait_for(state="detached", timeout=120_000)
+
+
+def faults(page: Page) -> list[str]:
+    """What axe finds, and whether the page is wider than its window."""
+    found = Axe().run(page).response["violations"]
+    wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
+    return [f"{one['id']}: {one['nodes'][0]['html'][:150]}" for one in found] + ["too wide"] * wide

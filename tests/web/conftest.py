@@ -1,0 +1,22 @@
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.acceptance.conftest import cli, inline  # noqa: F401 - fixtures
+from tests.acceptance.events import Shop
+
+from .office import Office
+
+
+@pytest.fixture
+def office(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
+    """On SQLite, or on the server that is its parameter. The page waits for each answer, and keeps none."""
+    for name in ("readings.PATIENCE", "readings.BRIEF", "screens.BRIEF", "site.BRIEF", "sources.PATIENCE"):
+        monkeypatch.setattr(f"pillarbox.web.{name}", 60)
+    monkeypatch.setattr("pillarbox.web.actions.FIRST_SECONDS", 60)
+    monkeypatch.setattr("pillarbox.web.readings.FRESH", 0)
+    database = request.getfixturevalue(f"{getattr(request, 'param', 'sqlite')}_url")
+    with ExitStack() as stack:
+        yield Office(Shop.made(database, f"embedded:///{tmp_path / 'log.db'}"), stack)

@@ -1,0 +1,91 @@
+"""Each action takes what was shown, once, and is on the record."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from tests.acceptance.processes import Inline
+from tests.sql_outbox import wait_until
+
+from .office import Office, on_servers
+
+
+@on_servers
+def test_two_operators_at_once_replay_what_was_counted_once(office: Office) -> None:
+    office.block("a", "b", "c", behind=2)
+    forms = [office.open("dead", name).click("Replay…") for name in ("ann", "bo")]
+    forms[0].says("Replay 3 events?", "6 events of 3 keys, in order", "no No relay is at work")
+    office.block("later")
+
+    with ThreadPoolExecutor() as pool:
+        answers = [*pool.map(lambda form: form.send(), forms)]
+
+    ((first, count),) = office.shop.rows("SELECT replayed_by, COUNT(*) FROM outbox_replay GROUP BY replayed_by")
+    assert count == 3
+    assert [f"{first} was first" in one.text for one in answers] == [first == "bo", first == "ann"]
+    assert answers[0].go("log").says("it is mended").text.count("Replayed 3 events") == 1
+    office.relay().run(until_empty=True)
+    assert office.states() == {"SENT": 9, "DEAD": 1}
+
+
+def test_one_first_tells_whether_the_rest_would_go(office: Office) -> None:
+    office.block("a", "b", "c")
+    form = office.open("dead").click("Replay…")
+    with office.relay(100).started():
+        form = form.send(first="1").says("it failed again", "Replay 3 events?")
+    with office.relay().started():
+        form.send(first="1").says("the broker confirmed it", "Replay 2 events?")
+    assert office.states() == {"SENT": 1, "DEAD": 2}
+
+
+def test_burying_takes_one_reason_and_needs_the_number(office: Office) -> None:
+    for keys, error in (("ab", "too large"), ("c", "too large, and malformed")):
+        office.add(*keys)
+        office.shop.kill_all(error)
+    form = office.open("dead").says("3 dead letters, 2 reasons").click("Bury…")
+
+    assert form.send(number="3").status == form.send(number="2", reason=" \u200b").status == 400
+    assert office.states() == {"DEAD": 3}
+    form.send(number="2").says("Buried 2 events")
+    assert office.states() == {"BURIED": 2, "DEAD": 1}
+
+
+@on_servers
+def test_skip_and_release_say_what_overtakes_and_spare_an_event_that_nobody_saw(office: Office, inline: Inline) -> None:
+    office.block("a", "a", "a", behind=1)
+    old = office.open("waiting").click("Skip…").says("5 events that waited")
+    inline.run("held", "skip", "a", "--by", "cy", "--reason", "by command", env=office.shop.env)
+    office.relay(100).run(until_empty=True)
+
+    now = old.send(number="1").says("Nothing was done")
+    now.click("Skip…").says("4 events that waited").send(number="1").says("Skipped")
+    office.relay(100).run(until_empty=True)
+    now.click("Release…").says("stays a dead letter").send().go("log").says("Released a key", "by command")
+    office.relay(100).run(until_empty=True)
+    assert office.states() == {"BURIED": 2, "DEAD": 1, "SENT": 3}
+
+
+def test_others_see_who_is_on_it_and_orphans_are_requeued(office: Office) -> None:
+    office.add("a", "b")
+    office.shop.execute("DELETE FROM outbox_ready")
+    now = office.open().says("will never be sent").click("I am on it").send(reason="asking the DBA")
+
+    office.open(user="viewer").says("ann is on it asking the DBA")
+    now.click("Count, then requeue").send().says("Requeued 2 events")
+    office.relay().run(until_empty=True)
+    assert office.states() == {"SENT": 2}
+
+
+@on_servers
+def test_what_consumers_left_is_replayed_closed_and_resolved(office: Office) -> None:
+    ids = office.add("a", "b", payload={"poison": "no such article"})
+    office.relay().run(until_empty=True)
+    with office.consumer().start(60):
+        wait_until(lambda: office.shop.rows("SELECT COUNT(*) FROM inbox_effect WHERE state = 'dead'") == [(2,)], 60)
+        form = office.open("dead").says("no such article").click("Replay…")
+        office.mended = True
+        form.send(first="1").says("the consumer applied it", "Replay 1 event to stock?")
+    form.go("dead").click("Close what").send().go("dead").says("No dead letters")
+
+    office.doubt(ids[0])
+    form = form.go("consumers").says("1 effect is in doubt").click("Resolve…")
+    form.send(verdict="perhaps").says("PB-001").send(verdict="done", answer="7").says("Resolved")
+    assert office.shop.rows("SELECT state, answer FROM inbox_effect WHERE step = 'charge'") == [("done", "7")]

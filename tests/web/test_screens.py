@@ -1,0 +1,121 @@
+"""What the screens say, what they cost, and what they do when a server is away."""
+
+import re
+import threading
+import tomllib
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from importlib.resources import files
+
+import pytest
+from litestar import Litestar, asgi
+from litestar.testing import TestClient
+from sqlalchemy import Engine, event
+
+from pillarbox.ops.status import Status
+from pillarbox.ports.facts import Facts, Finding, Minute
+from pillarbox.web import Page, User, overview
+from pillarbox.web.language import Language
+from pillarbox.web.readings import Questions
+
+from .office import SCREENS, SECRET, Office
+
+AWAY = "postgresql://nobody:hush@127.0.0.1:1/away"
+
+
+def test_an_event_is_found_and_followed(office: Office) -> None:
+    traced = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
+    (wanted,), (other,) = office.add("key", aggregate=("order", 10042), headers=traced), office.add("other")
+    office.relay().run(until_empty=True)
+    found = office.open("events?q=10042", trace_url="https://traces.example/{trace_id}").says("Searched to the end")
+
+    assert other not in found.response.text
+    one = found.click("order.created").says(wanted, "added and committed", "read back at")
+    assert f'href="https://traces.example/{"ab" * 16}"' in one.response.text
+    found.go(f"events?q={other}").says(other, "Its way")
+    found.go("events?until=2001-01-01T00:00").says("None found")
+    assert {found.go(f"events?{bad}").status for bad in ("q=%00", "before=x", "since=0001-01-01", "until=x")} == {400}
+    assert {found.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/zh.toml")} == {404}
+
+
+def test_ten_pages_cost_what_one_costs(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pillarbox.web.readings.FRESH", 3600)
+    monkeypatch.setattr("pillarbox.web.sources._DOCTOR_EVERY", 3600)
+    first, asked = office.open(), []
+
+    def count(connection, *_: object) -> None:
+        asked.append(connection.engine.url)
+
+    event.listen(Engine, "before_cursor_execute", count)
+    office.stack.callback(event.remove, Engine, "before_cursor_execute", count)
+    assert {first.go(one).status for one in SCREENS} == {200}
+    for_one = asked.count(office.engine.url)
+    assert {first.go(one).status for one in SCREENS * 9} == {200}
+    assert asked.count(office.engine.url) == for_one > 0
+
+
+def test_a_server_that_hangs_is_asked_once_and_keeps_nobody_waiting() -> None:
+    questions, answered, asked = Questions(at_once=1), threading.Event(), []
+
+    def read() -> bool:
+        asked.append(1)
+        return answered.wait(60)
+
+    waiting = [questions.ask(key, read) for key in ("same", "same", "one too many")]
+    assert all(one.reading(0.01).pending for one in waiting)
+    answered.set()
+    assert (waiting[1].reading(60).value, asked) == (True, [1])
+
+
+def test_what_does_not_answer_is_named_and_the_rest_stands(office: Office) -> None:
+    office.block("a")
+    office.doubt("one")
+    dead = office.open("dead", inboxes=[AWAY], metrics=["http://127.0.0.1:1/metrics"])
+    dead.says("At least 1 dead letter", "No answer from", "PB-004").go("consumers").says("PB-083", "billing")
+
+    now = office.open(database=AWAY, inboxes=[office.engine]).says("The database does not answer", "billing")
+    for seen in map(now.go, SCREENS):
+        assert seen.says("PB-004").status == 200
+        assert "hush" not in seen.response.text
+
+
+def test_the_graphs_mark_where_it_began() -> None:
+    now = datetime(2026, 3, 1, 3, tzinfo=UTC)
+    minutes = [Minute(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 0) for n in range(11, 60)]
+    finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
+    hour = overview.hour(Status([finding], {}, frozenset(), Facts(now, minutes=minutes)))
+
+    assert (hour.minutes, hour.rate.peak, hour.rate.now) == (60, 10, 0)
+    assert re.search(rf" {hour.mark:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
+
+
+def test_findings_are_in_chinese_and_their_evidence_is_not(office: Office) -> None:
+    office.block("a", behind=1)
+    seen = office.open(language="zh-CN,en;q=0.5").says("有 1 条死信", "排除原因", "too large for the embedded log")
+    assert '<span lang="en">' not in seen.response.text
+    assert Language("zh").sentence("A new <cause>") == '<span lang="en">A new &lt;cause&gt;</span>'
+
+
+def test_each_sentence_of_the_page_has_its_chinese() -> None:
+    room = files("pillarbox.web")
+    chinese = tomllib.loads((room / "zh.toml").read_text("utf-8"))["page"]
+    sources = [*(room / "templates").iterdir(), *(one for one in room.iterdir() if one.name.endswith(".py"))]
+    code = "".join(one.read_text("utf-8") for one in sources)
+
+    assert {
+        text for _, text in re.findall(r"""(?:\bt\(|Refused\(\d+, )(["'])(.+?)\1""", code)
+    } - chinese.keys() == set()
+    for english, ours in chinese.items():
+        assert english in code
+        assert {*re.findall(r"\{(\w+)", english)} == {*re.findall(r"\{(\w+)", ours)}
+
+
+def test_it_is_mounted_in_litestar_with_an_async_login(office: Office) -> None:
+    async def login(request: object) -> User:
+        return User("ann")
+
+    page = office.stack.enter_context(closing(Page(office.engine, login=login, secret=SECRET)))
+    mounted = asgi("/outbox", is_mount=True, copy_scope=True)(page)
+    with TestClient(Litestar([mounted], logging_config=None)) as client:
+        assert client.get("/outbox").url.path == "/outbox/"
+        assert "No dead letters" in client.get("/outbox/dead").text
