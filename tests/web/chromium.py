@@ -1,11 +1,16 @@
 """The machine's Chromium, driven by Playwright. `make browser` installs what this imports."""
 
+from __future__ import annotations
+
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING
 
-from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, Page, sync_playwright
+import pytest
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Page
 
 DESK, PHONE = {"width": 1360, "height": 900}, {"width": 375, "height": 740}
 ZOOMED = {"width": 640, "height": 400}
@@ -14,6 +19,7 @@ ZOOMED = {"width": 640, "height": 400}
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
+    sync_playwright = pytest.importorskip("playwright.sync_api", reason="`make browser` installs it").sync_playwright
     program = shutil.which("chromium")
     assert program, "apt-get install chromium fonts-inter fonts-noto-cjk"
     with (
@@ -31,6 +37,8 @@ def settled(page: Page) -> None:
 
 def faults(page: Page) -> list[str]:
     """What axe finds, and whether the page is wider than its window."""
+    from axe_playwright_python.sync_playwright import Axe
+
     found = Axe().run(page).response["violations"]
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     return [f"{one['id']}: {one['nodes'][0]['html'][:150]}" for one in found] + ["too wide"] * wide

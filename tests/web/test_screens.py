@@ -7,6 +7,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from importlib.resources import files
 
+import httpx
 import pytest
 from litestar import Litestar, asgi
 from litestar.testing import TestClient
@@ -17,8 +18,11 @@ from pillarbox.ports.facts import Facts, Finding, Minute
 from pillarbox.web import Page, User, overview
 from pillarbox.web.language import Language
 from pillarbox.web.readings import Questions
+from tests.acceptance.incidents import APPLICATION, until
+from tests.acceptance.processes import Cli
+from tests.acceptance.test_relay_endpoints import ANYWHERE, address
 
-from .office import SCREENS, SECRET, Office
+from .office import SCREENS, SECRET, Office, Seen
 
 AWAY = "postgresql://nobody:hush@127.0.0.1:1/away"
 
@@ -119,3 +123,38 @@ def test_it_is_mounted_in_litestar_with_an_async_login(office: Office) -> None:
     with TestClient(Litestar([mounted], logging_config=None)) as client:
         assert client.get("/outbox").url.path == "/outbox/"
         assert "No dead letters" in client.get("/outbox/dead").text
+
+
+def test_a_consumers_own_figures_come_from_its_metrics(office: Office, cli: Cli) -> None:
+    office.add("a", payload={"text": "fine"})
+    office.relay().run(until_empty=True)
+    office.shop.execute("DELETE FROM outbox_receipt")
+    office.open("requeue").send()
+    office.relay().run(until_empty=True)
+    (cli.folder / "shop.py").write_text(
+        APPLICATION.format(database=office.shop.database, broker=office.shop.broker, to="orders")
+    )
+
+    with cli.started("consume", "shop:consumer", *ANYWHERE) as consumer:
+        consumer.wait_for("/metrics", 60)
+        seen = office.open(metrics=[f"http://{address(consumer)}/metrics"])
+        until(lambda: re.search(r"stock .* 0\.0 s 1 0 0", seen.go("consumers").text), "one duplicate", 60)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_the_demo_tells_its_story_on_the_page_and_leaves_nothing(cli: Cli) -> None:
+    with (
+        cli.started("demo", "--web", env={"TMPDIR": str(cli.folder)}) as demo,
+        httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
+    ):
+        demo.until(lambda: "token=" in demo.out, 120)
+        now = Seen(client, client.get(re.findall(r"http\S+", demo.out)[0]))
+        for words in ("6 dead letters", "1 effect in doubt", "No relay is at work", "flowing"):
+            until(lambda words=words: words in now.go("now").text, words)
+        until(lambda: "invoice.issued" in now.go("dead").text, "the dead letters")
+        now.go("dead").click("Replay…").send()
+        until(lambda: "Given up by relays 0" in (text := now.go("now").text) and "held" not in text, "the cure")
+        demo.interrupt()
+        assert demo.ended(60).says().code == 130
+    assert not [*cli.folder.glob("pillarbox_demo_*")]

@@ -174,7 +174,12 @@ def _given_up(sources: Sources, query: Fields) -> Proposal:
         if (one.consumer, one.source, reason_id(one.error)) == (query["consumer"], query["source"], query["why"]):
             broker_url(sources.config)  # without one, say so before a reason is typed
             data = [query["inbox"], one.consumer, one.source, one.event_ids]
-            return Proposal(f"{one.source} → {one.consumer}", len(one.event_ids), data, {"group": one})
+            return Proposal(
+                f"{one.source} → {one.consumer}",
+                len(one.event_ids),
+                data,
+                {"group": one, "status": sources.status().reading()},
+            )
     return _NOTHING
 
 

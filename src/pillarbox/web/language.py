@@ -59,6 +59,8 @@ class Language:
 
     def duration(self, seconds: float) -> Markup:
         whole = int(seconds)
+        if 0.001 <= seconds < 1:
+            return self.text("{a} ms", a=int(seconds * 1000))
         if seconds < 10:
             return self.text("{a} s", a=Markup(f"{max(0.0, seconds):.1f}"))
         if whole < 60:

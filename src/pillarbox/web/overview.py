@@ -13,7 +13,7 @@ from ..ops.status import Status
 from ..ports.facts import Facts, Finding, Minute
 
 _MINUTE: Final = timedelta(minutes=1)
-_STOP_ALL: Final = ("no-relay", "broker-away", "lock", "crash-loop", "relay-stalled")
+_STOP_ALL: Final = ("no-relay", "broker-away", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")
 _STOP_ONE: Final = ("destination-missing", "too-few-replicas", "destination-refuses", "access-refused")
 
 

@@ -20,6 +20,7 @@ MASKED: Final = (
 """Parts of field names whose values are always hidden."""
 
 MOST: Final = 4_000
+_MOST_OF_VALUE: Final = 200
 _SPACES: Final = "\n\u00a0\u3000"
 _NAME_IN_TEXT: Final = re.compile(r"""([\w-]{1,60})[\\"' ]{0,8}[:=>]""")
 _TRACE: Final = re.compile(r'"traceparent": ?"[0-9a-f]{2}-([0-9a-f]{32})-')
@@ -64,6 +65,7 @@ def _hide(value: object, names: Sequence[str]) -> object:
     if isinstance(value, list):
         return [_hide(one, names) for one in value]
     if isinstance(value, str):  # it may hold fields itself: JSON, XML, a query
+        value = value if len(value) <= _MOST_OF_VALUE else f"{mask_url(value)[:_MOST_OF_VALUE]}…"
         return MASK if any(_secret(one, names) for one in _NAME_IN_TEXT.findall(value)) else mask_url(value)
     return value
 

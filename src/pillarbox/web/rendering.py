@@ -15,7 +15,7 @@ from markupsafe import Markup, escape
 
 from ..ops import previews
 from ..ops.dead_letters import reason_id
-from ..ops.diagnose import runbook, runbooks
+from ..ops.diagnose import SETTLED_BY_HAND, runbook, runbooks
 from ..ops.diagnose.relays import is_silent
 from ..ops.diagnose.wording import LATE, runs
 from .language import Language
@@ -63,6 +63,7 @@ def _environment(code: str) -> Environment:
         obstacle=obstacle,
         is_silent=is_silent,
         LATE=LATE,
+        SETTLED_BY_HAND=SETTLED_BY_HAND,
         MOST=previews.MOST,
         MOST_BEHIND=previews.MOST_BEHIND,
     )

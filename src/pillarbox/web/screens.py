@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -95,6 +95,18 @@ def log(sources: Sources, query: Fields) -> Shown:
     return {"logs": logs, "entries": audit.merged(entry for one in logs.values() for entry in one.value or ())}
 
 
+def ghosts(sources: Sources, query: Fields) -> Shown:
+    """Runs the reconciliation that a finding asks for, and no other: it reads every event of its time."""
+    status = sources.status().reading()
+    if status.value is None:
+        return {"found": status, "command": "pillarbox reconcile"}
+    for one in status.value.findings:
+        if asked := re.search(r"pillarbox reconcile --since (\d+)m", " ".join(one.commands)):
+            found = sources.ghosts(one.since, timedelta(minutes=int(asked[1])))
+            return {"found": found.reading(BRIEF), "command": asked[0]}
+    raise Refused(404, "Nothing is left to do here")
+
+
 def runbook(sources: Sources, query: Fields) -> Shown:
     if query["name"] not in runbooks():
         raise Refused(404, "There is no such page.")
@@ -102,7 +114,7 @@ def runbook(sources: Sources, query: Fields) -> Shown:
 
 
 SCREENS: Final[Mapping[str, Callable[[Sources, Fields], Shown]]] = {
-    one.__name__: one for one in (now, events, event, dead, waiting, consumers, doctor, log, runbook)
+    one.__name__: one for one in (now, events, event, dead, waiting, consumers, doctor, log, ghosts, runbook)
 }
 
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Hashable
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final, TypeVar
 
@@ -13,9 +14,11 @@ from sqlalchemy import Connection
 
 from .. import doctor
 from ..config import Config
+from ..errors import OutOfTime
 from ..ops import audit, consumers
 from ..ops.find import Found, Query, find
 from ..ops.places import InboxPlace, Places
+from ..ops.reconcile import Report, Scope, reconcile
 from ..ops.status import Status
 from ..ops.trace import Trace, trace
 from ..places import open_places
@@ -26,6 +29,7 @@ from .readings import PATIENCE, Question, Questions
 T = TypeVar("T")
 
 _DOCTOR_EVERY: Final = 60.0
+_RECONCILE_SECONDS: Final = 30.0
 
 
 class Sources:
@@ -75,6 +79,16 @@ class Sources:
     def doctor(self) -> Question[doctor.Report]:
         options = doctor.Options(inbox=next(iter(self._options.inboxes), None), deadline=20.0)
         return self._panels.ask("doctor", partial(doctor.examine, self.config, options), _DOCTOR_EVERY)
+
+    def ghosts(self, noticed: datetime | None, since: timedelta) -> Question[Report]:
+        deadline = time.monotonic() + _RECONCILE_SECONDS
+
+        def in_time(rows: int) -> None:
+            if time.monotonic() > deadline:
+                raise OutOfTime("There are too many events to compare them here.", fix="Run the command.")
+
+        compare = partial(reconcile, self.places, Scope(since), examples=20, told=in_time)
+        return self._panels.ask(("ghosts", noticed), compare, 4 * _RECONCILE_SECONDS)
 
     def find(self, query: Query, before: int | None) -> Question[Found]:
         """Who asks to look further back will wait a little longer."""

@@ -59,6 +59,7 @@ def reconcile(
     out: Path | None = None,
     *,
     resume: bool = False,
+    examples: int = _EXAMPLES,
     told: Callable[[int], None] = lambda rows: None,
 ) -> Report:
     """Account for the events of the first outbox; the others are asked before something is called a ghost. Only reads.
@@ -75,7 +76,7 @@ def reconcile(
             survey = Survey(places, scope, ledger, Collector(ledger, places.outboxes[0].tables, since, told))
             known, read = survey.read(ids, until.timestamp()), Counter[str]()
             with part.open("wb") as file:
-                tally = _tally(_judged(ledger, known, places, read, survey.gaps), file)
+                tally = _tally(_judged(ledger, known, places, read, survey.gaps), file, examples)
             part.replace(final)
         report = Report(since, until, dict(read), *tally, tuple(survey.gaps))
         if report.complete:
@@ -143,7 +144,9 @@ def _strangers(strangers: Sequence[Sequence[Sighting]], known: Known, places: Pl
                 yield from judge_stranger(seen, known)
 
 
-def _tally(judged: Judged, file: BinaryIO) -> tuple[dict[Kind, int], dict[Excuse, int], tuple[Discrepancy, ...]]:
+def _tally(
+    judged: Judged, file: BinaryIO, most: int
+) -> tuple[dict[Kind, int], dict[Excuse, int], tuple[Discrepancy, ...]]:
     found, excused, examples = Counter[Kind](), Counter[Excuse](), list[Discrepancy]()
     for one in judged:
         if isinstance(one, Excuse):
@@ -151,6 +154,6 @@ def _tally(judged: Judged, file: BinaryIO) -> tuple[dict[Kind, int], dict[Excuse
             continue
         file.write(one.line())
         found[one.kind] += 1
-        if found[one.kind] <= _EXAMPLES:
+        if found[one.kind] <= most:
             examples.append(one)
     return {kind: found[kind] for kind in Kind if kind in found}, dict(excused), tuple(examples)

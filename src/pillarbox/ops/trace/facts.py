@@ -163,7 +163,18 @@ def _consumers(places: Places, facts: Facts, gaps: list[Gap]) -> list[AtConsumer
         unseen = places.consumers.keys() - {one.name for one in found}
         found += [AtConsumer(name, named=True) for name in sorted(unseen) if any(answers)]
         gaps += [] if found else [NO_INBOX]
-    return found
+    return _joined(found)
+
+
+def _joined(found: list[AtConsumer]) -> list[AtConsumer]:
+    """A consumer may keep its effects in another database than its marks."""
+    joined: list[AtConsumer] = []
+    for one in sorted(found, key=lambda one: (one.name, one.applied_at is None)):
+        if joined and joined[-1].name == one.name and not one.applied_at:
+            joined[-1] = replace(joined[-1], effects=joined[-1].effects + one.effects)
+        else:
+            joined.append(one)
+    return joined
 
 
 def _in_inbox(
