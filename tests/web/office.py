@@ -50,7 +50,7 @@ class Seen:
 
     @property
     def text(self) -> str:
-        return " ".join(html.unescape(re.sub(r"<[^>]*>", "", self.response.text)).split())
+        return " ".join(html.unescape(re.sub(r"<[^>]*>", "", self.response.text.replace("<td", " <td"))).split())
 
     @property
     def ticket(self) -> str:

@@ -106,7 +106,8 @@ def test_axe_finds_nothing_on_any_screen(new_page: Any, troubled: str, language:
         for screen in then:
             follow(page, screen)
         page.evaluate(
-            "document.querySelector('#pause')?.click(); document.querySelector('details')?.toggleAttribute('open', true)"
+            "document.querySelector('#pause')?.click();"
+            " document.querySelector('details')?.toggleAttribute('open', true)"
         )
         for look, size in (("light", DESK), ("dark", DESK), ("phone", PHONE)):
             page.set_viewport_size(size)
