@@ -17,7 +17,7 @@ from .progress import Latency, drain, latency, warm_up
 from .system import MODULES, Servers, System, running, within
 
 ROUTES = {"readings": "past the outbox", "detour": "through the outbox"}
-DEVICES, ALARMS_A_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 40
+DEVICES, ALARMS_A_SECOND, SECONDS_TO_CATCH_UP = 2_000, 5, 35
 BEGIN, END = "<!-- measured: begin -->", "<!-- measured: end -->"
 
 
@@ -36,7 +36,7 @@ class Step:
 
 def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[Step]:
     """First without readings. It ends early when the steps together have fallen too far behind."""
-    plan = [("readings", 0), *((route, rate) for route in ROUTES for rate in rates)]
+    plan = [("readings", 0), *((route, rate) for rate in rates for route in ROUTES)]
     deadline = time.time() + len(plan) * seconds + SECONDS_TO_CATCH_UP
     for route, rate in plan:
         if time.time() + seconds > deadline:
