@@ -20,7 +20,7 @@ BATCH, MAX_UNSENT, LINGER_SECONDS = 5_000, 50_000, 0.05
 def main() -> None:
     """Run until killed."""
     topic = settings.named("readings")
-    mqtt = Mqtt(topic)
+    mqtt = Mqtt(topic, properties=False)
     tuning = {"linger.ms": 50, "compression.type": "lz4", "delivery.report.only.error": True}
     producer = Producer({**settings.kafka_config(), **tuning, "on_delivery": _lost})
     while True:

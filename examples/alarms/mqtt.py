@@ -7,7 +7,7 @@ import logging
 from queue import Empty, Queue
 from urllib.parse import urlsplit
 
-from paho.mqtt.client import Client, MQTTMessage, MQTTv5
+from paho.mqtt.client import Client, MQTTMessage, MQTTv5, MQTTv311
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
@@ -18,11 +18,11 @@ log = logging.getLogger(__name__)
 
 
 class Mqtt:
-    """Subscribed to one topic filter."""
+    """Subscribed to one topic filter. Without ``properties`` it speaks MQTT 3.1.1, which paho reads much faster."""
 
-    def __init__(self, subscription: str) -> None:
+    def __init__(self, subscription: str, *, properties: bool = True) -> None:
         self._arrived: Queue[MQTTMessage] = Queue(20_000)  # when it is full, the rest waits at the broker
-        self._client = client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTv5)
+        self._client = client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTv5 if properties else MQTTv311)
         client.on_connect = lambda *_: self._subscribe(subscription)
         client.on_connect_fail = lambda *_: log.warning("the MQTT broker does not answer; trying again")
         client.on_message = lambda _client, _data, message: self._arrived.put(message)

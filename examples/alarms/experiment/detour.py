@@ -16,7 +16,7 @@ BATCH = 1_000
 
 def main() -> None:
     """Run until killed."""
-    engine, mqtt = settings.engine(), Mqtt(settings.named("detour"))
+    engine, mqtt = settings.engine(), Mqtt(settings.named("detour"), properties=False)
     outbox = Outbox(bind=engine, routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):
