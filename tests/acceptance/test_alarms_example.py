@@ -99,9 +99,9 @@ def test_the_account_holds_after_minutes_of_kills(servers: Servers, tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_the_telemetry_page_shows_that_the_outbox_writes_four_more_rows(servers: Servers, tmp_path: Path) -> None:
+def test_the_telemetry_page_shows_that_the_outbox_writes_five_rows_a_reading(servers: Servers, tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     run("examples.alarms.experiment.telemetry", "--rates", "1000", "--seconds", "3", "--page", page)
     past, through = (float(line.split("|")[5]) for line in page.read_text().splitlines() if "the outbox |" in line)
-    assert round(through - past) == 4
+    assert past < 4.9 <= through
     assert (tmp_path / "figures/telemetry-latency.svg").read_text().count("<polyline") == 2

@@ -12,6 +12,7 @@ from ..bridge import LINGER_SECONDS
 from ..mqtt import Mqtt
 
 BATCH = 1_000
+UNREAD = "application/octet-stream"
 
 
 def main() -> None:
@@ -20,8 +21,9 @@ def main() -> None:
     outbox = Outbox(bind=engine, routes={"reading": settings.named("readings")})
     while True:
         if messages := mqtt.receive(BATCH):
+            events = [Event(one.payload, type="reading", content_type=UNREAD) for one in messages]
             with engine.begin() as connection:
-                outbox.add_all(connection, [Event(bytes(one.payload), type="reading") for one in messages])
+                outbox.add_all(connection, events)
         if len(messages) < BATCH:
             time.sleep(LINGER_SECONDS)
 

@@ -3,6 +3,7 @@
 import argparse
 import math
 import os
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -38,12 +39,15 @@ def measure(system: System, rates: Sequence[int], seconds: float) -> Iterator[St
     """First without readings. It ends early when the steps together have fallen too far behind."""
     plan = [("readings", 0), *((route, rate) for rate in rates for route in ROUTES)]
     deadline = time.time() + len(plan) * seconds + SECONDS_TO_CATCH_UP
+    starts = {name: one.starts for name, one in system.processes.items()}
     for route, rate in plan:
         if time.time() + seconds > deadline:
             print(f"No time left for {rate:,} a second {ROUTES[route]}: the machine is too far behind.")
             continue
         print(f"{rate:,} a second {ROUTES[route]} ...", flush=True)
         yield _step(system, route, rate, seconds, deadline)
+        if died := [name for name, one in system.processes.items() if one.starts > starts[name]]:
+            sys.exit(f"The figures are void: {', '.join(died)} died meanwhile. See the logs in {system.folder}")
 
 
 def _step(system: System, route: str, rate: int, seconds: float, deadline: float) -> Step:
