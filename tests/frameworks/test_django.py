@@ -144,6 +144,16 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
     assert count(database_url, "shop_order WHERE id IN (SELECT order_id FROM shop_reservation)") == 5
 
 
+@pytest.mark.long
+def test_a_consumers_probe_logs_in_as_django_does(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+    with project.running(MANAGE, "pillarbox", "consume", "--http", "127.0.0.1:0", stderr=subprocess.PIPE) as consumer:
+        told = next(line.decode() for line in consumer.stderr if b"/health" in line)
+        ready = told[told.index("http://") : told.index("/health")] + "/ready"
+        until(lambda: (found := httpx.get(ready).json())["ok"] and found["details"]["effects_in_doubt"] == 0)
+
+
 def test_under_asgi_a_worker_runs_a_relay_and_ends_it(postgres_url: str, tmp_path: Path) -> None:
     project = Project(tmp_path, postgres_url, RUN_RELAY=True)
     project.migrate()

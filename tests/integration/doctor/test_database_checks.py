@@ -54,7 +54,8 @@ def test_a_mark_that_commits_without_the_handlers_row_is_found(patient: Patient)
         patient.has("mark-and-effect", verdict, **since)
 
 
-@on_servers
+# MySQL's list of transactions stays stale while the relays of other tests keep reading it.
+@on("postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
 def test_a_forgotten_transaction_is_named_and_its_fix_ends_it(patient: Patient) -> None:
     with patient.engine.connect() as connection:
         patient.add(connection, 1)
@@ -105,7 +106,7 @@ def test_changes_to_mysql_tables_are_found_and_cured_under_a_prefix(database_url
     patient.engine.dispose()
 
 
-@on("sqlite", "postgres", "mysql", *OTHERS)
+@on("sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
 def test_neglect_is_found(patient: Patient) -> None:
     shop = Shop(patient.url, "")
     patient.has("inbox-in-use", "not visible")
