@@ -1,6 +1,7 @@
 """The statements of find, trace, requeue, replay and reconcile, on every database."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
@@ -17,7 +18,9 @@ from pillarbox.ops.trace import trace
 from pillarbox.store.connections import clock
 from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import events, marks
+from pillarbox.store.operator.dead import dead_rows
 from pillarbox.store.operator.deliveries import deliveries_of
+from pillarbox.store.operator.replay import replay_rows
 from pillarbox.testing.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
@@ -144,3 +147,27 @@ def test_marks_and_effects_are_read_across_their_pages_and_a_query_cannot_write(
     for sql in ("DELETE FROM inbox_event", "DROP TABLE inbox_event", "SELECT nothing FROM nowhere", "SELECT :other"):
         assert [gap.reason[:8] for gap in reconcile(places, Scope(business=sql)).gaps if gap.failed] == ["[PB-079]"]
     assert tables.write(lambda c: c.execute(text("DELETE FROM inbox_event")).rowcount) == 40
+
+
+ROWS_READ = {
+    "mysql": "SHOW SESSION STATUS LIKE 'Handler_read_next'",
+    "postgresql": "SELECT 0, SUM(pg_stat_get_xact_tuples_returned(indexrelid)) FROM pg_index"
+    " WHERE indrelid = CAST('outbox_parked' AS regclass)",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("database_name", ["mysql", "postgres"], indirect=True)
+def test_a_page_and_its_replay_do_not_read_all_dead_letters(database_url: str) -> None:
+    with closing(SqlOutbox(database_url)) as outbox:
+        outbox.add([event() for _ in range(20_000)])
+        outbox.run(
+            "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, attempts, error, error_at)"
+            " SELECT MOD(id, 16), id, id, 0, 'DEAD', 1, 'no', recorded_at FROM outbox_event"
+        )
+        with outbox.engine.begin() as connection:
+            _, before = connection.execute(text(ROWS_READ[outbox.dialect])).one()
+            names = [one.event_id for one in dead_letters.page(connection, DeadFilter(), limit=200).letters]
+            assert replay_rows(connection, [*dead_rows(connection, names)], **WHO) == 200
+            _, after = connection.execute(text(ROWS_READ[outbox.dialect])).one()
+    assert 200 <= int(after) - int(before) < 5_000

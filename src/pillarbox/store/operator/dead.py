@@ -14,10 +14,11 @@ from ...event.destination import Destination
 from ...policy.partitions import UNORDERED, hash_of
 from ..tables.catalog import has_table
 from ..tables.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
+from .indexes import one_of, using
 
 PAGE: Final = 500
-_WINDOW: Final = 20_000
-"""Row ids that one statement looks at: a filter that fits few of a million must not run into its time limit."""
+_LONGEST: Final = 8_000
+"""Dead letters that one statement looks at, where a filter fits few of them."""
 _ROW: Final = "row:"
 _UNANSWERED: Final = ("unknown", "crash-loop", "orphan", "lost")
 """What an error begins with after which the broker may have the event."""
@@ -123,8 +124,13 @@ def _named(connection: Connection, names: Sequence[str], wanted: ColumnElement[b
 
 
 def _numbered(connection: Connection, numbers: Iterable[int], wanted: ColumnElement[bool]) -> list[DeadRow]:
-    found = _SELECT.where(wanted, outbox_parked.c.id.in_(sorted(numbers)))
-    return [DeadRow._make(row) for row in connection.execute(found.order_by(outbox_parked.c.id, outbox_parked.c.dest))]
+    return _rows(connection, wanted, one_of(outbox_parked.c.id, set(numbers)))
+
+
+def _rows(connection: Connection, *wanted: ColumnElement[bool]) -> list[DeadRow]:
+    """By the index (state, id). Sorted here: it has no ``dest``, for which a server would sort all dead letters."""
+    rows = connection.execute(using(_SELECT, outbox_parked, _INDEX).where(*wanted)).all()
+    return sorted(map(DeadRow._make, rows), key=lambda row: (row.id, row.dest))
 
 
 _replays = (
@@ -150,7 +156,7 @@ _SELECT = select(
     outbox_parked.c.target,
 ).select_from(outbox_parked.outerjoin(outbox_event, outbox_event.c.id == outbox_parked.c.id))
 _DEAD = outbox_parked.c.state == "DEAD"
-_FIRST_DEAD = select(func.min(outbox_parked.c.id)).where(_DEAD)
+_INDEX: Final = "outbox_parked_state"
 
 
 def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphans: bool) -> Iterator[DeadRow]:
@@ -166,27 +172,15 @@ def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphan
         wanted.append(_may_go_to(which.destination))
     if which.error is not None:
         wanted.append(outbox_parked.c.error.contains(which.error, autoescape=True))
-    while (first := connection.scalar(_FIRST_DEAD.where(outbox_parked.c.id > after))) is not None:
-        after = first + _WINDOW
-        rows = _pages(connection, first, [*wanted, outbox_parked.c.id <= after])
-        yield from (row for row in rows if which.destination in (None, row.goes_to.name))
-
-
-def _pages(connection: Connection, first: int, wanted: Sequence[ColumnElement[bool]]) -> Iterator[DeadRow]:
-    number, dest = first, -1
+    number, size = outbox_parked.c.id, PAGE
     while True:
-        # The index (state, id) in order, from where the last page ended.
-        behind = or_(outbox_parked.c.id > number, and_(outbox_parked.c.id == number, outbox_parked.c.dest > dest))
-        page = connection.execute(
-            _SELECT.where(_DEAD, outbox_parked.c.id >= number, behind, *wanted)
-            .order_by(outbox_parked.c.id, outbox_parked.c.dest)
-            .limit(PAGE)
-        )
-        rows = [DeadRow._make(row) for row in page]
-        yield from rows
-        if len(rows) < PAGE:
+        ahead = using(select(number), outbox_parked, _INDEX).where(_DEAD, number > after).order_by(number).limit(size)
+        last = connection.scalar(select(func.max(ahead.subquery().c.id)))
+        if last is None:
             return
-        number, dest = rows[-1].id, rows[-1].dest
+        rows = _rows(connection, _DEAD, number > after, number <= last, *wanted)
+        yield from (row for row in rows if which.destination in (None, row.goes_to.name))
+        after, size = last, PAGE if len(rows) >= PAGE else min(2 * size, _LONGEST)
 
 
 def _may_go_to(name: str) -> ColumnElement[bool]:

@@ -20,7 +20,8 @@ from ..tables import modes
 from ..tables.catalog import has_table
 from ..tables.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
 from ..tables.view import WITHOUT_ROWS, of_range
-from .events import PARKED, EventRow, first_from, using
+from .events import PARKED, EventRow, first_from
+from .indexes import using
 
 _LISTED: Final = 200  # 16 partitions times so many ids: below the size at which MySQL scans
 _DENSE: Final = 8

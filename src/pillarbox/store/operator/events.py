@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, Table, func, or_, select, union_all
+from sqlalchemy import Connection, Select, Table, func, or_, select, union_all
 
 from ...event.destination import Destination
 from ..connections import clock
@@ -19,6 +19,7 @@ from ..connections.raw import in_parts
 from ..tables.catalog import has_table
 from ..tables.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from .dead import destination_of
+from .indexes import using, within
 
 PARKED: Final = ("RETRY", "SCHEDULED", "HELD", "DEAD", "BURIED")
 """All states of parked rows: named, they let the index (state, id) find an id."""
@@ -57,18 +58,6 @@ class Query:
     since: datetime | None = None
     until: datetime | None = None
     anything: str | None = field(default=None, kw_only=True)
-
-
-def using(query: Select[Any], table: Table, index: str = "PRIMARY") -> Select[Any]:
-    """The query, held to this index on MySQL and MariaDB, whose statistics of a queue are often wrong."""
-    return query.with_hint(table, f"FORCE INDEX ({index})", "mysql").with_hint(
-        table, f"FORCE INDEX ({index})", "mariadb"
-    )
-
-
-def within(column: ColumnElement[int], window: range) -> ColumnElement[bool]:
-    """The condition for a window of row ids."""
-    return column.between(window.start, window.stop - 1)
 
 
 def named(connection: Connection, event_ids: Sequence[str]) -> list[EventRow]:

@@ -14,7 +14,7 @@ from ..connections.engines import check_schema
 from ..prune.inbox import next_consumer
 from ..tables.catalog import has_table
 from ..tables.schema import inbox_effect, inbox_event
-from .events import using
+from .indexes import using
 
 STRETCH: Final = 10_000
 IN_DOUBT: Final = ("started", "unknown")

@@ -20,6 +20,7 @@ from ..tables.limits import storable
 from ..tables.schema import outbox_parked, outbox_replay
 from . import holds
 from .dead import PAGE, DeadFilter, DeadRow, dead_rows
+from .indexes import one_of, using
 from .orphans import take_in
 
 DEFAULT_LIMIT: Final = 1_000
@@ -127,9 +128,9 @@ def _lock(connection: Connection, rows: Sequence[DeadRow]) -> list[DeadRow]:
     """Lock what is still dead, and not dead again, in key order; two replays at once move each letter once."""
     columns = [outbox_parked.c[name] for name in _KEY]
     locked = connection.execute(
-        select(*columns, outbox_parked.c.error_at)
-        .where(outbox_parked.c.state == "DEAD", outbox_parked.c.id.in_(sorted({row.id for row in rows})))
-        .order_by(*columns)
+        using(select(*columns, outbox_parked.c.error_at), outbox_parked, "outbox_parked_state")
+        .where(outbox_parked.c.state == "DEAD", one_of(outbox_parked.c.id, {row.id for row in rows}))
+        .order_by(columns[0] + 0, *columns[1:])  # or PostgreSQL walks all of the primary key, to save a sort
         .with_for_update()
     )
     there = {tuple(one) for one in locked}

@@ -18,7 +18,8 @@ from ..tables.limits import storable
 from ..tables.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from . import holds
 from .deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
-from .events import numbered, using, within
+from .events import numbered
+from .indexes import using, within
 from .orphans import ERROR
 from .replay import REQUEUED
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, select
 
 from ...ports import OrderingKey
 from ..tables.schema import outbox_parked
-from .events import using
+from .indexes import using
 
 _p = outbox_parked.c
 
