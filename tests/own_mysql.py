@@ -6,7 +6,7 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -31,17 +31,16 @@ OPTIONS = (
 class OwnMySQL:
     """``url`` is of an empty database, and its user may do anything."""
 
-    def __init__(self, folder: Path, options: Sequence[str] = ()) -> None:
+    def __init__(self, folder: Path, options: Sequence[str] = (), kind: Callable[[Place], MySQL] = mysql9) -> None:
         self._small = folder / "small"
         self._mounted = False
         self.data = folder / "data"
         shared = Place.of_checkout()
-        found = mysql9(shared)
+        found = kind(shared)
         place = Place(shared.checkout, folder, shared.cache, _free_port() - found.port_offset)
         # Tablespaces outside of the data folder have to be in a known one, and there from the start on.
-        self._server: MySQL = replace(
-            found, place=place, options=(*found.options, *OPTIONS, f"--innodb-directories={self._small}", *options)
-        )
+        own = (*OPTIONS, f"--innodb-directories={self._small}") if kind is mysql9 else OPTIONS[-3:]
+        self._server: MySQL = replace(found, place=place, options=(*found.options, *own, *options))
         self.url = self._server.settings()[found.variable]
 
     def start(self) -> None:
@@ -90,13 +89,13 @@ class OwnMySQL:
 
 
 @contextmanager
-def own_mysql(*options: str) -> Iterator[OwnMySQL]:
+def own_mysql(*options: str, kind: Callable[[Place], MySQL] = mysql9) -> Iterator[OwnMySQL]:
     """Started; about three seconds. ``options`` are further ones of the server."""
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-mysql-", dir=_in_memory()))
     os.chmod(folder, 0o755)
     if (owner := user_for("nobody")) is not None:
         shutil.chown(folder, owner)
-    server = OwnMySQL(folder, options)
+    server = OwnMySQL(folder, options, kind)
     try:
         server.start()
         yield server

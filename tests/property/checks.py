@@ -83,7 +83,7 @@ def _receipts(rows: Rows, broker: Broker) -> Iterator[str]:
         offsets[arrival.message.event_id, arrival.message.destination].add(arrival.offset)
     for (number, dest), receipt in rows.receipts.items():
         message = rows.events[number][dest]
-        if receipt.offset not in offsets[message.event_id, message.destination]:
+        if receipt.offset is not None and receipt.offset not in offsets[message.event_id, message.destination]:
             yield f"the receipt of ({number}, {dest}) names offset {receipt.offset}, which is not its"
 
 

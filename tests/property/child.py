@@ -14,7 +14,7 @@ from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import Relay
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.store.log.store import LogStore
 from tests.property.broker import DicePublisher, odds_of
 from tests.property.fate import Fate
 from tests.property.files import FileBroker
@@ -28,9 +28,9 @@ def main() -> None:
     quick_duties()
     random = Random(task["seed"])
     settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
-    store = DatabaseStore(relay_engine(task["url"]), relay_id=task["name"], lease=settings.lease)
+    store = LogStore(relay_engine(task["url"]), relay_id=task["name"], lease=settings.lease)
     publisher = DicePublisher(FileBroker(Path(task["path"])), Fate(task["name"]), odds_of(random), random)
-    relay = Relay(store, publisher, settings, chance=random.random)
+    relay = Relay(store, publisher, settings, chance=random.random, database_log=store)
     signal.signal(signal.SIGTERM, lambda *_: relay.stop())
     threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
     Path(task["up"]).touch()

@@ -5,18 +5,19 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 from random import Random
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, cast
 
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay.settings import RelaySettings
 from tests.property.broker import Broker
 from tests.property.checks import effects, unfinished, wrong
+from tests.property.log_world import LogWorld
 from tests.property.worlds import SqlWorld, World
 from tests.property.writers import Writer
 
 DEADLINE = 40.0
 
-Kind = Literal["kill", "stall", "suspend", "lost answers", "cut", "stop", "join", "replay"]
+Kind = Literal["kill", "stall", "suspend", "lost answers", "cut", "stop", "join", "replay", "move"]
 KINDS: tuple[Kind, ...] = ("kill", "kill", "stall", "stall", "suspend", "lost answers", "cut", "stop", "join", "replay")
 
 
@@ -113,7 +114,7 @@ class Round:
         threads = [writer.start(dice.randint(3, 7)) for writer in writers]
         for _ in range(dice.randint(1, 4)):
             time.sleep(dice.random() * 0.25)
-            self._fault(dice.choice(KINDS))
+            self._fault(dice.choice(KINDS + getattr(self._world, "more_faults", ())))
         for thread in threads:
             thread.join(60)
         self._faults["late commit"] += sum(writer.late for writer in writers)
@@ -154,6 +155,8 @@ class Round:
             self._join()
         elif kind == "replay":
             self._world.replay_dead()
+        elif kind == "move":
+            self._faults[cast("LogWorld", self._world).move(dice)] += 1
         self._faults[kind] += 1
 
     def _replace(self, victim: Alive) -> None:

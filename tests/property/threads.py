@@ -6,6 +6,7 @@ from random import Random
 
 from pillarbox.relay import Relay
 from pillarbox.relay.settings import RelaySettings
+from pillarbox.store.log.store import LogStore
 from tests.property.broker import Broker, DicePublisher, odds_of
 from tests.property.fate import Fate, FatefulStore, Sleeper
 from tests.property.rounds import Kind
@@ -20,9 +21,10 @@ class Living:
         self._fate = Fate(name)
         self._suspends = random.random() < 0.5
         publisher = DicePublisher(broker, self._fate, odds_of(random), random)
-        store = FatefulStore(world.store(name, settings.lease), self._fate)
+        real = world.store(name, settings.lease)
+        store, log = FatefulStore(real, self._fate), real if isinstance(real, LogStore) else None
         clock = Sleeper(self._fate) if self._suspends else None
-        self._relay = Relay(store, publisher, settings, clock=clock, chance=random.random)
+        self._relay = Relay(store, publisher, settings, clock=clock, chance=random.random, database_log=log)
         self._raised: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()

@@ -19,6 +19,7 @@ from ..command import Given, Result, command
 from ..exit_codes import ExitCode
 from ..options import KafkaVia, LabBroker, LabDatabase, option
 from ..output import console
+from .init import Source
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -55,6 +56,7 @@ def soak(
         float, option("--drain SECONDS", "Seconds after the last fault in which all has to be sent and applied.", min=1)
     ] = 180.0,
     out: Annotated[Path | None, option("--out DIR", "Keep soak.json, soak.md and the processes' logs there.")] = None,
+    source: Annotated[Source, option("--source", "Where the relays find events.")] = Source.POLLING,
 ) -> Result:
     """Kill writers, relays and consumers and break their connections for minutes, then account for every event.
 
@@ -83,6 +85,7 @@ def soak(
         drain=drain,
         kafka_via=kafka_via,
         out=out,
+        source=source.value,
     )
     for one in options.disturb:
         split(one)

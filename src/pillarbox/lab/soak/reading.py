@@ -15,6 +15,8 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
 from ...store.connections.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
+from ...store.operator.in_log import in_log
+from ...store.tables.view import of_range
 from ..model import Record, Value
 from .balance import KeyRecord, ServerRows
 from .roles import KEY_HEADER, NUMBER_HEADER
@@ -23,7 +25,10 @@ _BUSINESS = "SELECT event_id, device FROM lab_alarm"
 _OUTBOX = "SELECT event_id, id FROM outbox_event"
 _READY = "SELECT e.event_id, 'ready' FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
 _PARKED = "SELECT e.event_id, p.state FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
-_SENT = "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id"
+_SENT = (
+    "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id UNION ALL"
+    f" SELECT e.event_id FROM outbox_event e WHERE {of_range('last_id')} IS NOT NULL"
+)
 _MARKS = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED = "SELECT event_id FROM lab_notification WHERE consumer = :consumer"
 
@@ -110,14 +115,20 @@ class Gauge:
         with suppress(SQLAlchemyError):
             # Applied first: an event that is committed in between must not look as if it were applied.
             applied = _ask(self._consumers, "SELECT COUNT(DISTINCT event_id) FROM lab_notification")
-            return applied >= _ask(self._shop, "SELECT COUNT(*) FROM lab_alarm") and _ask(self._shop, _WAITING) == 0
+            return applied >= _ask(self._shop, "SELECT COUNT(*) FROM lab_alarm") and _waiting(self._shop) == 0
         return False
 
     def _run(self) -> None:
         while not self._ended.wait(self._every):
             with suppress(SQLAlchemyError):
-                waiting, written = _ask(self._shop, _WAITING), _ask(self._shop, _LAST_WRITTEN)
+                waiting, written = _waiting(self._shop), _ask(self._shop, _LAST_WRITTEN)
                 self.samples.append(Sample(time.time(), waiting, written, _ask(self._consumers, _LAST_APPLIED)))
+
+
+def _waiting(engine: Engine) -> int:
+    """In the log first: from there an event may move into the tables."""
+    with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
+        return in_log(connection).events + int(connection.execute(text(_WAITING)).scalar_one())
 
 
 def _ask(engine: Engine, sql: str) -> int:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from ...errors import LabError
 from ...masking import mask_whole_url
 from ...store.connections.engines import relay_engine
+from ...store.log.switching import use_log
 from ..model import EventId, Record, Value
 from ..processes import Launcher, modules_for
 from ..sandboxes import (
@@ -107,6 +108,8 @@ def run_soak(options: SoakOptions, show: Show = lambda _: None, *, command: str 
         consumer = f"{broker.destination.name}.notifier"
         shop = relay_engine(database.shop_url, pool_size=1)
         make_devices(shop, options.keys)
+        if options.source == "log":
+            use_log(shop)
         shop.dispose()
         servers = {"database": dict(database.settings()), "broker": dict(broker.settings()) | dict(broker.state())}
         with (

@@ -32,6 +32,7 @@ class SoakOptions:
     ``withdrawn`` the share of transactions that are rolled back on purpose, after their events were written.
     ``drain`` bounds the time from the last fault until everything has been sent and applied. ``kafka_via`` puts proxies
     before Kafka's brokers (``advertised=real`` of each): only so can its links be broken.
+    ``source``: polling, or the database's log.
 
     >>> SoakOptions(seconds=600, kill_every=0.5).kills
     1200
@@ -54,6 +55,7 @@ class SoakOptions:
     drain: float = 180.0
     kafka_via: str | None = None
     out: Path | None = None
+    source: str = "polling"
 
     def __post_init__(self) -> None:
         if not 1 <= self.seconds <= 24 * 3600 or not 0.1 <= self.kill_every <= 3600:

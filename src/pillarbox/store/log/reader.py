@@ -129,8 +129,8 @@ class LogReader:
             self._admit(self._take(feed, seconds), admission)
         now = time.monotonic()
         if now - self._heartbeat_at >= HEARTBEAT_SECONDS:
-            self._heartbeat_at = now
             self._heartbeat(feed)
+            self._heartbeat_at = time.monotonic()
         elif now - self._checkpoint_at >= CHECKPOINT_SECONDS and self._has_news:
             self._checkpoint_with(None, ())
 
@@ -200,8 +200,8 @@ class LogReader:
         return [one for one in events if one.key_hash not in keys]
 
     def _heartbeat(self, feed: Feed) -> None:
-        is_stuck = self.buffer.mark == self._checkpoint and not self.buffer.has_sent
-        self._checkpoint_with(None, None if is_stuck and self._heartbeat_at - self._checkpoint_at > 1 else ())
+        is_stuck = self._checkpoint_at <= self._heartbeat_at  # then all that was sent is recorded, gaps or not
+        self._checkpoint_with(None, None if is_stuck else ())
         if not self._database.read(feed.stream.look):
             self.hang_up()
         elif self._audit is None and self._open is not None:

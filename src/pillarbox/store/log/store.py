@@ -99,10 +99,12 @@ class LogStore(DatabaseStore):
 
     def release(self, progress: Sequence[Progress]) -> None:
         """See ports.Ownership.release."""
-        with self._fenced():
-            if self._log is not None and self._claimed:
+        leases = {one.lease for one in progress}
+        if self._log is not None and self._claimed and not leases.isdisjoint(self._log.fence.leases):
+            with self._fenced():
                 self._log.checkpoint()
-        self._resign()
+            self._resign()
+        self._claimed = {number: one for number, one in self._claimed.items() if one.lease not in leases}
         super().release(progress)
 
     # ports.Deliveries -----------------------------------------------------------------------------------------------
