@@ -55,7 +55,7 @@ RULES: dict[str, Callable[[Corner], set[str]]] = {
     r"test_a_demo_that_is_ended|test_ctrl_c_keeps|test_a_full_disk_behind": once,
     # Each corner starts processes.
     r"^tests/(crash/test_(kill_points|effects_killed|relay_)|acceptance/test_(relay_|dead_|prune|scheduled|init))"
-    r"|prune/test_kills|test_with_processes_that": each_case,
+    r"|prune/test_kills|test_with_processes_that|log/test_crashes": each_case,
     # Each corner, or each server, makes its own tables.
     r"^tests/integration/(outbox/|prune/|store/test_(faults|retries))"
     r"|test_the_cases_pass_under_django": each_case_on_mysql_and_postgres,

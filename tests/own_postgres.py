@@ -30,7 +30,7 @@ class OwnPostgres:
     """``url`` is of an empty database. ``small`` is a folder for a tablespace of 24 MiB, None where there is no right
     to mount one."""
 
-    def __init__(self, folder: Path, **options: str) -> None:
+    def __init__(self, folder: Path, primary: OwnPostgres | None = None, **options: str) -> None:
         self.options = OPTIONS | options
         self._folder = folder
         self.data = folder / "data"
@@ -41,6 +41,9 @@ class OwnPostgres:
         self.url = f"postgresql+psycopg://pillarbox@127.0.0.1:{self._port}/postgres"
         self._own(folder)
         made = [BINARIES / "initdb", "-D", folder / "data", "-U", "pillarbox", "-A", "trust", "-E", "UTF8", "--no-sync"]
+        if primary is not None:  # as its standby
+            login = primary.url.replace("+psycopg", "")
+            made = [BINARIES / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
         subprocess.run(made, user=self._user, cwd="/", check=True, capture_output=True, timeout=120)
 
     def start(self) -> None:
@@ -95,13 +98,13 @@ class OwnPostgres:
 
 
 @contextmanager
-def own_postgres(**options: str) -> Iterator[OwnPostgres]:
+def own_postgres(primary: OwnPostgres | None = None, **options: str) -> Iterator[OwnPostgres]:
     """Started; about two seconds. FileNotFoundError without the programs."""
     if not (BINARIES / "initdb").exists():
         raise FileNotFoundError(BINARIES / "initdb")
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-postgres-"))
     os.chmod(folder, 0o755)
-    server = OwnPostgres(folder, **options)
+    server = OwnPostgres(folder, primary, **options)
     try:
         server.start()
         yield server

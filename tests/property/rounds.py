@@ -182,13 +182,15 @@ class Round:
     # The end ------------------------------------------------------------------------------------------------------
 
     def _wait_for_the_end(self) -> list[str]:
-        until = time.monotonic() + DEADLINE
+        until, fewest = 0.0, float("inf")
         while left := unfinished(self._world.rows()):
+            if len(left) < fewest:  # slow is not stuck
+                until, fewest = time.monotonic() + DEADLINE, len(left)
             if time.monotonic() > until:
                 return [f"not done after {DEADLINE} s: {one}" for one in left]
             if not any(one.works for one in self._all):
                 self._join()  # the last one died late
-            time.sleep(0.03)
+            time.sleep(0.1)
         return []
 
     def _judge(self, found: list[str], withdrawn: set[str]) -> Outcome:

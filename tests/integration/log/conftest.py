@@ -1,4 +1,4 @@
-"""PostgreSQL is a server of these tests' own: a new slot waits for every open transaction of a server, whoever's."""
+"""PostgreSQL and MySQL are servers of these tests' own: a log is the whole server's, and so is what harms it."""
 
 from collections.abc import Iterator
 
@@ -9,6 +9,7 @@ from pillarbox.store.insert import writer
 from pillarbox.store.log import reader
 from pillarbox.store.tables import modes
 from tests.integration.log.world import World, world_at
+from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
 from tests.servers import fresh_database, wait_for_removals
 from tests.services_fixtures import _need
@@ -26,13 +27,27 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="package")
 def postgres(request: pytest.FixtureRequest) -> Iterator[OwnPostgres]:
     _need(request, "postgres")
-    with own_postgres(wal_level="logical") as server:
+    with own_postgres(wal_level="logical", max_wal_senders="30") as server:
         yield server
 
 
 @pytest.fixture
 def postgres_url(postgres: OwnPostgres) -> Iterator[str]:
     with fresh_database(postgres.url) as url:
+        yield url
+    wait_for_removals()
+
+
+@pytest.fixture(scope="package")
+def mysql(request: pytest.FixtureRequest) -> Iterator[OwnMySQL]:
+    _need(request, "mysql")
+    with own_mysql() as server:
+        yield server
+
+
+@pytest.fixture
+def mysql_url(mysql: OwnMySQL) -> Iterator[str]:
+    with fresh_database(mysql.url) as url:
         yield url
     wait_for_removals()
 

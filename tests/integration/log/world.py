@@ -1,14 +1,18 @@
 """An outbox that is sent from the log, its application, and relays with a broker in memory."""
 
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import pytest
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, RelaySettings, relay_for
+from pillarbox.errors import LogLost
+from pillarbox.ops.status import Monitor
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
@@ -79,7 +83,7 @@ class World:
     def sql(self, *statements: str) -> Sequence[Any]:
         """Each committed by itself; the rows of the last."""
         with self.app.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-            *_, last = [connection.exec_driver_sql(one) for one in statements]
+            *_, last = [connection.exec_driver_sql(one.replace("%", "%%")) for one in statements]
             return last.all() if last.returns_rows else []
 
     def count(self, table: str) -> int:
@@ -104,3 +108,20 @@ def world_at(url: str, *, log: bool = True, prefix: str = "") -> Iterator[World]
     finally:
         world.app.dispose()
         world.engine.dispose()
+
+
+def findings(world: World) -> dict[str, str]:
+    """The evidence, by cause."""
+    return {one.cause: " ".join(one.evidence) for one in Monitor(world.engine).status().findings}
+
+
+def check_loss_is_said_and_cured(world: World, words: str) -> None:
+    """The relay stops, status says why, and its command brings every event, in order."""
+    with pytest.raises(LogLost, match=words):
+        world.drain()
+    assert re.search(words, findings(world)["log-lost"])
+    use_log(world.engine)
+    world.add()
+    world.drain()
+    world.check_all_arrived_in_order()
+    assert findings(world).keys() <= {"no-relay", "log-failover"}

@@ -12,9 +12,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch
-from ..prune.dialect import PruneDialect
-from ..prune.events import existing
+from ..connections.raw import fetch, in_parts
+from ..prune.dialect import IDS_PER_STATEMENT, PruneDialect
 from ..prune.ranges import runs_of, untouched
 from .source import Logged, Source
 from .state import Fence, highest_id
@@ -42,23 +41,31 @@ class Admission:
         if messages := [one for one in events if not one.in_table]:
             self._source.await_commits(connection, messages)
         rows = [one for one in events if one.in_table]
-        if not self._all_there(connection, sorted([one.id for one in rows])):
+        if not self._all_there(connection, rows):
             unseen = self._missing(connection, rows)
             self._source.await_commits(connection, unseen)
-            unwanted.update(one.id for one in self._missing(connection, unseen))
+            gone = {(one.id, one.message.event_id) for one in self._missing(connection, unseen)}
+            wanted = [one for one in wanted if (one.id, one.message.event_id) not in gone]
             self._fence.check(connection)
         return [one for one in wanted if one.id not in unwanted] if unwanted else wanted
 
-    def _all_there(self, connection: Connection, ids: Sequence[int]) -> bool:
-        """And the fence holds: what another reader has parked meanwhile must not be passed over."""
+    def _all_there(self, connection: Connection, rows: Sequence[Logged]) -> bool:
+        """And the fence holds: what another reader has parked meanwhile must not be passed over.
+
+        After a restore other events may have these ids. That shows at one of the ends, or as an id that comes twice.
+        """
+        ids, ends = sorted({one.id for one in rows}), [*rows[:1], *rows[1:][-1:]]
         runs = runs_of(ids)
         among = [f"id BETWEEN {first:d} AND {last:d}" for first, last in runs]
         if len(runs) > _MOST_RUNS:
             among = [self._dialect.among(ids)]
         counts = " + ".join(f"(SELECT COUNT(*) FROM outbox_event{self._dialect.by_key} WHERE {one})" for one in among)
-        ((count, holds),) = fetch(connection, f"SELECT {counts or 0}, {self._fence.holds}", (self._fence.owner,))
-        return bool(holds) and count == len(ids)
+        names = "".join(f", (SELECT event_id FROM outbox_event WHERE id = {one.id:d})" for one in ends)
+        found = fetch(connection, f"SELECT {self._fence.holds}, {counts or 0}{names}", (self._fence.owner,))
+        return found[0] == (True, len(rows), *(one.message.event_id for one in ends))
 
     def _missing(self, connection: Connection, events: Sequence[Logged]) -> list[Logged]:
-        there = existing(connection, self._dialect, [one.id for one in events])
-        return [one for one in events if one.id not in there]
+        sql = f"SELECT id, event_id FROM outbox_event{self._dialect.by_key} WHERE "
+        parts = in_parts([one.id for one in events], IDS_PER_STATEMENT)
+        there = {row for part in parts for row in fetch(connection, sql + self._dialect.among(part))}
+        return [one for one in events if (one.id, one.message.event_id) not in there]

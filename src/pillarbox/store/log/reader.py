@@ -200,6 +200,7 @@ class LogReader:
         return [one for one in events if one.key_hash not in keys]
 
     def _heartbeat(self, feed: Feed) -> None:
+        self.unread.update(range(self._partitions))  # for what operators have put there
         is_stuck = self._checkpoint_at <= self._heartbeat_at  # then all that was sent is recorded, gaps or not
         self._checkpoint_with(None, None if is_stuck else ())
         if not self._database.read(feed.stream.look):

@@ -128,11 +128,12 @@ class LogStore(DatabaseStore):
         return found._replace(relays=0) if self._by_log else found  # another number: it looks at the members
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """See ports.Deliveries.move_due. So often the ready table is read, too, for what operators put there."""
+        """See ports.Deliveries.move_due. It looks after the log, too: while the broker is away, nothing is read."""
         with self._fenced():
-            if (reader := self._current()) is not None:
-                reader.unread.update(one.partition_no for one in leases)
-            return super().move_due(leases, limit)
+            reader, moved = self._current(), super().move_due(leases, limit)
+            if reader is not None:
+                reader.unread.update(moved)
+            return moved
         return {}
 
     def charge(self, lease: Lease, key: WorkKey, parked: bool) -> int:

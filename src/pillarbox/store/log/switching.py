@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from ... import faultpoints
-from ...errors import ConfigError, InitBusy
+from ...errors import ConfigError, DatabaseBusy, InitBusy, LogUnfit
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import look_at
@@ -32,6 +32,7 @@ from .sources import retained, source_of
 T = TypeVar("T")
 
 _PAGE: Final = 10_000
+_PAUSE: Final = 1.0  # seconds for those who queued behind a lock that was waited for in vain
 _MESSAGES_LOST: Final = "Events without a row that were not sent by then cannot be brought back."
 
 
@@ -60,7 +61,7 @@ def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
 @contextmanager
 def _switch(engine: Engine, deadline: float) -> Iterator[_Switch]:
     try:
-        with closing(KeptConnection(engine, Transactions(engine))) as database:
+        with closing(KeptConnection(engine, Transactions(engine, tries=2))) as database:
             yield _Switch(engine, database, deadline)
     finally:
         engine.dispose()  # with its session's settings
@@ -77,9 +78,9 @@ class _Switch:
 
     def to_log(self, mode: str) -> list[str]:
         self._read(self._source.check)
-        before, stored = self._database.write(self._claim)
+        before, stored = self._write(self._claim)
         if before not in modes.BY_LOG:
-            position = self._new_position(stored)
+            position = self._first_position(stored)
             self._step(lambda c: _begin(c, mode, Mark(position, state.highest_id(c))))
             return ["Relays read the log from now on; running applications follow within a minute."]
         if not (lost := self._read(retained).lost):
@@ -94,7 +95,7 @@ class _Switch:
         return [lost, done, *([_MESSAGES_LOST] if stored.messages else [])]
 
     def to_polling(self) -> list[str]:
-        before, stored = self._database.write(self._claim)
+        before, stored = self._write(self._claim)
         queued, said = 0, []
         if before in modes.BY_LOG:
             self._step(lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE one = 1"))
@@ -105,7 +106,7 @@ class _Switch:
             queued, _ = self._close_gap()
         self._step(lambda connection: _set_mode(connection, modes.POLLING))
         self._read(lambda connection: self._source.remove(connection, stored.slot))
-        self._step(lambda connection: connection.exec_driver_sql("DELETE FROM outbox_log"))
+        self._step(_forget)
         return [*said, f"Queued {queued:,} unsent events from the table; relays poll from now on."]
 
     def _claim(self, connection: Connection) -> tuple[str, state.State]:
@@ -130,9 +131,30 @@ class _Switch:
                 raise InitBusy("Another `pillarbox init --source …` has taken over.")
             return work(connection)
 
-        done = self._database.write(fenced)
+        return self._write(fenced)
+
+    def _write(self, work: Callable[[Connection], T]) -> T:
+        until = time.monotonic() + self._deadline
+        while True:
+            try:
+                done = self._database.write(work)
+                break
+            except DatabaseBusy as error:
+                if time.monotonic() > until:
+                    raise InitBusy(
+                        f"A transaction of a writer or relay is still open after {self._deadline:g} s.",
+                        fix="End it, and run the command again.",
+                    ) from error
+                time.sleep(_PAUSE)
         faultpoints.reach("source.after-step")
         return done
+
+    def _first_position(self, stored: state.State) -> str:
+        try:
+            return self._new_position(stored)
+        except LogUnfit:  # there is no slot, and the outbox polls as before
+            self._step(_forget)
+            raise
 
     def _new_position(self, stored: state.State) -> str:
         slot = self._read(self._source.slot_name)
@@ -200,6 +222,10 @@ def _end_leases(connection: Connection) -> None:
     """And the watermarks: events get ready rows whatever their ids."""
     free = "owner = '', leased_until = '1970-01-01 00:00:00', handed_to = 0, low_id = 0"
     connection.exec_driver_sql(f"UPDATE outbox_partition SET {free}")
+
+
+def _forget(connection: Connection) -> None:
+    connection.exec_driver_sql("DELETE FROM outbox_log")
 
 
 def _halt(connection: Connection) -> None:

@@ -20,7 +20,7 @@ _INTACT: Final = 0x2144DF1C  # the CRC-32 of any bytes with their own CRC-32 beh
 _header = struct.Struct("<IB4xII").unpack_from  # time, kind, size, where the next one begins
 _query = struct.Struct("<8xB2xH").unpack_from  # lengths of the database's name and of the variables before it
 _STATEMENT: Final = re.compile(
-    rb"\s*(?:/\*.{0,2000}?\*/\s*)?(INSERT|REPLACE|TRUNCATE|ALTER)\s+(?:(?:IGNORE|INTO|TABLE|ONLINE)\s+)*"
+    rb"\s*(?:/\*.{0,2000}?\*/\s*)?(INSERT|REPLACE|TRUNCATE|DROP|ALTER)\s+(?:(?:IGNORE|INTO|TABLE|ONLINE|IF EXISTS)\s+)*"
     rb"(?:`?([^`\s.(]+)`?\.)?`?(\w+)",
     re.I | re.S,
 )
@@ -97,8 +97,8 @@ class Decoder:
         found = _STATEMENT.match(data, at + length + 1, len(data) - self._tail)
         if found is None or (found[2] or data[at : at + length], found[3]) != self._names:
             return
-        if found[1].upper() == b"TRUNCATE":
-            raise LogLost("outbox_event was truncated: its ids may have begun again.")
+        if found[1].upper() in (b"TRUNCATE", b"DROP"):
+            raise LogLost("outbox_event was truncated or dropped: its ids may have begun again.")
         if found[1].upper() != b"ALTER":
             raise LogLost(
                 f"Events before {self._place} are logged as a statement: a writer's binlog_format is not ROW."

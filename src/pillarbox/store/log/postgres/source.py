@@ -192,10 +192,10 @@ def _evict(connection: Connection, slot: str) -> None:
         "SELECT pid, application_name FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid"
         " WHERE slot_name = %s AND database = current_database()"
     )
+    # Again and again: with a full socket it hangs in its last words, until the next signal.
+    end = f"SELECT pg_terminate_backend(pid) FROM ({holder} AND application_name = '{APPLICATION}') h"
     for pid, name in fetch(connection, holder, (slot,)):
-        if name == APPLICATION:
-            fetch(connection, f"SELECT pg_terminate_backend({pid:d})")
-        if name != APPLICATION or not _until(lambda: not fetch(connection, holder, (slot,)), _PATIENCE):
+        if name != APPLICATION or not _until(lambda: not fetch(connection, end, (slot,)), _PATIENCE):
             raise LogUnfit(
                 f"The slot {slot} is in use by process {pid} ({name or 'no name'}).",
                 fix="Stop that reader, and give it a slot of its own.",

@@ -1,0 +1,82 @@
+"""From polling to the log and back, and what operators see. The rounds with kills are in test_order.py."""
+
+import pytest
+from sqlalchemy import event
+
+from pillarbox.errors import InitBusy
+from pillarbox.ops.status import Monitor
+from pillarbox.store.log.switching import use_log, use_polling
+from pillarbox.store.migrations.install import downgrade
+from pillarbox.store.tables import modes
+from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
+
+
+def test_a_running_application_and_relay_follow_there_and_back(database_url: str) -> None:
+    def adds_alone() -> bool:
+        world.add()
+        return world.sql("SELECT log_lane FROM outbox_event ORDER BY id DESC LIMIT 1") != [(None,)]
+
+    with world_at(database_url, log=False) as world:
+        with world.relay().started():
+            assert not adds_alone()
+            use_log(world.engine)
+            until(adds_alone)
+            until(lambda: world.count("outbox_range"))
+            world.add(3)
+            use_polling(world.engine)
+            assert not adds_alone()
+            until(lambda: world.states() == {"SENT": world.added})
+        world.check_all_arrived_in_order()
+        assert findings(world).keys() == {"no-relay"}
+
+        downgrade(world.engine, "0005")
+
+        assert world.count("outbox_receipt") == world.added
+
+
+def test_the_way_back_waits_for_a_transaction_that_has_events_alone(world: World) -> None:
+    with world.app.begin() as connection:
+        world.add(on=connection)
+        with pytest.raises(InitBusy, match="still open"):
+            use_polling(world.engine, deadline=0.1)
+        world.add(on=connection)
+
+    use_polling(world.engine)
+
+    assert world.drain(source="polling") == [1, 2]
+
+
+def test_a_writer_that_slept_through_the_way_back_gives_its_event_a_ready_row(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(modes, "TRUSTED_FOR", 1.0)
+    world.add()
+    with world.app.begin() as connection:
+        connection.exec_driver_sql("SELECT * FROM outbox_meta")  # its snapshot says log for good
+        event.listen(connection, "before_cursor_execute", lambda *_: use_polling(world.engine), once=True)
+        world.add(on=connection)
+
+    assert world.drain(source="polling") == [1, 2]
+
+
+def test_ids_that_begin_again_are_not_taken_for_sent(world: World) -> None:
+    world.add(3)
+    world.drain()
+    world.sql("TRUNCATE outbox_event" + " RESTART IDENTITY" * world.url.startswith("postgresql"))
+    world.add(5)
+
+    check_loss_is_said_and_cured(world, "truncated")
+
+
+def test_status_counts_what_waits_in_the_log_and_calls_only_orphans_orphans(world: World) -> None:
+    world.add(3)
+    world.drain()
+    world.add(2, to="audit")
+
+    status = Monitor(world.engine).status()
+
+    assert (status.counts["SENT"], status.counts["PENDING"]) == (3, 2)
+    assert [(one.cause, one.severity, one.events) for one in status.findings] == [("no-relay", "critical", 2)]
+    assert [(one.name, one.waiting) for one in status.facts.backlog.destinations] == [("audit", 2)]
+    world.sql("UPDATE outbox_event SET log_lane = NULL WHERE id = 5")
+    assert Monitor(world.engine).status().facts.orphans[:3] == (1, 5, 5)

@@ -1,0 +1,129 @@
+"""What can go wrong with a binary log: each is found and said, and nothing is lost. On a server of their own."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from pillarbox.errors import LogUnfit
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.switching import use_log
+from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
+
+
+@pytest.fixture
+def world(mysql_url: str) -> Iterator[World]:
+    with world_at(mysql_url) as found:
+        yield found
+
+
+def add_with(world: World, setting: str, count: int = 2) -> None:
+    with world.app.begin() as connection:
+        connection.exec_driver_sql(f"SET SESSION {setting}")
+        world.add(count, on=connection)
+    world.app.dispose()
+
+
+def test_a_log_that_is_purged_or_reset_before_it_was_read(world: World) -> None:
+    world.add(2)
+    assert world.sql("FLUSH BINARY LOGS") == []
+    world.add(1)
+    assert world.drain() == [1, 2, 3]
+    world.add(2)
+    newest = world.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
+    until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+    check_loss_is_said_and_cured(world, "purged before it was read")
+
+    world.add(2)
+    world.sql("RESET BINARY LOGS AND GTIDS")
+    check_loss_is_said_and_cured(world, "RESET")
+    assert len(world.arrived) == world.added
+
+
+def test_another_file_of_the_same_name_is_not_read(world: World) -> None:
+    world.add(2)
+    world.sql("UPDATE outbox_log SET read_to = JSON_SET(read_to, '$.born', 1)")
+
+    check_loss_is_said_and_cured(world, "not the file that was read")
+
+
+def test_a_position_half_as_old_as_the_log_is_kept_is_a_warning(world: World) -> None:
+    assert "log-retention" not in findings(world)
+    world.sql("UPDATE outbox_log SET read_at = read_at - INTERVAL 16 DAY")
+    assert "keeps its files" in findings(world)["log-retention"]
+
+
+def test_a_session_that_logs_statements_or_compresses(world: World) -> None:
+    add_with(world, "binlog_format = 'STATEMENT'")
+    check_loss_is_said_and_cured(world, "logged as a statement")
+    add_with(world, "binlog_transaction_compression = ON", 50)
+    check_loss_is_said_and_cured(world, "is compressed")
+
+
+def test_events_that_the_log_leaves_out_are_found_sent_and_reported(world: World) -> None:
+    add_with(world, "sql_log_bin = 0")
+
+    assert world.drain() == [1, 2]
+    assert "rows 1 to 2" in findings(world)["log-incomplete"]
+
+
+def test_rows_that_are_in_the_log_and_were_rolled_back_are_no_ghosts(world: World) -> None:
+    with world.app.connect() as connection, world.relay().started() as relay:
+        for end in ("rollback", "commit"):
+            transaction = connection.begin_twophase()
+            world.add(on=connection)
+            transaction.prepare()
+            until(lambda: world.arrived or world.sql("SHOW STATUS LIKE 'Innodb_row_lock_current_waits'")[0][1] != "0")
+            assert not world.arrived
+            getattr(transaction, end)()
+        until(lambda: relay.stats.sent)
+    assert world.drain() == [2]
+
+
+def test_what_a_restore_took_away_is_not_sent_though_its_id_is_there_again(world: World) -> None:
+    world.add(2)
+    world.sql("DELETE FROM outbox_event", "ALTER TABLE outbox_event AUTO_INCREMENT = 1")
+    world.add(2, "another")
+
+    assert world.drain() == [3, 4]
+
+
+def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: World) -> None:
+    add_with(world, "binlog_row_image = 'MINIMAL'")
+    world.sql(
+        "ALTER TABLE outbox_event ADD a DECIMAL(21, 4) DEFAULT 1.5, ADD b CHAR(100) DEFAULT 'b',"
+        " ADD c ENUM('c') DEFAULT 'c',"
+        " ADD d BIT(9) DEFAULT 1, ADD e TIMESTAMP(3) DEFAULT NOW(3), ADD f DOUBLE DEFAULT 1, ADD g JSON DEFAULT ('[]'),"
+        " ADD h CHAR(2) DEFAULT 'h', DROP INDEX outbox_event_event_id",
+        "ALTER TABLE outbox_event PARTITION BY RANGE (id)"
+        " (PARTITION low VALUES LESS THAN (4), PARTITION high VALUES LESS THAN MAXVALUE)",
+    )
+    world.add(3)
+    assert (world.drain(), world.count("outbox_receipt")) == ([1, 2, 3, 4, 5], 0)
+
+    world.sql("ALTER TABLE outbox_event ADD tenant VARCHAR(9) AFTER event_type")
+    world.add()
+    with pytest.raises(LogUnfit, match="another layout"):
+        world.drain()
+    world.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_lane")
+    check_loss_is_said_and_cured(world, "another layout")
+
+
+def test_what_init_asks_of_the_administrator_is_all_that_it_takes(mysql_url: str) -> None:
+    with world_at(mysql_url, log=False) as world:
+        world.sql("SET GLOBAL binlog_format = 'MIXED'")
+        try:
+            with pytest.raises(LogUnfit, match=r"binlog_format is MIXED.*SET GLOBAL binlog_format = 'ROW'"):
+                use_log(world.engine)
+        finally:
+            world.sql("SET GLOBAL binlog_format = 'ROW'")
+        world.sql("CREATE USER humble IDENTIFIED BY 'pillarbox'", f"GRANT ALL ON {world.app.url.database}.* TO humble")
+        world.url = world.url.replace("//pillarbox", "//humble")
+        for _ in ("to look at the log", "to read it"):
+            with pytest.raises(LogUnfit, match="may not read the binary log") as refusal:
+                use_log(relay_engine(world.url))
+            world.sql("GRANT REPLICATION CLIENT ON *.* TO humble")
+        world.sql(refusal.value.how_to_fix.removeprefix("As an administrator: "))
+        use_log(relay_engine(world.url))
+        world.add()
+
+        assert world.drain(source="log") == [1]
