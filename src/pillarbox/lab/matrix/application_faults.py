@@ -95,6 +95,8 @@ def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link
     process.go(reached)
     if not cell.comes_true(lambda: link.lost > before or process.is_over, ARRIVES):
         raise LabError(f"{cell.key}: the {server} did not answer, so nothing can have been lost.")
+    if cell.broker.name == "rocketmq" and event_id is not None:  # what was lost may be the answer to a check-back
+        cell.until(lambda: cell.database.facts([event_id], ())[0].business is not None, "the commit", pause=0.1)
     link.refuse()
     cell.timeline.note(lane, f"the link to the {server} is cut", event_id)
     noticed = process.reach("application.failed", "s3.failed", "s3.acknowledged", READY)
