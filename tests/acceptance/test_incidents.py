@@ -52,7 +52,9 @@ def test_it_is_named_rings_and_is_cured(
         assert_rings(get(watch, "/metrics")[1], [incident.cause], cli.folder)
 
         incident.mend()
-        for one in [it for it in findings() if it["cause"] == "dead-letters"] if incident.cause == "crash-loop" else [finding]:
+        for one in (
+            [it for it in findings() if it["cause"] == "dead-letters"] if incident.cause == "crash-loop" else [finding]
+        ):
             for line in one["commands"]:
                 follow(scene, inline, line)
         scene.add(5)
