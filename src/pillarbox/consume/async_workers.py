@@ -24,7 +24,7 @@ from ..publish.loop_thread import LoopThread
 from .handler_timeout import HandlerInterrupted, HandlerWatchdog
 from .handlers import Handler
 from .inbox_connection import InboxConnection
-from .processor import Processor
+from .processor import Process
 from .received import Received
 from .settings import ConsumerSettings
 from .work_queue import WorkQueue
@@ -59,9 +59,9 @@ class AsyncWorkers(Workers):
 
         return self._loop.ask(greenlet_spawn(with_connection), CHECK_SECONDS)
 
-    def start(self, queue: WorkQueue, processor: Processor, watchdog: HandlerWatchdog) -> None:
+    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
-        self._processor = processor
+        self._process = process
         self._watchdog = watchdog
         queue.listen(lambda: self._loop.tell(self._news.set))
         self._tasks = [self._loop.start(self._main()) for _ in range(self._number)]
@@ -97,7 +97,7 @@ class AsyncWorkers(Workers):
                 self._news.clear()
                 jobs, seconds = self._queue.take_or_listen()
                 if jobs:
-                    self._queue.settle(await greenlet_spawn(self._processor.process, jobs, inbox))
+                    self._queue.settle(await greenlet_spawn(self._process, jobs, inbox))
                     continue
                 try:
                     await asyncio.wait_for(self._news.wait(), min(seconds, WAIT_SECONDS))

@@ -31,8 +31,7 @@ def failed_attempts(inbox: InboxConnection, consumer: str, job: Job, event: Prep
     Nothing is read before an event fails. One that was replayed begins again at none: its delivery has another name.
     """
     known = job.failures + 1
-    step = f"{_STEP} {replayed}" if (replayed := _replayed(job)) else _STEP
-    effect = effect_of(consumer, event.event_id, step, ours=True)
+    effect = effect_of(consumer, event.event_id, of_this_delivery(_STEP, job), ours=True)
     try:
         return inbox.write(lambda connection: count_attempt(connection, effect, known, reason_of(error)))
     except SQLAlchemyError as failure:  # the event is no less failed; after a restart it may be tried once more
@@ -41,13 +40,23 @@ def failed_attempts(inbox: InboxConnection, consumer: str, job: Job, event: Prep
 
 
 def note_set_aside(inbox: InboxConnection, consumer: str, job: Job, step: SetAside) -> None:
-    """So that `pillarbox status` knows of it without asking a broker. Messages without an id share one row."""
-    event_id = storable(to_plain(job.incoming.headers).get(ID, ""))[:MAX_NAME]
-    effect = EffectKey(idempotency_key(consumer, event_id, _DEAD), consumer, event_id, _DEAD)
+    """So that `pillarbox status` knows of it without asking a broker."""
+    effect = key_of(consumer, job, _DEAD)
     try:
         inbox.write(lambda c: note_dead(c, effect, job.incoming.source, step.attempts, storable(step.reason)))
     except (SQLAlchemyError, OSError, PillarboxError) as failure:  # it is set aside all the same
         _log.warning("consumer %s: `status` will not know of %s: %s", consumer, job.incoming, reason_of(failure))
+
+
+def key_of(consumer: str, job: Job, step: str) -> EffectKey:
+    """Of a row about a message that may not be readable. Messages without an id share one."""
+    event_id = storable(to_plain(job.incoming.headers).get(ID, ""))[:MAX_NAME]
+    return EffectKey(idempotency_key(consumer, event_id, step), consumer, event_id, step)
+
+
+def of_this_delivery(step: str, job: Job) -> str:
+    """The name of a count that begins again when the event is replayed."""
+    return f"{step} {storable(replayed)}" if (replayed := _replayed(job)) else step
 
 
 def _replayed(job: Job) -> str:

@@ -25,6 +25,7 @@ from ..policy.waiting import Waiting, may_pass
 from ..store.connections.logins import Database
 from .async_workers import AsyncWorkers
 from .brokers import Broker, check_scheme, make_source, may_reach
+from .crash_loop import keeps_restarting
 from .engine import consumer_async_engine, consumer_engine, is_async_url
 from .handler_signature import HandlerKind
 from .handlers import HandlerRegistry, make_handler
@@ -312,6 +313,7 @@ class Consumer:
             workers = self.open_workers()
             cleanup.callback(workers.close)
             workers.check()
+            guarded = workers.use(partial(keeps_restarting, self.name))
             cleanup.callback(source.close)
             source.open()
             self._loop = PollLoop(
@@ -326,6 +328,7 @@ class Consumer:
                 pause=self._pause,
                 clock=self._clock,
                 chance=self._chance,
+                guarded=guarded,
             )
             cleanup.callback(setattr, self, "_loop", None)
             ready()

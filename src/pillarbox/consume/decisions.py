@@ -69,11 +69,17 @@ class Untouched(NamedTuple):
     """Nothing was tried: it stays where it is."""
 
 
+class Postponed(NamedTuple):
+    """Nothing was tried, and nothing will be for ``seconds``."""
+
+    seconds: float
+
+
 class Gone(NamedTuple):
     """The broker took it back: it is not acknowledged, and comes again."""
 
 
-Step = Finish | RetryLater | WaitOut | SetAside | PutBack | Discard | Untouched | Gone
+Step = Finish | RetryLater | WaitOut | SetAside | PutBack | Discard | Untouched | Postponed | Gone
 
 
 def verdict_on(error: BaseException, classes: Mapping[type[Exception], Verdict]) -> Verdict:

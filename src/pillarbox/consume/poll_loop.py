@@ -17,6 +17,7 @@ from ..clock import Clock
 from ..memory_limit import within_memory
 from ..ports import Incoming, Source
 from .acknowledger import Acknowledger
+from .crash_loop import CrashGuard
 from .forwarder import Forwarder
 from .handler_timeout import HandlerWatchdog
 from .handlers import HandlerRegistry
@@ -39,7 +40,7 @@ LOOK_FOR_LOST_SECONDS: Final = 0.05
 class PollLoop:
     """One run, with a source that is open and a database that was checked, until ``stop`` is set.
 
-    Raises only what no waiting can cure; outages are waited out.
+    Raises only what no waiting can cure; outages are waited out. ``guarded``: see :mod:`.crash_loop`.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class PollLoop:
         pause: StopFlag,
         clock: Clock,
         chance: Callable[[], float],
+        guarded: bool,
     ) -> None:
         many = settings.in_hand
         scheduler = Scheduler(many, within_memory(settings.ahead_bytes))
@@ -68,6 +70,8 @@ class PollLoop:
         self._processor = Processor(
             name, handlers, settings, chance, holds, queue.count, lambda: queue.closed, instruments
         )
+        process = self._processor.process
+        self._process = CrashGuard(name, process, clock.monotonic).process if guarded else process
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.count("timeouts", 1))
         self._acknowledger = Acknowledger(name, queue, source, stats, clock, many)
         self._forwarder = Forwarder(name, queue, source, stats, chance)
@@ -88,7 +92,7 @@ class PollLoop:
     def run(self) -> None:
         """Consume until told to stop; what is finished by then is acknowledged."""
         with self._watchdog.running():
-            self._workers.start(self._queue, self._processor, self._watchdog)
+            self._workers.start(self._queue, self._process, self._watchdog)
             try:
                 while not self._stop.is_set():
                     self._fetch()

@@ -37,6 +37,7 @@ from .settings import ConsumerSettings, Policy
 from .work_queue import Settled
 
 Todo = tuple[Job, Prepared]
+Process = Callable[[Sequence[Job], InboxConnection], list[Settled]]
 
 _log = logging.getLogger("pillarbox.consume")
 

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, assert_never
 from .. import faultpoints
 from ..clock import Clock
 from ..ports import Incoming
-from .decisions import Discard, Finish, Gone, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
+from .decisions import Discard, Finish, Gone, Postponed, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
 from .lifecycle import StopFlag
 from .scheduler import Job, Scheduler
 from .stats import ConsumerStats
@@ -279,6 +279,8 @@ class WorkQueue:
                 self._forwards.append(Forward(job, step))
             case Untouched():
                 self._scheduler.back(job)
+            case Postponed(seconds):
+                self._scheduler.back(job, now + seconds)
             case Gone():
                 self._stats.dropped += 1
                 self._scheduler.done(job)

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Engine
 from ..errors import BadConsumer
 from .handler_timeout import HandlerWatchdog
 from .inbox_connection import InboxConnection
-from .processor import Processor
+from .processor import Process
 from .settings import ConsumerSettings
 from .work_queue import WorkQueue
 
@@ -45,7 +45,7 @@ class Workers(ABC):
         """Do something with a connection of its own."""
 
     @abstractmethod
-    def start(self, queue: WorkQueue, processor: Processor, watchdog: HandlerWatchdog) -> None:
+    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
         """Begin to take work."""
 
     def turn(self, between: Callable[[], bool]) -> None:  # noqa: B027 - most work by themselves
@@ -91,15 +91,15 @@ class PollingThreadWorker(_WithEngine):
 
     one_thread = True
 
-    def start(self, queue: WorkQueue, processor: Processor, watchdog: HandlerWatchdog) -> None:
+    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
-        self._processor = processor
+        self._process = process
         self._inbox = self._connect(self._engine, watchdog if self._settings.handler_timeout else None)
 
     def turn(self, between: Callable[[], bool]) -> None:
         """Do what can be done now."""
         while jobs := self._queue.take():
-            self._queue.settle(self._processor.process(jobs, self._inbox))
+            self._queue.settle(self._process(jobs, self._inbox))
             if not between():
                 return
 
@@ -113,9 +113,9 @@ class PollingThreadWorker(_WithEngine):
 class ThreadWorkers(_WithEngine):
     """Daemon threads; a handler that never ends must not keep the process."""
 
-    def start(self, queue: WorkQueue, processor: Processor, watchdog: HandlerWatchdog) -> None:
+    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
-        self._processor = processor
+        self._process = process
         self._watchdog = watchdog
         self._threads = [
             threading.Thread(target=self._main, name=f"pillarbox-worker-{self._name}-{number}", daemon=True)
@@ -142,7 +142,7 @@ class ThreadWorkers(_WithEngine):
         try:
             while not self._queue.closed:
                 if jobs := self._queue.take(WAIT_SECONDS):
-                    self._queue.settle(self._processor.process(jobs, inbox))
+                    self._queue.settle(self._process(jobs, inbox))
         except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
             self._queue.fail(error)
         finally:

@@ -14,6 +14,7 @@ class Incoming(NamedTuple):
 
     ``attempts``: how often it has failed already, where it comes from the consumer's own retry topic or queue; else 0.
     ``due``: when it was to come again from there (seconds since 1970), which names that delivery; else 0.
+    ``resumed``: the first one since its partition was taken over, from a broker that tells of no redelivery.
     """
 
     source: str
@@ -24,6 +25,7 @@ class Incoming(NamedTuple):
     redelivered: bool
     attempts: int = 0
     due: float = 0.0
+    resumed: bool = False
 
     def __str__(self) -> str:
         headers = to_plain(self.headers)

@@ -36,6 +36,7 @@ class HeldPartition:
 
     place: Place
     unfinished: dict[int, None] = field(default_factory=dict)
+    first_offset: int = -1
     next_offset: int = -1
     deleted: bool = False
 
@@ -75,6 +76,8 @@ class Partitions:
             return None
         if offset < partition.next_offset:  # it counts anew: the old offsets mean nothing to the new topic
             partition = self.begin_anew(place)
+        if partition.first_offset < 0:
+            partition.first_offset = offset
         partition.unfinished[offset] = None
         partition.next_offset = offset + 1
         return RecordPosition(partition, offset)

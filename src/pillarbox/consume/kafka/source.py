@@ -302,6 +302,8 @@ class KafkaSource:
         self._told.clear()
         headers, here = text_headers(message), f"{number}/{offset}"
         incoming = Incoming(topic, headers, message.value() or b"", text_key(message), None, redelivered=False)
+        if offset == position.partition.first_offset:
+            incoming = incoming._replace(resumed=True)
         if topic not in self._retries:
             return incoming._replace(position=KafkaRecord(position, message, here))
         return self._again(incoming, KafkaRecord(position, message, here))

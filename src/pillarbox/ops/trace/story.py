@@ -165,6 +165,8 @@ def _state(one: DeliveryState, place: str) -> Step:
 def _at_consumer(one: AtConsumer) -> Iterator[Step]:
     for effect in one.effects:
         what = f"effect {effect.step}: {effect.state} (attempt {effect.attempts})"
+        if effect.step.startswith(":deaths"):
+            what = f"begun and not finished by {effect.attempts} of its processes"
         if effect.step.startswith(":attempts"):  # a consumer keeps this count among its effects
             what = f"attempt {effect.attempts} failed"
         yield Step(

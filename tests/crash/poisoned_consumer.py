@@ -1,0 +1,52 @@
+"""A supervisor that starts a consumer again and again, and prints how each ended. It forks: imports are paid once."""
+
+import importlib
+import json
+import os
+import signal
+import sys
+import threading
+import time
+from multiprocessing import get_context
+from typing import Any
+
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from pillarbox import Consumer, Received, faultpoints
+
+INSERT = text("INSERT INTO conformance_effect (event_id, note) VALUES (:id, '')")
+
+
+def die() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def consume(arguments: dict[str, Any], poison: list[str], lifetime: float) -> None:
+    """With a ``lifetime`` the poison merely hangs, and the process is killed so long after its first message."""
+    consumer = Consumer(**arguments)
+
+    def handle(event: Received[Any], session: Session) -> None:
+        if event.id in poison:
+            time.sleep(100 * lifetime)
+            die()
+        session.execute(INSERT, {"id": event.id})
+
+    async def handle_async(event: Received[Any], session: AsyncSession) -> None:
+        await session.run_sync(lambda plain: handle(event, plain))
+
+    consumer.on("thing.happened")(handle_async if consumer.asynchronous else handle)
+    if lifetime:
+        faultpoints.attach(lambda _: threading.Timer(lifetime, die).start())
+    consumer.run()
+
+
+if __name__ == "__main__":
+    for driver in ("psycopg", "pymysql", "pika"):
+        importlib.import_module(driver)
+    while True:
+        child = get_context("fork").Process(target=consume, kwargs=json.loads(sys.argv[1]))
+        child.start()
+        child.join()
+        print("ended with", child.exitcode, flush=True)
