@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import os
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -26,8 +27,9 @@ def main(
     check_streams()
     if sys.argv[1:2] == ["status"]:
         # Probes run it all day, and a quarter of its time would go into searching what it has imported for garbage.
-        gc.set_threshold(50_000)
+        gc.set_threshold(300_000)
         atexit.register(gc.freeze)
+        os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of each installed package
     try:
         from .app import make_app
 

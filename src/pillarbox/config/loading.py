@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
-from pydantic_settings import EnvSettingsSource
 
 from ..errors import ConfigError
 from ..masking import mask_url, mask_whole_url
@@ -103,10 +102,10 @@ def _merge(into: dict[str, Any], layer: Mapping[str, Any]) -> None:
             into[name] = value
 
 
-def _nested(given: Mapping[str, object]) -> dict[str, Any]:
+def _nested(given: Mapping[str, object], separator: str = ".") -> dict[str, Any]:
     tree: dict[str, Any] = {}
     for key, value in given.items():
-        *sections, name = key.split(".")
+        *sections, name = key.split(separator)
         level = tree
         for section in sections:
             level = level.setdefault(section, {})
@@ -147,13 +146,12 @@ def _read_file(path: Path) -> dict[str, Any]:
 
 def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     known = {variable(key).lower() for key in keys()}
-    source = EnvSettingsSource(Config)
-    source.env_vars = {
-        name.lower(): value.strip()  # what was made from a file ends with a newline
+    given = {
+        name[len(PREFIX) :].lower(): value.strip()  # what was made from a file ends with a newline
         for name, value in environ.items()
         if value.strip() and (name.lower() in known or _is_of_outbox(name))
     }
-    return source()
+    return _nested(given, "__")
 
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:

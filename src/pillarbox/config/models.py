@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from ..errors import DeadlineTooLong
 
@@ -173,12 +172,8 @@ class LogConfig(_Section):
     json_lines: bool = False
 
 
-class Config(BaseSettings):
+class Config(_Section):
     """Every setting of the command line."""
-
-    model_config = SettingsConfigDict(
-        frozen=True, extra="ignore", env_prefix=PREFIX, env_nested_delimiter="__", env_ignore_empty=True
-    )
 
     database: str | None = None
     broker: str | None = None
@@ -187,9 +182,3 @@ class Config(BaseSettings):
     relay: RelayConfig = RelayConfig()
     retention: RetentionConfig = RetentionConfig()
     log: LogConfig = LogConfig()
-
-    @classmethod
-    def settings_customise_sources(
-        cls, settings_cls: type[BaseSettings], init_settings: PydanticBaseSettingsSource, *_: Any, **__: Any
-    ) -> tuple[PydanticBaseSettingsSource, ...]:
-        return (init_settings,)  # `load` merges the sources itself, to know where each value came from
