@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -10,6 +11,9 @@ from typing import Final
 _GROUPS: Final = Path("/sys/fs/cgroup")
 _NO_LIMIT: Final = 1 << 60
 """Version 1 of control groups writes "no limit" as a number near 2**63."""
+
+_SMALL: Final = 256 << 20
+_M_MMAP_THRESHOLD: Final = -3
 
 _SHARE: Final = 16
 """Events in hand are there several times over: as rows, bytes, frames and objects."""
@@ -27,6 +31,15 @@ def within_memory(wanted: int, limit: int | None = None) -> int:
 def memory_limit() -> int:
     """Bytes, by the process's control groups (a container's limit) and its ``ulimit``; without one, a huge number."""
     return min([_NO_LIMIT, *_of_groups(), *_of_process()])
+
+
+def give_back_large_blocks() -> None:
+    """In a small process of our own: glibc would keep freed copies of large events, for each thread anew."""
+    if sys.platform == "linux" and memory_limit() <= _SMALL:
+        import ctypes
+
+        if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+            mallopt(_M_MMAP_THRESHOLD, 1 << 20)
 
 
 def _of_process() -> Iterator[int]:

@@ -22,8 +22,8 @@ from pillarbox.store.tables.schema import inbox_event
 from tests.integration.consume.test_killed_process import wait_until
 
 MIB = 1 << 20
-RELAY, CONSUMER = 160 * MIB, 200 * MIB  # what they may allocate; they begin with half of it
-EVENTS, SIZE = 12, 6 * MIB  # all within one batch, and within one prefetch
+RELAY, CONSUMER = 110 * MIB, 200 * MIB  # what they may allocate; they begin with half of it
+EVENTS, SIZE = 12, 8_000_000  # all within one batch, and within one prefetch
 
 MODULE = """
 from pillarbox import Consumer, Received
@@ -36,7 +36,12 @@ def handle(event: Received[dict]) -> None: ...
 
 
 def limited(limit: int) -> Callable[[], None]:
-    return lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    def apply() -> None:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+        # Unlike a container's, this limit counts the whole stack of each thread, used or not.
+        resource.setrlimit(resource.RLIMIT_STACK, (MIB, MIB))
+
+    return apply
 
 
 def test_events_larger_than_the_memory_together_go_through_a_small_relay_and_a_small_consumer(

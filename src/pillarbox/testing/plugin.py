@@ -24,6 +24,15 @@ class MakeFaultProxy(Protocol):
     def __call__(self, host: str, port: int, *, listen_on: int = 0) -> FaultProxy: ...
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Where ``after_commit`` is in use, it works within the transaction in which a fixture keeps the test."""
+    if "pillarbox.commit_hook" in sys.modules:
+        from .rolled_back import let_commits_count
+
+        let_commits_count(getattr(item, "funcargs", {}).values())
+
+
 @pytest.fixture
 def pillarbox_outbox() -> Iterator[OutboxRecorder]:
     """The events that the code under test commits, and their delivery to consumers, without a broker::

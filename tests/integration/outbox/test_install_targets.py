@@ -73,6 +73,7 @@ def test_async_engines_and_their_connections(name: str, request: pytest.FixtureR
 
     async def use(engine: AsyncEngine) -> None:
         assert install(engine, ["inbox"]) == ["Created the inbox (revision 0003)."], "also while a loop runs"
+        assert "up to date" in install(engine.sync_engine, ["inbox"])[0]
         async with engine.begin() as connection:
             assert (await connection.run_sync(install))[0] == "Created the outbox (revision 0006)."
             with pytest.raises(WrongColour, match=r"PB-027.*run_sync\(install\)"):

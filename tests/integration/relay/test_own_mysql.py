@@ -15,7 +15,8 @@ from pillarbox.ops.prune import Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations.install import downgrade
+from pillarbox.store.consumer import inbox
+from pillarbox.store.migrations.install import downgrade, install
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.test_late_commits import prepared
@@ -109,6 +110,27 @@ def test_a_server_that_takes_no_writes_for_a_while_is_waited_for(
             going_on(own)
         is_well(own, broker)
     assert one.stats.retried == one.stats.dead == 0
+
+
+def test_a_server_that_cuts_answers_short_cuts_none_of_ours(
+    server: OwnMySQL, own: Lab, broker: MemoryPublisher
+) -> None:
+    server.execute("SET GLOBAL sql_select_limit = 3")
+    engine = create_engine(own.url)
+    try:
+        install(engine)
+        events = [Event({}, type="order.created", aggregate=("order", str(n))) for n in range(60)]
+        ids = [f"e{n}" for n in range(20)]
+        with engine.begin() as connection:
+            Outbox().add_all(connection, events, to="orders")
+            for one in ids:
+                inbox.mark(connection, "stock", one)
+            assert inbox.marked(connection, "stock", ids) == set(ids)
+        with relay(own.url, broker) as working:
+            wait_until(lambda: working.stats.sent == 60)
+    finally:
+        server.execute("SET GLOBAL sql_select_limit = DEFAULT")
+        engine.dispose()
 
 
 def test_a_server_that_protects_people_at_a_prompt_does_not_stop_us(

@@ -13,6 +13,7 @@ from typing import Any
 
 from ...errors import PillarboxError
 from ...masking import mask_whole_url
+from ...memory_limit import give_back_large_blocks
 from ...observe.backlog import BacklogCache
 from ...observe.metrics import NO_COUNTERS
 from ...observe.snapshot import Snapshot, not_running
@@ -97,6 +98,7 @@ class RelayRunner:
             prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
             place = mask_whole_url(database_url(config)) + prefix
             log.info("relay %s: %s to %s", name, place, mask_whole_url(broker_url(config)))
+            give_back_large_blocks()
             gc.freeze()  # what is loaded by now stays for good: the collector need not walk it batch after batch
             waking = (
                 listening(database_of(config), relay.nudge, table_prefix=config.table_prefix)

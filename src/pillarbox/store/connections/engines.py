@@ -228,6 +228,7 @@ def _mysql_arguments(limits: Timeouts) -> dict[str, Any]:
         # Where sql_safe_updates protects people at a prompt, every UPDATE is refused in which the server sees no key.
         f"SET SESSION sql_safe_updates = 0, time_zone = '+00:00', innodb_lock_wait_timeout = {limits.lock},"
         f" lock_wait_timeout = {limits.lock}, wait_timeout = {limits.statement + SILENT_FOR_MORE}"
+        f", sql_select_limit = {2**64 - 1}"  # its companion cuts answers short, without a word
         # Where the default is 0 the driver is told 1 until it has changed once, and so would never switch it on.
         ", autocommit = 1, autocommit = 0"
         f" /*!50708 , max_execution_time = {limits.statement * 1000} */"

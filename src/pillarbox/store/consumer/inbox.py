@@ -38,7 +38,8 @@ _POSTGRESQL_MANY: Final = (
 )
 _MYSQL: Final = _INSERT.format(now="UTC_TIMESTAMP(6)")
 _SQLITE: Final = _INSERT.format(now="strftime('%Y-%m-%d %H:%M:%f', 'now')")
-_FOUND: Final = "SELECT event_id FROM inbox_event WHERE consumer = ? AND event_id IN ({marks})"
+_FOUND: Final = "SELECT event_id FROM inbox_event WHERE consumer = ? AND event_id IN ({marks}) LIMIT {all}"
+"""Without a LIMIT, MySQL's sql_select_limit would be one."""
 
 _DUPLICATE_ENTRY: Final = 1062
 _SQLITE_PRIMARY_KEY: Final = 1555
@@ -93,7 +94,9 @@ def marked(connection: Connection, consumer: str, event_ids: Sequence[str]) -> s
     """Which of the marks the connection's transaction sees, at most ROWS of them."""
     if not event_ids:
         return set()
-    sql = styled(_FOUND.format(marks=", ".join("?" * len(event_ids))), connection.dialect.paramstyle)
+    sql = styled(
+        _FOUND.format(marks=", ".join("?" * len(event_ids)), all=len(event_ids)), connection.dialect.paramstyle
+    )
     return {row[0] for row in connection.exec_driver_sql(sql, (consumer, *event_ids))}
 
 

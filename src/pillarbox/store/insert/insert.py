@@ -78,7 +78,7 @@ def standing(execute: Executor, event_ids: Sequence[str]) -> list[str]:
     found: set[str] = set()
     for start in range(0, len(event_ids), 500):
         part = event_ids[start : start + 500]
-        sql = f"SELECT event_id FROM outbox_event WHERE event_id IN ({', '.join('?' * len(part))})"
+        sql = f"SELECT event_id FROM outbox_event WHERE event_id IN ({', '.join('?' * len(part))}) LIMIT {len(part)}"
         found.update(one[0] for one in execute.returned(sql, part))
     return [event_id for event_id in event_ids if event_id in found]
 

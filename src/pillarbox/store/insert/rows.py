@@ -102,8 +102,8 @@ def as_text(moment: Any) -> object:
 
 
 def read_ids(execute: Executor, rows: Sequence[Row]) -> list[int]:
-    """Uses UNIQUE(event_id)."""
-    sql = f"SELECT event_id, id FROM outbox_event WHERE event_id IN ({', '.join('?' * len(rows))})"
+    """Uses UNIQUE(event_id). Without a LIMIT, MySQL's sql_select_limit would be one."""
+    sql = f"SELECT event_id, id FROM outbox_event WHERE event_id IN ({', '.join('?' * len(rows))}) LIMIT {len(rows)}"
     ids = dict(pairs(execute.returned(sql, [row.message.event_id for row in rows])))
     return [ids[row.message.event_id] for row in rows]
 

@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+from sqlalchemy.util.concurrency import in_greenlet
 
 from ...errors import ConfigError, WrongColour
 from ..connections.engines import Timeouts, connect_error, relay_engine
@@ -23,6 +24,8 @@ LONG: Final = Timeouts(statement=3_600)
 
 def run_on(database: Target, work: Callable[[Engine | Connection], T]) -> T:
     """Run ``work`` with it. ConfigError (PB-001) or WrongColour (PB-027) for something else."""
+    if isinstance(database, Engine) and database.dialect.is_async and not in_greenlet():  # an engine's `sync_engine`
+        database = AsyncEngine(database)
     if isinstance(database, (Engine, Connection)):
         return work(database)
     if isinstance(database, AsyncEngine):
