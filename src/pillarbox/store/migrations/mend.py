@@ -19,7 +19,8 @@ def mend(connection: Connection, revision: str) -> list[str]:
     """
     schema, mended = min(int(revision), SCHEMA_VERSION), []
     owned = has_table(connection, outbox_partition.name)
-    numbers = set(connection.scalars(select(outbox_partition.c.partition_no))) if owned else set()
+    every = select(outbox_partition.c.partition_no).limit(1 << 16)  # or MySQL's sql_select_limit would be the limit
+    numbers = set(connection.scalars(every)) if owned else set()
     partitions = connection.scalar(select(func.max(outbox_meta.c.partitions)))
     if partitions is None:
         partitions = max(numbers, default=PARTITIONS - 1) + 1
