@@ -58,11 +58,12 @@ def test_a_half_message_survives_every_fault_but_a_long_absence(postgres_url: st
     cells = {one.key.window: one for one in done.cells if one.ran}
     assert cells["W1"].settings["broker.server_version"].startswith("5.5.")
     for window in ("W1", "B1"):
-        assert (cells[window].after["half_messages"], cells[window].after["records"]) == (3, 0)
+        assert cells[window].after["half_messages"] >= 3  # the client repeats a slow send
+        assert cells[window].after["records"] == 0
     for window in ("W2", "W3", "B2", "B3", "B4"):
         assert cells[window].after["check_backs"] >= 3
         assert [one.applied["C2"] for one in cells[window].verdicts] == [1, 1, 1], window
-    assert cells["W3"].after["half_messages"] == 6
+    assert cells["W3"].after["half_messages"] >= 6
     assert cells["B5"].count(Outcome.LOSS) == cells["B5"].after["given_up"] == 3
     assert cells["B5"].after["check_backs"] == 3 * 15
     assert not [name for name in topics(endpoints(url).broker) if name.startswith("pillarbox_lab_")]
