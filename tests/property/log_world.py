@@ -37,6 +37,8 @@ class LogWorld(SqlWorld):
     """``moves``: how many of a round's kinds of faults are moves. A fifth of the transactions is of an application that
     has not heard of the log yet."""
 
+    lease = 2.0  # one relay claims all partitions, and has to keep them all
+
     def __init__(self, url: str, moves: int) -> None:
         super().__init__(url)
         self.more_faults = ("move",) * moves

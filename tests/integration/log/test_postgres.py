@@ -5,8 +5,9 @@ from collections.abc import Iterator
 
 import psycopg
 import pytest
-from sqlalchemy import make_url
+from sqlalchemy import create_engine, make_url
 
+from pillarbox import relay_for
 from pillarbox.errors import LogUnfit
 from pillarbox.ops.status import Monitor
 from pillarbox.store.connections.engines import relay_engine
@@ -151,6 +152,17 @@ def test_what_init_asks_of_the_administrator_is_all_that_it_takes(postgres_url: 
         world.add()
 
         assert world.drain(source="log") == [1]
+
+
+def test_an_engine_that_makes_its_own_connections_will_do(postgres_url: str) -> None:
+    engine = create_engine(postgres_url, creator=lambda: psycopg.connect(postgres_url.replace("+psycopg", "")))
+    with world_at(postgres_url, log=False) as world:
+        use_log(relay_engine(engine))
+        world.add()
+
+        relay_for(engine, world.broker).run(until_empty=True)
+
+        assert (world.arrived, world.count("outbox_range")) == ([1], 1)
 
 
 @pytest.mark.long

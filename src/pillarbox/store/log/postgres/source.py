@@ -11,7 +11,7 @@ from sqlalchemy import Connection, exc
 
 from ....errors import DatabaseBusy, InitBusy, LogUnfit
 from ...connections.failures import Fault, fault_of
-from ...connections.pooler import is_pooled
+from ...connections.pooler import settings_of
 from ...connections.raw import fetch, numbers
 from ...insert.alone import PREFIX
 from ...tables.naming import naming_of
@@ -53,7 +53,8 @@ class PostgresSource:
         """See Source.check."""
         if _version(connection) < 14:
             raise LogUnfit("Reading the log takes PostgreSQL 14 or newer.", fix="Stay with polling, or upgrade.")
-        if is_pooled(connection.connection.driver_connection):
+        driver: Any = connection.connection.driver_connection
+        if fetch(connection, "SELECT pg_backend_pid()")[0][0] != driver.info.backend_pid:
             raise LogUnfit(
                 "The URL leads to a pooler such as PgBouncer, and the log cannot be read through one.",
                 fix="Give the relay and `init` the server's own address; applications may keep the pooler.",
@@ -76,6 +77,8 @@ class PostgresSource:
         self.drop_slot(connection, slot)
         if not _is_published(connection, slot):
             _publish(connection, slot)
+            if settings := settings_of(connection):  # a connection of the application's making is in a transaction
+                connection.exec_driver_sql(f"COMMIT; BEGIN; {settings}")
         if fetch(connection, _SLOT, (slot,)):
             raise LogUnfit(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
         failover = ", failover => true" if _version(connection) >= 17 else ""
