@@ -23,7 +23,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m services", description=control.__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     for name, text in [
-        ("up", "fetch and start servers, all but rocketmq if none is named"),
+        ("up", "fetch and start servers, all but connect and rocketmq if none is named"),
         ("down", "stop them; the data stays"),
     ]:
         commands.add_parser(name, help=text).add_argument("names", nargs="*", metavar="SERVER")

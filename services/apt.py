@@ -36,6 +36,7 @@ class Package:
 
 
 JAVA = Package("openjdk-17-jre-headless", command="java")
+JDK = Package("openjdk-17-jdk-headless", command="javac")
 MAVEN = Package("maven", command="mvn")
 MMDEBSTRAP = Package("mmdebstrap", command="mmdebstrap")
 

@@ -30,7 +30,7 @@ class Outcome:
 
 
 def up(names: Collection[str] = (), tell: Callable[[Outcome], None] = lambda _outcome: None) -> list[Outcome]:
-    """Fetches and starts the named servers, or all, in parallel; a server that runs already is left alone.
+    """Fetches and starts the named servers, or the usual ones, in parallel; a server that runs already is left alone.
 
     `tell` hears of each as soon as it is known, from several threads.
 
@@ -38,6 +38,7 @@ def up(names: Collection[str] = (), tell: Callable[[Outcome], None] = lambda _ou
     installed if we are root; otherwise the outcome of the servers that need them says what root has to do.
     """
     place = Place.of_checkout()
+    names = {*names, *(other for name in names for other in ON_DEMAND.get(name, ()))}
     wanted = [server for server in _chosen(place, names) if names or server.name not in ON_DEMAND]
     with place.locked():
         ours = [server for server in wanted if not _given(server)]

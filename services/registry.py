@@ -1,5 +1,6 @@
 """The list of servers: a new one is a file beside this one and a line here."""
 
+from services.connect import Connect
 from services.kafka import Kafka
 from services.mosquitto import Mosquitto
 from services.mysql import mariadb, mariadb102, mysql9, mysql57
@@ -12,14 +13,15 @@ from services.rabbitmq import RabbitMQ, RabbitMQ4
 from services.rocketmq import RocketMQ
 from services.server import Server
 
-ON_DEMAND = frozenset({"rocketmq"})
-"""Started only when asked for by name."""
+ON_DEMAND = {"connect": ["kafka"], "rocketmq": []}
+"""Those that start only when they are named, each with the servers that it brings along."""
 
 
 def servers(place: Place) -> list[Server]:
     """All of them, the slowest to start first."""
     return [
         Kafka(place),
+        Connect(place),
         RabbitMQ(place),
         RabbitMQ4(place),
         mysql9(place),

@@ -430,6 +430,27 @@ class BadQuery(PillarboxError, code="PB-079"):
     fix = "Give one SELECT whose first column is an event id; :since is its only parameter."
 
 
+# Debezium ---------------------------------------------------------------------------------------------------------
+
+
+class ConnectUnavailable(PillarboxError, code="PB-112"):
+    """Kafka Connect does not answer."""
+
+    fix = "Check --connect: the URL of a worker's REST interface, such as http://connect:8083."
+
+
+class ConnectorFailed(PillarboxError, code="PB-113"):
+    """Kafka Connect refused the connector, or its task has failed."""
+
+    fix = "`pillarbox cdc check` names the usual causes; the worker's log has the rest."
+
+
+class NotForDebezium(PillarboxError, code="PB-114"):
+    """This takes a relay: Debezium sends each event at once, to one topic."""
+
+    fix = "Add one event for each topic, when it is due; or keep such events in a second outbox, with a relay."
+
+
 # The lab ----------------------------------------------------------------------------------------------------------
 
 

@@ -56,6 +56,7 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.BrokerUnavailable: ExitCode.UNAVAILABLE,
     errors.OutOfTime: ExitCode.UNAVAILABLE,
     errors.PrometheusUnavailable: ExitCode.UNAVAILABLE,
+    errors.ConnectUnavailable: ExitCode.UNAVAILABLE,
     errors.InitBusy: ExitCode.UNAVAILABLE,
     errors.PrunerElsewhere: ExitCode.UNAVAILABLE,
     errors.CannotListen: ExitCode.UNAVAILABLE,

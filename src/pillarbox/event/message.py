@@ -25,8 +25,11 @@ AGGREGATE_ID: Final = "aggregateId"
 OCCURRED_AT: Final = "occurredAt"
 CONTENT_TYPE: Final = "contentType"
 KEY: Final = "key"  # only where the broker has no place for a key of its own (RabbitMQ, NATS)
+PACKED: Final = "packedHeaders"  # only from Debezium without our transform: the user's headers as one JSON object
 
-RESERVED_HEADERS: Final = frozenset({ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY})
+RESERVED_HEADERS: Final = frozenset(
+    {ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY, PACKED}
+)
 
 _decode: Final = msgspec.json.Decoder().decode
 
@@ -91,7 +94,9 @@ def from_wire(
         occurred_at = datetime.fromisoformat(known.pop(OCCURRED_AT))
         if occurred_at.utcoffset() is None:
             raise ValueError("occurredAt has no zone")
-    except (KeyError, ValueError) as error:
+        if PACKED in known:
+            known |= msgspec.json.decode(known.pop(PACKED), type=dict[str, str])
+    except (KeyError, ValueError, msgspec.DecodeError) as error:
         raise CannotDecode(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
     content_type = known.pop(CONTENT_TYPE, JSON)
     aggregate_type, aggregate_id = known.pop(AGGREGATE_TYPE, None), known.pop(AGGREGATE_ID, None)

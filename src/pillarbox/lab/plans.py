@@ -26,7 +26,7 @@ _OTHER_SIDE: Final = {
 class Column:
     """``plans`` are by window, or by ``W3 on rabbitmq`` where it matters on which server. Missing: of the other side.
 
-    ``needs`` is the one broker that has what it takes.
+    ``needs`` is the one broker that has what it takes; ``needs_log``: it reads the database's log.
     """
 
     id: str
@@ -34,6 +34,7 @@ class Column:
     summary: str
     plans: Mapping[str, Plan]
     needs: str | None = None
+    needs_log: bool = False
 
     def plan(self, window: str, database: str, broker: str) -> Plan:
         """Where this window's fault is in this program on these servers, and what comes of it."""
@@ -42,6 +43,8 @@ class Column:
         plan = next((self.plans[key] for key in keys if key in self.plans), otherwise)
         if not isinstance(plan, Planned):
             return plan
+        if self.needs_log and database == "sqlite":
+            return NotRun(plan.expected, plan.why, "SQLite has no log to read; give --database.")
         if self.needs == "rocketmq" != broker:
             return NotRun(plan.expected, plan.why, _NO_ROCKETMQ)
         if self.needs not in (None, broker):

@@ -46,6 +46,8 @@ _WORDS: Final[Mapping[Lane, Mapping[str, str]]] = {
     },
     Lane.RELAY: {
         "relay.after-claim": "the claim is committed, nothing is sent",
+        "connector.sending": "the connector sends",
+        "connector.confirmed": "the broker has answered, no offset is stored",
         "relay.stored": "the log has stored what was sent",
         "relay.after-confirm": "the broker has answered, nothing is settled",
         "relay.after-settle": "settled and committed",

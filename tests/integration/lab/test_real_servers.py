@@ -86,7 +86,7 @@ def test_kafka_s_answers_are_lost_on_the_way(mysql_url: str) -> None:
         done = run_lab(options)
     as_expected(done)
     cells = {one.key.strategy: one for one in done.cells if one.ran}
-    assert set(cells) == {"S1", "S2", "S3", "S4", "S5"}
+    assert set(cells) == {"S1", "S2", "S3", "S4", "S5", "S6"}
     assert cells["S1"].settings["fault"] == "LoseAnswer"
     assert cells["S1"].count(Outcome.GHOST) == 3
 

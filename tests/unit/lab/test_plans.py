@@ -7,7 +7,7 @@ import pytest
 from pillarbox.lab.consumers import WAYS
 from pillarbox.lab.model import Impossible, LoseAnswer, NotRun, Outcome, Planned
 from pillarbox.lab.points import MEANINGS
-from pillarbox.lab.strategies import RUNNABLE, STRATEGIES
+from pillarbox.lab.strategies import STRATEGIES
 from pillarbox.lab.windows import WINDOWS
 
 SERVERS = list(itertools.product(("sqlite", "postgres", "mysql", "mariadb"), ("embedded", "kafka", "rabbitmq")))
@@ -15,7 +15,7 @@ SENDING = [one.id for one in WINDOWS if one.side == "sending"]
 CONSUMING = [one.id for one in WINDOWS if one.side == "consuming"]
 STRATEGY = {one.id: one for one in STRATEGIES}
 WAY = {one.id: one for one in WAYS}
-OUTBOX = ("S5",)
+OUTBOX = ("S5", "S6")
 
 EXPECTED = {
     ("W1", "S1"): {Outcome.GHOST},
@@ -102,14 +102,6 @@ def test_kafka_s_transaction_runs_on_kafka_alone_and_says_so_elsewhere() -> None
             assert "rabbitmq" in elsewhere.reason
         else:
             assert isinstance(elsewhere, Impossible)
-
-
-def test_what_has_no_program_is_never_planned() -> None:
-    for one in STRATEGIES:
-        if one.id not in RUNNABLE:
-            plans = [one.plan(window, *servers) for window in SENDING for servers in SERVERS]
-            assert not any(isinstance(plan, Planned) for plan in plans)
-            assert any(isinstance(plan, NotRun) for plan in plans)
 
 
 def test_a_window_of_the_other_side_is_no_cell() -> None:

@@ -41,7 +41,7 @@ def test_the_matrix_has_each_cell_that_is_asked_for_and_no_other() -> None:
         CellKey("W2", "S3"),
     ]
     everything = matrix(LabOptions())
-    assert len(everything) == 9 * 7 + 2 * 7
+    assert len(everything) == 9 * 8 + 2 * 7
     assert isinstance(everything[CellKey("W1", "S2")], Impossible)
     plan = everything[CellKey("W3", "S1")]
     assert isinstance(plan, Planned)

@@ -21,6 +21,9 @@ app = group("The fault lab: strike between database and broker, count what is le
 
 Windows = Annotated[list[str] | None, option("--window ID", "Only this window (W1, B2, …); may be given again.")]
 RocketMQ = Annotated[str | None, option("--rocketmq URL", "rocketmq://proxy:8081?broker=host:10911, for S7.")]
+Debezium = Annotated[
+    Path | None, option("--debezium DIR", "Kafka's libs/ and Debezium in plugins/, for S6d.", resolve_path=True)
+]
 Strategies = Annotated[
     list[str] | None,
     option("--strategy ID", "Only this way of sending (S1 …) or consuming (C0 …); may be given again."),
@@ -36,6 +39,7 @@ def run(
     database: LabDatabase = None,
     broker: LabBroker = None,
     rocketmq: RocketMQ = None,
+    debezium: Debezium = None,
     kafka_via: KafkaVia = None,
     rounds: Annotated[int, option("--rounds N", "Events of each cell.", min=1, max=1_000)] = 20,
     seed: Annotated[int, option("--seed N", "The same seed strikes in the same order.")] = 7,
@@ -69,6 +73,7 @@ def run(
         kafka_via,
         parallel,
         rocketmq=rocketmq,
+        debezium=debezium,
     )
     cells = _cells(options)
     check(folder)
@@ -125,6 +130,7 @@ def report(
 
 def _reach(options: LabOptions) -> None:
     """One attempt each. The lab itself has patience with a server that comes back; a mistyped port deserves none."""
+    from ...lab.matrix.connector_faults import check_home
     from ...lab.matrix.run import check_rocketmq
     from ..check_servers import check_broker, checked_database
 
@@ -134,6 +140,8 @@ def _reach(options: LabOptions) -> None:
         check_broker(options.broker)
     if options.rocketmq is not None:
         check_rocketmq(options.rocketmq)
+    if options.debezium is not None:
+        check_home(options.debezium)
 
 
 def _each(ids: list[str] | None) -> tuple[str, ...]:

@@ -10,17 +10,21 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ...errors import PillarboxError
+from ...errors import LogUnfit, PillarboxError
+from ...store.connections.engines import relay_engine
+from ...store.log.switching import use_log
 from ..clients import sender_settings
 from ..consumers import WAY
-from ..model import CellKey, CellResult, EventId, Facts, LoseAnswer, NotVisible, Planned, Row, Value, Verdict
+from ..model import CellKey, CellResult, EventId, Facts, LoseAnswer, NotRun, NotVisible, Planned, Row, Value, Verdict
 from ..plans import thrown_away
 from ..processes import Launcher
 from ..sandboxes import BrokerSandbox, broker_sandbox, database_sandbox
 from ..strategies import RUNNABLE
+from ..strategies.outbox import BY_DEBEZIUM, BY_LOG
 from ..verdict import judge
 from ..windows import window
 from .application_faults import break_applications
+from .connector_faults import break_connector
 from .consumer_faults import break_consumers, read_everything
 from .effects import effects_of, with_other_effects
 from .half_message_faults import break_half_messages
@@ -70,7 +74,7 @@ def run_cell(
             cell = RunningCell(
                 key, plan, alarms, options.seed, launcher, database, broker, cancelled, options.kafka_via
             )
-            cell.output = output
+            cell.output, cell.debezium = output, options.debezium
             try:
                 result, seen = _run(cell)
             except (PillarboxError, Cancelled) as error:  # the sandboxes have no part in it, and go as after success
@@ -80,6 +84,9 @@ def run_cell(
     if isinstance(failure, Cancelled):
         raise failure
     seconds = time.monotonic() - began
+    if isinstance(failure, LogUnfit):
+        reason = f"{failure.message} {failure.how_to_fix}"
+        return CellResult(key, NotRun(plan.expected, plan.why, reason), command=command), None
     if failure is not None:
         return CellResult(key, plan, command=command, seconds=seconds, trouble=failure.message), None
     return replace(result, command=command, seconds=seconds), seen
@@ -95,6 +102,8 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServersSeen]:
     trouble = None
     try:
         _send_and_consume(cell, consuming=consuming)
+    except LogUnfit:  # the server is not set up for this cell
+        raise
     except PillarboxError as error:
         log = cell.log.read_text(errors="replace")[-600:] if cell.log.exists() else ""
         trouble = f"{error.message} {f'Log: {log}' if log else ''}".strip()
@@ -127,7 +136,11 @@ def _send_and_consume(cell: RunningCell, *, consuming: bool) -> None:
     if consuming:
         break_consumers(cell, strategy)
         return
-    if cell.plan.fault.point.startswith("relay."):
+    if strategy == BY_LOG.id:
+        use_log(relay_engine(cell.database.shop_url))
+    if strategy == BY_DEBEZIUM.id:
+        break_connector(cell)
+    elif cell.plan.fault.point.startswith("relay."):
         break_relays(cell, strategy)
     elif RUNNABLE[strategy].needs_relay:
         relay = cell.relay()
@@ -187,7 +200,7 @@ def _settings(cell: RunningCell, seen: ServersSeen, *, consuming: bool) -> Mappi
     # What manages the naive programs' transactions: a session on the engine that the database was asked with.
     found["session.kind"] = "sqlalchemy.orm.Session"
     found |= {f"session.{name}": seen.servers["database"][name] for name in ("driver", "isolation_level", "autocommit")}
-    found |= _prefixed("sender", sender_settings(cell.broker.url, transactional=transactional))
+    found |= cell.connector or _prefixed("sender", sender_settings(cell.broker.url, transactional=transactional))
     if fault.point.startswith("relay."):
         found |= {"relay.lease_seconds": LEASE, "relay.broker_deadline_seconds": BROKER_DEADLINE}
     found |= _prefixed("database", seen.servers["database"]) | _prefixed("broker", seen.servers["broker"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import socket
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -13,11 +14,11 @@ from ... import __version__
 from ...event.destination import Destination
 from ...outbox import Outbox
 from ...policy.retry import RetryPolicy
-from ...ports import Outcome, Publisher, Unknown
+from ...ports import Outcome, Publisher, Reading, Unknown
 from ...publish.registry import make_publisher
 from ...relay import Relay, RelaySettings
 from ...store.connections.engines import relay_engine, sqlite_engine
-from ...store.relay.store import DatabaseStore
+from ...store.log.store import LogStore
 from ...wiring import new_relay_id
 from ..alarms import Alarm, plain_engine
 from ..clients import open_sender
@@ -47,7 +48,6 @@ def application(task: Task, lab: LabConnection) -> None:
         sender.check_back = partial(strategy.check_back, shop)
 
     def serve(given: Mapping[str, Any]) -> None:
-        assert strategy.program is not None
         alarm = Alarm(**given)
         with about(alarm.event_id):
             try:
@@ -67,16 +67,27 @@ def application(task: Task, lab: LabConnection) -> None:
 
 
 def relay(task: Task, lab: LabConnection) -> None:
-    """The product's relay, until it is told to end."""
+    """The product's relay, until it is told to end; or the ``command`` that takes its place."""
+    if "command" in task:
+        os.execvp(task["command"][0], task["command"])
     settings = RelaySettings(**task["settings"], poll_max=0.05, due_interval=0.1, probe_interval=0.2, retry=RETRY)
     publisher = make_publisher(task["broker_url"], deadline=settings.broker_deadline)
     if "relay.stored" in task["waits_at"]:
         _let_forget(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
-    store = DatabaseStore(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
-    working = Relay(store, publisher, settings)
+    kind = _CaughtUp if task["waits_at"] else LogStore
+    store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
+    working = Relay(store, publisher, settings, database_log=store)
     lab.when_told(working.stop)
     working.run()
+
+
+class _CaughtUp(LogStore):
+    """Reads the log to its end before each batch, so that a fault meets all events that wait, as with polling."""
+
+    def read(self, *asked: Any, **named: Any) -> Reading:
+        self.is_drained()
+        return super().read(*asked, **named)
 
 
 def _let_forget(publisher: Publisher) -> None:

@@ -17,10 +17,11 @@ from ...masking import mask_whole_url
 from ...wiring import dialect_name
 from ..clients import broker_name, client_module
 from ..consumers import WAYS
-from ..model import CellKey, CellResult, NotRun, Plan, Planned, Run, RunFacts, Value
+from ..model import CellKey, CellResult, LoseAnswer, NotRun, Plan, Planned, Run, RunFacts, Value
 from ..processes import Launcher, modules_for
 from ..sandboxes import refuse_foreign, remove_leftovers
 from ..strategies import STRATEGIES
+from ..strategies.outbox import BY_DEBEZIUM
 from ..versions import versions
 from ..windows import WINDOWS
 from .cell import ServersSeen, run_cell
@@ -98,7 +99,19 @@ def matrix(options: LabOptions) -> dict[CellKey, Plan]:
             if options.wants(one.id, column.id):
                 broker = broker_name(options.broker_for(column.id))
                 found[CellKey(one.id, column.id)] = column.plan(one.id, database, broker)
-    return found
+    return {
+        key: _for_debezium(plan, options) if key.strategy == BY_DEBEZIUM.id else plan for key, plan in found.items()
+    }
+
+
+def _for_debezium(plan: Plan, options: LabOptions) -> Plan:
+    if not isinstance(plan, Planned):
+        return plan
+    if options.debezium is None or broker_name(options.broker) != "kafka":
+        return NotRun(plan.expected, plan.why, "Debezium needs Kafka as the broker, and --debezium.")
+    if isinstance(plan.fault, LoseAnswer) and plan.fault.server == "broker" and options.kafka_via is None:
+        return NotRun(plan.expected, plan.why, "A connector's answers can only be lost on the way; give --kafka-via.")
+    return plan
 
 
 def command_of(options: LabOptions, key: CellKey | None = None) -> str:
@@ -112,6 +125,7 @@ def command_of(options: LabOptions, key: CellKey | None = None) -> str:
         ("--database", options.database),
         ("--broker", options.broker),
         ("--rocketmq", options.rocketmq),
+        ("--debezium", options.debezium and str(options.debezium)),
         ("--kafka-via", options.kafka_via),
     ):
         if url is not None:

@@ -44,7 +44,7 @@ class RunningCell:
     """``names`` has the consumers' full names by the ways' ids.
 
     ``hit`` are the events that a fault has met; those ``apart`` only opened a connection, and are not the cell's.
-    ``output`` is where consumers send events of their own.
+    ``output`` is where consumers send events of their own. ``connector``: what the report says of Debezium.
     """
 
     key: CellKey
@@ -61,6 +61,8 @@ class RunningCell:
     hit: set[EventId] = field(default_factory=set)
     apart: set[EventId] = field(default_factory=set)
     output: BrokerSandbox | None = None
+    debezium: Path | None = None
+    connector: dict[str, object] = field(default_factory=dict)
 
     def check(self) -> None:
         """Raise Cancelled when the run is being ended."""
@@ -96,6 +98,10 @@ class RunningCell:
             "settings": {"lease": lease, "broker_deadline": deadline, "batch": 500},
         }
         return self._start("relay", task, waits_at)
+
+    def worker(self, command: Sequence[str]) -> Process:
+        """A worker of Kafka Connect, in the relay's lane. It tells of no points, and ends only by a signal."""
+        return self._start("relay", {"command": list(command)}, ())
 
     def consumer(
         self,

@@ -30,7 +30,7 @@ class LabOptions:
     The same ``seed`` makes the same sequence of faults. ``out`` is the directory into which finished cells are written.
     ``kafka_via`` (``advertised=real`` of every broker, see :mod:`pillarbox.lab.kafka.via`) puts the lab's proxies
     before Kafka: only so can its answers be lost on the way. ``parallel`` cells run at a time. ``rocketmq`` is the
-    broker of half messages, beside that of all other cells.
+    broker of half messages, beside that of all other cells. ``debezium`` is a folder to start Kafka Connect from.
 
     Raises ConfigError (PB-001) for what cannot be run.
 
@@ -48,6 +48,7 @@ class LabOptions:
     kafka_via: str | None = None
     parallel: int = 2
     rocketmq: str | None = None
+    debezium: Path | None = None
 
     def __post_init__(self) -> None:
         _refuse_unknown("window", self.windows, [one.id for one in WINDOWS])

@@ -46,8 +46,9 @@ _PLANS: Final = {
     "S5 B3": "两个中继都会发送，因为前一个无从得知；只有后一个的结算算数。",
     "S6 W1": "日志里只有已提交的内容。",
     "S6 W2": "已提交的内容就在日志里，无论谁死了。",
-    "S6 W3": "连接器从上次记下的位置继续，把之后已经发过的再发一遍。",
-    "S6 B3": "连接器不对行持有租约；由 Kafka Connect 保证只有一个任务在运行。",
+    "S6d W3": "它的生产者是幂等的，而且从不放弃：代理认得出重发的消息，将其丢弃。",
+    "S6d W3r": "下一个工作进程从上次保存的位点继续，把之后已经发过的全部再发一遍。",
+    "S6d B3": "另一个工作进程从上次保存的位点接手任务；前一个醒来后，没有什么能阻止它继续运行。",
     "C0 W4": "已经执行却没有应答，于是再次投递，又执行一遍。",
     "C0 W4r": "两次投递都执行了，没有什么能表明它们是同一个事件。",
     "C1 W4": "再次投递时，一查就查到先前已提交的结果。",
@@ -76,7 +77,11 @@ _REASONS: Final = {
     "SQLite is a file that the process itself writes: there is no answer that could be lost on the way.": (
         "SQLite 是进程自己直接写入的文件，没有会在途中丢失的答复。"
     ),
-    "This release has no relay that reads the database's log.": "本版本没有读取数据库日志的中继。",
+    "SQLite has no log to read; give --database.": "SQLite 没有可读的日志；请给出 --database。",
+    "Debezium needs Kafka as the broker, and --debezium.": "Debezium 需要以 Kafka 为代理，并给出 --debezium。",
+    "A connector's answers can only be lost on the way; give --kafka-via.": (
+        "给连接器的答复只能在途中丢失；请给出 --kafka-via。"
+    ),
     "Only Kafka has such a transaction; this run is on embedded.": "只有 Kafka 有这种事务；本次运行用的是内嵌日志。",
     "Only Kafka has such a transaction; this run is on rabbitmq.": "只有 Kafka 有这种事务；本次运行用的是 RabbitMQ。",
     "Only RocketMQ has half messages; give --rocketmq.": "只有 RocketMQ 有半消息；请给出 --rocketmq。",
@@ -86,6 +91,8 @@ _REASONS: Final = {
 }
 
 _TIMELINES: Final = {
+    "the connector sends": "连接器正在发送",
+    "the broker has answered, no offset is stored": "代理已答复，位点尚未保存",
     "INSERT done, in an open transaction": "INSERT 已执行，事务尚未提交",
     "the broker has confirmed, the transaction is open": "代理已确认，事务尚未提交",
     "COMMIT has returned": "COMMIT 已返回",
@@ -140,7 +147,9 @@ _STRUCK: Final = {
 
 _WAYS: Final = {one.id: one for one in (*STRATEGIES, *WAYS)}
 SAID: Final[Mapping[str, str]] = MappingProxyType(
-    {_WAYS[key[:2]].plans[key[3:]].why: said for key, said in _PLANS.items()} | _REASONS | _TIMELINES
+    {_WAYS[key.split()[0]].plans[key.partition(" ")[2]].why: said for key, said in _PLANS.items()}
+    | _REASONS
+    | _TIMELINES
 )
 """Sentences that are always the same."""
 

@@ -41,6 +41,9 @@ class Postgres:
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :name AND pid <> pg_backend_pid()"
         )
         connection.execute(text(others), {"name": name})
+        if (connection.dialect.server_version_info or (0,)) >= (14,):  # FORCE does not wait for readers of the log
+            readers = "SELECT pg_terminate_backend(active_pid, 10000) FROM pg_replication_slots WHERE database = :name"
+            connection.execute(text(readers), {"name": name})
         force = " WITH (FORCE)" if (connection.dialect.server_version_info or (0,)) >= (13,) else ""
         connection.exec_driver_sql(f'DROP DATABASE IF EXISTS "{name}"{force}')
 

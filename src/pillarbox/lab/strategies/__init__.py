@@ -6,11 +6,11 @@ from typing import Final
 
 from .direct import DIRECT
 from .half_message import HALF_MESSAGE
-from .outbox import BY_CAPTURE, BY_POLLING
+from .outbox import BY_DEBEZIUM, BY_LOG, BY_POLLING
 from .strategy import Strategy
 
-STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_CAPTURE, HALF_MESSAGE)
+STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_LOG, BY_DEBEZIUM, HALF_MESSAGE)
 """In the order of the matrix's columns."""
 
-RUNNABLE: Final[dict[str, Strategy]] = {one.id: one for one in STRATEGIES if one.program is not None}
-"""By id; what is listed and has no program is not among them."""
+RUNNABLE: Final[dict[str, Strategy]] = {one.id: one for one in STRATEGIES}
+"""By id."""

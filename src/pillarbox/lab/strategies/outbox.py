@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from ..alarms import Alarm, lab_alarm
 from ..faults import reach
-from ..model import Fail, Freeze, Impossible, Kill, LoseAnswer, NotRun, Outcome
+from ..model import Fail, Freeze, Kill, LoseAnswer, Outcome, Plan
 from ..plans import planned
 from .strategy import ONE_COMMIT, Shop, Strategy
 
@@ -67,30 +67,48 @@ BY_POLLING: Final = Strategy(
 )
 
 
-def _not_run(*expected: Outcome, why: str) -> NotRun:
-    reason = "This release has no relay that reads the database's log."
-    return NotRun(frozenset(expected or {Outcome.NOTHING}), why, reason)
+_ONLY_COMMITTED: Final = "The log has only what was committed."
+_ALL_COMMITTED: Final = "What is committed is in the log, whoever is dead."
+_FROM_THE_LOG: Final[dict[str, Plan]] = {
+    "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
+    "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
+    "B1": planned(Kill("s5.added"), why=_ONLY_COMMITTED),
+    "B2": planned(LoseAnswer("outbox.before-commit", "database"), why=_ALL_COMMITTED),
+    "B4": ONE_COMMIT,
+}
 
-
-_ONLY_COMMITTED: Final = _not_run(why="The log has only what was committed.")
-_ALL_COMMITTED: Final = _not_run(why="What is committed is in the log, whoever is dead.")
-_TWICE: Final = _not_run(
-    Outcome.DUPLICATE, why="The connector goes on from where it noted last, and sends again what it had sent since."
+BY_LOG: Final = Strategy(
+    id="S6",
+    name="outbox from the log",
+    summary="INSERT alarm and event, COMMIT; a relay reads the database's log and sends.",
+    program=_with_outbox,
+    needs_relay=True,
+    needs_log=True,
+    plans={**BY_POLLING.plans, **_FROM_THE_LOG},
 )
 
-BY_CAPTURE: Final = Strategy(
-    id="S6",
-    name="outbox by change data capture",
-    summary="INSERT alarm and event, COMMIT; a connector reads the database's log and sends.",
+BY_DEBEZIUM: Final = Strategy(
+    id="S6d",
+    name="outbox by Debezium",
+    summary="INSERT alarm and event, COMMIT; a connector on Kafka Connect reads the log and sends.",
+    program=_with_outbox,
     needs_relay=True,
+    needs_log=True,
     plans={
-        "W1": _ONLY_COMMITTED,
-        "B1": _ONLY_COMMITTED,
-        "W2": _ALL_COMMITTED,
-        "B2": _ALL_COMMITTED,
-        "W3": _TWICE,
-        "W3r": _TWICE,
-        "B3": Impossible("A connector holds no lease on rows; Kafka Connect sees to it that one task runs."),
-        "B4": ONE_COMMIT,
+        **_FROM_THE_LOG,
+        "W3": planned(
+            LoseAnswer("connector.sending", "broker"),
+            why="Its producer is idempotent and never gives up: the broker knows the repetition and drops it.",
+        ),
+        "W3r": planned(
+            Kill("connector.confirmed"),
+            Outcome.DUPLICATE,
+            why="The next worker goes on from the last stored offset, and sends again all that was sent since.",
+        ),
+        "B3": planned(
+            Freeze("connector.confirmed"),
+            Outcome.DUPLICATE,
+            why="Another worker takes the task from the last stored offset; nothing fences the first when it wakes.",
+        ),
     },
 )

@@ -42,13 +42,12 @@ class Shop:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strategy(Column):
     """``program`` serves one request: keep the alarm and see to it that others are told. Its errors end the request.
-    None: not part of this release.
 
     ``transactional``: its client begins and commits transactions of the broker. ``check_back`` answers the broker
     whether an event, so many seconds old, has happened; None: ask again.
     """
 
-    program: Callable[[Shop, Alarm], None] | None = None
+    program: Callable[[Shop, Alarm], None]
     needs_relay: bool = False
     transactional: bool = False
     check_back: Callable[[Shop, str, float], bool | None] | None = None

@@ -55,7 +55,7 @@ def in_trouble(facts: Facts) -> Iterator[Finding]:
 
 def missing(facts: Facts) -> Iterator[Finding]:
     """Nobody is registered, or those that are have fallen silent, or they leave partitions to nobody."""
-    if facts.unread.keys() & {"relays", "partitions"} or facts.locks:
+    if facts.unread.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
         return
     living = _living(facts)
     late = [one for one in facts.partitions if facts.age(one.oldest) > SILENT]

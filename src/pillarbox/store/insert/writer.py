@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from ...errors import NotForDebezium
 from ..tables import modes
 from .alone import make_ready
 from .insert import Executor, Row, insert_with
@@ -38,6 +39,8 @@ class Writer:
         A transaction that has an event alone goes on that way: a ready row behind it could be sent first. The way back
         waits for its end. ``ask`` runs the questions, if another executor is to.
         """
+        if self._dialect != "sqlite" and any(row.later or row.more_destinations for row in rows):
+            self._check_for_relay(ask or execute)
         if before in modes.ALONE or not rows or rows[0].later is not None or self._dialect == "sqlite":
             insert_with(execute, self._dialect, rows, before)
             return before
@@ -50,6 +53,11 @@ class Writer:
         else:
             make_ready(execute, rows)
         return modes.POLLING
+
+    def _check_for_relay(self, execute: Executor) -> None:
+        self._mode(execute)
+        if self._known[0] == modes.CDC:
+            raise NotForDebezium("Debezium sends this outbox: it knows neither available_at nor several destinations.")
 
     def _mode(self, execute: Executor) -> str:
         mode, until = self._known

@@ -6,6 +6,7 @@ from sqlalchemy import Connection, Engine
 
 from ...ports.facts import LogFacts
 from ..connections.transactions import Transactions
+from ..tables import modes
 from ..tables.catalog import has_table
 from . import state
 from .sources import retained, source_of
@@ -13,6 +14,8 @@ from .sources import retained, source_of
 
 def stored(connection: Connection) -> LogFacts | None:
     """What the tables say, which takes no further rights; None for an outbox that polls."""
+    if state.mode_of(connection) == modes.CDC:  # the position is Connect's: `pillarbox cdc check` asks there
+        return None
     found = state.load(connection) if has_table(connection, "outbox_log") else None
     if found is None:
         return None

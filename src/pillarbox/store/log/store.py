@@ -166,6 +166,8 @@ class LogStore(DatabaseStore):
 
     def _is_by_log(self, connection: Connection) -> bool:
         mode = mode_of(connection)
+        if mode == modes.CDC:
+            raise WrongSource("Debezium sends this outbox.", fix="Stop this relay, or run `pillarbox cdc remove`.")
         if mode not in _ACCEPTS[self._source]:
             wanted = modes.POLLING if self._source == "auto" else self._source
             raise WrongSource(

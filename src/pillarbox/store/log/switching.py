@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from ... import faultpoints
-from ...errors import ConfigError, DatabaseBusy, InitBusy, LogUnfit
+from ...errors import ConfigError, DatabaseBusy, InitBusy, LogUnfit, WrongSource
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import look_at
@@ -58,6 +58,12 @@ def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
         return switch.to_polling()
 
 
+def use_connector(engine: Engine, name: str) -> None:
+    """Leave the outbox to the Debezium connector of this name, which runs already; see :mod:`.capture`."""
+    with _switch(engine, 0.0) as switch:
+        switch.to_connector(name)
+
+
 @contextmanager
 def _switch(engine: Engine, deadline: float) -> Iterator[_Switch]:
     try:
@@ -79,6 +85,8 @@ class _Switch:
     def to_log(self, mode: str) -> list[str]:
         self._read(self._source.check)
         before, stored = self._write(self._claim)
+        if before == modes.CDC:
+            raise WrongSource("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
         if before not in modes.BY_LOG:
             position = self._first_position(stored)
             self._step(lambda c: _begin(c, mode, Mark(position, state.highest_id(c))))
@@ -97,7 +105,7 @@ class _Switch:
     def to_polling(self) -> list[str]:
         before, stored = self._write(self._claim)
         queued, said = 0, []
-        if before in modes.BY_LOG:
+        if before in (*modes.BY_LOG, modes.CDC):
             self._step(lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE one = 1"))
             time.sleep(modes.TRUSTED_FOR * 1.1)
             self._await_writers()
@@ -108,6 +116,18 @@ class _Switch:
         self._read(lambda connection: self._source.remove(connection, stored.slot))
         self._step(_forget)
         return [*said, f"Queued {queued:,} unsent events from the table; relays poll from now on."]
+
+    def to_connector(self, name: str) -> None:
+        def begin(connection: Connection) -> None:
+            connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, read_to = ''", (name,))
+            _set_mode(connection, modes.CDC)
+
+        before, stored = self._write(self._claim)
+        if before in modes.BY_LOG:
+            raise InitBusy("Another `pillarbox init --source …` has taken over.")
+        if before != modes.CDC:
+            self._read(lambda connection: self._source.remove(connection, stored.slot))  # of a run that was killed
+            self._step(begin)
 
     def _claim(self, connection: Connection) -> tuple[str, state.State]:
         """The slot's name is written before the slot is made: none is ever left that nobody knows of."""

@@ -13,16 +13,19 @@ LOG: Final = "log"
 MESSAGE: Final = "message"
 """PostgreSQL: ``add`` writes into the log and into no table."""
 
+CDC: Final = "cdc"
+"""``add`` writes the event alone; Debezium reads the log, and no relay sends."""
+
 LEAVING: Final = "leaving"
 """On the way back to polling: ``add`` writes ready rows again, and the log is still read."""
 
-ALONE: Final = frozenset({LOG, MESSAGE})
+ALONE: Final = frozenset({LOG, MESSAGE, CDC})
 """Modes in which an event gets no ready row."""
 
-BY_LOG: Final = ALONE | {LEAVING}
-"""Modes in which the log is read."""
+BY_LOG: Final = frozenset({LOG, MESSAGE, LEAVING})
+"""Modes in which a relay reads the log."""
 
-KNOWN: Final = BY_LOG | {POLLING}
+KNOWN: Final = BY_LOG | {POLLING, CDC}
 
 TRUSTED_FOR: Final = 5.0
 """Seconds for which a writer may go on writing events alone without asking again. The way back waits for so long."""

@@ -1,0 +1,88 @@
+"""A Kafka Connect worker with Debezium and our transform, on our Kafka. It starts only when it is named.
+
+The worker is one version behind the brokers: Debezium 3.6 uses a class that kafka-clients 4.4.0 has moved.
+"""
+
+import hashlib
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from pillarbox.cdc import connect, plugin
+from pillarbox.cdc.worker import LocalWorker
+from services import apt, maven
+from services.apt import Package
+from services.cache import kept
+from services.kafka import Kafka
+from services.place import Place, user_for
+from services.process import Process
+
+VERSIONS = {"connect": "4.3.1", "debezium": "3.6.1.Final"}
+WORKER = [f"org.apache.kafka:connect-runtime:{VERSIONS['connect']}", "org.slf4j:slf4j-simple:1.7.36"]
+DEBEZIUM = [f"io.debezium:debezium-connector-{one}:{VERSIONS['debezium']}" for one in ("mysql", "postgres", "mariadb")]
+VARIABLE = "PILLARBOX_TEST_CONNECT"
+PORT = 58
+# Unlike the brokers it is measured: it gets the optimising compiler, and a heap that a tuned queue does not crowd.
+JVM = ["-Xms2g", "-Xmx2g", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.showDateTime=true"]
+PROPERTIES = {"offset.flush.interval.ms": 2000}  # tests wait for it; by default a minute
+
+
+@dataclass(frozen=True, slots=True)
+class Connect:
+    """`kafka` is the brokers' URL, where they are neither the environment's nor this checkout's."""
+
+    place: Place
+    kafka: str = ""
+    name: str = "connect"
+    needs: Sequence[Package] = (apt.JDK, apt.MAVEN)
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.place.port(PORT)}"
+
+    @property
+    def process(self) -> Process:
+        return Process.at(self.place, self.name)
+
+    def settings(self) -> Mapping[str, str]:
+        return {VARIABLE: self.url, f"{VARIABLE}_HOME": str(self._home())}
+
+    def parts(self) -> Mapping[str, Process]:
+        return {self.name: self.process}
+
+    def fetch(self) -> None:
+        self.home()
+
+    def running(self) -> bool:
+        return self.process.pid() is not None
+
+    def start(self) -> None:
+        kafka = self.kafka or {**Kafka(self.place).settings(), **os.environ}["PILLARBOX_TEST_KAFKA"]
+        port = self.place.port(PORT)
+        worker = LocalWorker(self.home(), kafka.removeprefix("kafka://"), f"connect{port}", port)
+        if not self.running():
+            command = worker.command(self.place.path("data") / "connect.properties", JVM, PROPERTIES)
+            self.process.spawn(command, user=user_for("nobody"))
+        self.process.wait(connect.Connect(self.url).is_ready, seconds=180)
+
+    def start_part(self, part: str) -> None:
+        self.start()
+
+    def end(self) -> None:
+        self.process.end()
+
+    def home(self) -> Path:
+        """With `libs` and `plugins`, as `pillarbox lab run --debezium` takes it."""
+
+        def make(new: Path) -> None:
+            (new / "libs").symlink_to(maven.jars(self.place, f"connect-{VERSIONS['connect']}", *WORKER))
+            plugin.build(new / "libs", new / "plugins")
+            debezium = maven.jars(self.place, f"debezium-connectors-{VERSIONS['debezium']}", *DEBEZIUM)
+            (new / "plugins" / "debezium").symlink_to(debezium)
+
+        return kept(self._home(), make)
+
+    def _home(self) -> Path:
+        digest = hashlib.sha256(plugin.SOURCE.read_bytes() + repr(VERSIONS).encode()).hexdigest()[:12]
+        return self.place.cache / f"connect-home-{digest}"

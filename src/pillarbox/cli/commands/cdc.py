@@ -1,0 +1,155 @@
+"""`pillarbox cdc …`: Debezium on Kafka Connect sends the outbox, in place of a relay."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..command import ONE_OUTBOX, Given, Result, command, group
+from ..exit_codes import ExitCode
+from ..options import option, positive_seconds
+from ..output import counted, printable, table
+
+if TYPE_CHECKING:
+    from ...cdc.capture import Capture
+    from ...cdc.settings import Choices
+
+app = group("Change data capture: let Debezium on Kafka Connect send the events, in place of a relay.")
+
+ConnectUrl = Annotated[str, option("--connect URL", "Kafka Connect's REST interface, e.g. http://connect:8083.")]
+Name = Annotated[str | None, option("--name NAME", "Of connector and slot (default: made of the database's name).")]
+Untuned = Annotated[bool, option("--untuned", "Keep Debezium's own poll interval, batch and queue sizes.")]
+NoPlugin = Annotated[bool, option("--no-plugin", "For workers without our transform: headers differ in form.")]
+Overrides = Annotated[list[str] | None, option("--set KEY=VALUE", "A setting of the connector; may be given again.")]
+
+
+@app.command("plugin")
+@command()
+def build_plugin(
+    given: Given,
+    libs: Annotated[Path, option("--libs DIR", "Kafka's jars, e.g. /opt/kafka/libs.")],
+    out: Annotated[Path, option("--out DIR", "A folder of the workers' plugin.path.")],
+) -> Result:
+    """Compile the transform that makes Debezium's headers those of the relay; needs a JDK."""
+    from ...cdc.plugin import build
+
+    jar = build(libs, out)
+    return Result({"jar": jar}, lambda: f"Wrote {jar}; workers load it when they start.")
+
+
+@app.command("config")
+@command(*ONE_OUTBOX, "broker")
+def print_config(
+    given: Given, name: Name = None, untuned: Untuned = False, no_plugin: NoPlugin = False, overrides: Overrides = None
+) -> Result:
+    """Print the connector's settings as Kafka Connect takes them, secrets masked; changes nothing."""
+    from ...cdc.capture import identify
+    from ...cdc.settings import connector_settings, masked
+    from ...wiring import broker_url, open_checked_engine
+
+    choices, config = _choices(untuned, no_plugin, overrides), given.settings()
+    with open_checked_engine(config) as engine, engine.connect() as connection:
+        events, name = identify(connection, name)
+    found = {"name": name, "config": masked(connector_settings(name, events, engine.url, broker_url(config), choices))}
+    return Result(found, lambda: json.dumps(found, indent=2))
+
+
+@app.command("register")
+@command(*ONE_OUTBOX, "broker")
+def register(
+    given: Given,
+    connect: ConnectUrl,
+    name: Name = None,
+    untuned: Untuned = False,
+    no_plugin: NoPlugin = False,
+    overrides: Overrides = None,
+    snapshot: Annotated[bool, option("--snapshot", "Give up the position; send all that has no receipt.")] = False,
+) -> Result:
+    """Start or restart the connector and hand the outbox over to it: relays stand by, `add` writes the event alone."""
+    from ...wiring import broker_url
+
+    choices = _choices(untuned, no_plugin, overrides)
+    with _capture(given, connect, name) as capture:
+        capture.register(broker_url(given.settings()), choices, snapshot=snapshot)
+    said = f"The connector {capture.name} runs; running applications follow within a minute."
+    return Result({"name": capture.name}, lambda: said)
+
+
+@app.command("status")
+@command(*ONE_OUTBOX)
+def status(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
+    """Show the connector's state, its offset, and how much of the log it still needs."""
+    with _capture(given, connect, name) as capture:
+        found = capture.status()
+    state = found.state
+    rows = {
+        "connector": found.name,
+        "state": f"{state.connector}, task {state.task or 'missing'}, on {state.worker}" if state else "not registered",
+        "outbox mode": found.mode,
+        "offset": found.offset and json.dumps(found.offset),
+        "bytes of log needed": found.log.lost or found.log.behind,
+        "ids not settled": found.unsettled,
+    }
+    return Result(asdict(found), lambda: table((), rows.items()))
+
+
+@app.command("check")
+@command(*ONE_OUTBOX)
+def check(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
+    """Ask Connect and the database what is wrong, and say what to do. Exit 1 if events do not flow, 7 for warnings."""
+    from ...cdc.checks import problems
+
+    with _capture(given, connect, name) as capture:
+        found = problems(capture.status())
+    lines = [f"{one.cause}: {printable(one.message)}\n  fix: {one.fix}" for one in found]
+    code = ExitCode.OK if not found else ExitCode.FAILED if found[0].fatal else ExitCode.WARNED
+    return Result({"problems": [asdict(one) for one in found]}, lambda: "\n".join(lines) or "No problems found.", code)
+
+
+@app.command("settle")
+@command(*ONE_OUTBOX)
+def settle(
+    given: Given,
+    connect: ConnectUrl,
+    timeout: Annotated[float, option("--timeout SECONDS", "For it to catch up.", callback=positive_seconds)] = 180,
+) -> Result:
+    """Wait until Kafka has all events committed so far, and write their receipts: only then can they be pruned."""
+    with _capture(given, connect) as capture:
+        settled = capture.settle(timeout)
+    return Result({"settled": settled}, lambda: f"Settled {counted(settled, 'event')}.")
+
+
+@app.command("remove")
+@command(*ONE_OUTBOX)
+def remove(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
+    """Delete the connector with its offset and slot, and go back to polling. What is not settled is sent again."""
+    with _capture(given, connect, name) as capture:
+        done = capture.remove()
+    return Result({"done": done}, lambda: "\n".join(done))
+
+
+@contextmanager
+def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Capture]:
+    from ...cdc.capture import Capture
+    from ...cdc.connect import Connect
+    from ...store.connections.engines import Timeouts
+    from ...wiring import open_checked_engine
+
+    connect = Connect(url)
+    with open_checked_engine(given.settings(), timeouts=Timeouts(lock=1)) as engine:  # writers may queue behind it
+        yield Capture(engine, connect, name)
+
+
+def _choices(untuned: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:
+    from ...cdc.settings import Choices
+
+    pairs = [one.partition("=") for one in overrides or ()]
+    if not all(key and equals for key, equals, _ in pairs):
+        raise typer.BadParameter("write KEY=VALUE", param_hint="--set")
+    return Choices(not untuned, not no_plugin, {key: value for key, _, value in pairs})

@@ -1,0 +1,53 @@
+"""Debezium's records and offsets, and what is made of a connector's state."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from pillarbox.cdc.checks import Status, problems
+from pillarbox.cdc.connect import State
+from pillarbox.cdc.settings import RECORDS
+from pillarbox.errors import CannotDecode
+from pillarbox.event.message import ID, PACKED, from_wire, to_headers
+from pillarbox.store.log.capture import LogKept, position_of
+from pillarbox.testing.conformance.consumer_world import a_message
+
+WELL = Status("shop", "cdc", State("RUNNING", "RUNNING"), None, LogKept(), 0, {}, False, "")
+PLAIN = a_message("orders")
+
+
+def test_the_router_is_told_the_relays_headers_in_the_relays_order() -> None:
+    placed = RECORDS["transforms.outbox.table.fields.additional.placement"].split(",")
+    assert [ID, *(one.split(":")[2] for one in placed)] == [*dict(to_headers(PLAIN)), PACKED]
+
+
+def test_consumers_unpack_the_headers_that_a_stock_router_leaves_in_one() -> None:
+    found = from_wire([*to_headers(PLAIN), (PACKED, '{"a":"☃"}')], PLAIN.payload, source="orders", key=PLAIN.key)
+    assert found == PLAIN._replace(headers='{"a":"☃"}')
+
+
+@pytest.mark.parametrize("packed", ["{", "[]", '{"a":1}'])
+def test_packed_headers_that_are_no_object_of_strings_cannot_be_decoded(packed: str) -> None:
+    with pytest.raises(CannotDecode):
+        from_wire([*to_headers(PLAIN), (PACKED, packed)], b"", source="orders", key=None)
+
+
+def test_an_offset_within_a_snapshot_or_a_transaction_proves_nothing_of_them() -> None:
+    assert position_of({"file": "binlog.000002", "pos": 4, "snapshot": "INITIAL"}) is None
+    assert position_of({"lsn": 9, "lsn_proc": 9, "lsn_commit": 5}) == 5
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, []),
+        ({"state": State("RUNNING")}, [("not-running", True)]),
+        ({"log": LogKept("invalidated")}, [("position-lost", True)]),
+        ({"log": LogKept(behind=2**31, read=False)}, [("far-behind", False), ("not-reading", False)]),
+        ({"mode": "polling", "needs_relay": True}, [("two-senders", True), ("needs-relay", False)]),
+        ({"unfit": "binlog_format is MIXED"}, [("server-unfit", True)]),
+    ],
+)
+def test_a_connector_that_connect_calls_running_may_not_be_well(changes: dict[str, Any], expected: object) -> None:
+    assert [(one.cause, one.fatal) for one in problems(replace(WELL, **changes))] == expected
