@@ -17,7 +17,6 @@ from bench.commands import (
     alternatives,
     beside,
     consume,
-    debezium,
     drain,
     figures,
     history,
@@ -30,6 +29,7 @@ from bench.commands import (
     publish,
     record,
     relays,
+    sources,
     steady,
     traces,
     write,
@@ -38,7 +38,7 @@ from bench.servers import NoServer
 
 COMMANDS = (
     drain,
-    debezium,
+    sources,
     latency,
     idle,
     add,

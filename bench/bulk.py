@@ -1,6 +1,6 @@
 """Millions of events by the server itself: some sent long ago (history), the others committed and waiting.
 
-On MySQL the filling session writes no binary log: a history of ten million events would fill the disk twice.
+On MySQL the filling session writes no binary log unless that is to be read: ten million events would fill the disk.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class Bulk:
     """``sent`` events with receipts, and ``pending`` ones behind them, for one destination.
 
     ``shown`` False leaves the work rows of the pending ones out, for :func:`show` to add them all at one moment.
+    ``alone``: as `add` writes them for the log. A transaction has ``chunk`` events; ids begin behind ``after``.
     """
 
     sent: int
@@ -41,6 +42,9 @@ class Bulk:
     payload_bytes: int = 300
     keys: int = AGGREGATES
     shown: bool = True
+    alone: bool = False
+    chunk: int = CHUNK
+    after: int = 0
 
 
 def bulk(url: str, wanted: Bulk) -> None:
@@ -81,9 +85,9 @@ class Filler:
     def fill(self) -> None:
         """Keys, events, receipts or work rows, then statistics."""
         self._prepare()
-        total = self._wanted.sent + self._wanted.pending
-        for start in range(1, total + 1, CHUNK):
-            self._chunk(start, min(start + CHUNK - 1, total))
+        total = self._wanted.after + self._wanted.sent + self._wanted.pending
+        for start in range(self._wanted.after + 1, total + 1, self._wanted.chunk):
+            self._chunk(start, min(start + self._wanted.chunk - 1, total))
         if self._dialect == "postgresql":
             self._do(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {total + 1})")
         for table in TABLES:
@@ -108,17 +112,20 @@ class Filler:
             self._do("CREATE TABLE bench_number (n INTEGER PRIMARY KEY)")
             self._connection.execute(text("INSERT INTO bench_number VALUES (:n)"), [{"n": n} for n in range(1000)])
         self._connection.commit()
+        if self._dialect == "mysql" and self._wanted.alone:
+            self._do("SET SESSION sql_log_bin = 1")
 
     def _chunk(self, first: int, last: int) -> None:
         event_id = EVENT_ID[self._dialect].format(n="g.n")
         payload = PAYLOAD[self._dialect].format(size=max(0, self._wanted.payload_bytes - 11))
         now = NOW[self._dialect]
+        lane = "k.key_hash" if self._wanted.alone else "NULL"
         numbers = self._numbers(first, last)
         self._do(
             "INSERT INTO outbox_event (id, event_id, event_type, schema_version, aggregate_type, aggregate_id,"
-            " event_key, destination, content_type, payload, occurred_at, recorded_at)"
+            " event_key, destination, content_type, payload, occurred_at, recorded_at, log_lane)"
             f" SELECT g.n, {event_id}, 'order.created', 1, 'order', k.name, k.name,"
-            f" '{self._wanted.destination}', 'application/json', {payload}, {now}, {now}"
+            f" '{self._wanted.destination}', 'application/json', {payload}, {now}, {now}, {lane}"
             f" FROM {numbers} JOIN bench_key k ON k.n = g.n % {self._wanted.keys} ORDER BY g.n"
         )
         sent_to = min(last, self._wanted.sent)
@@ -128,7 +135,7 @@ class Filler:
                 " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM outbox_event"
                 f" WHERE id BETWEEN {first} AND {sent_to}"
             )
-        if last > sent_to and self._wanted.shown:
+        if last > sent_to and self._wanted.shown and not self._wanted.alone:
             self._do(
                 READY.format(source="outbox_event e", where=f"WHERE e.id BETWEEN {max(first, sent_to + 1)} AND {last}")
             )

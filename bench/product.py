@@ -14,7 +14,7 @@ from pillarbox.ports import Confirmed, Outcome, PipelinesBatches, Publisher, Pub
 from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.store.log.store import LogStore
 
 RELAY_ID: Final = "bench"
 
@@ -39,8 +39,14 @@ def make_relay(
     watch: Stopwatch | None = None,
 ) -> Relay:
     """A relay that is ready to run."""
-    store: Any = DatabaseStore(relay_engine(database), relay_id=relay_id, lease=settings.lease)
-    return Relay(store if watch is None else TimedStore(store, watch), publisher, settings)
+    store: Any = LogStore(relay_engine(database), relay_id=relay_id, lease=settings.lease)
+    return Relay(
+        store if watch is None else TimedStore(store, watch),
+        publisher,
+        settings,
+        journal=store.journal,
+        database_log=store,
+    )
 
 
 def open_publisher(url: str, deadline: float) -> Publisher:

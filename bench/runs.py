@@ -102,7 +102,15 @@ PARKED = (
     Bar("rate after the replay : normal", at("ratio", "drain"), 0.5),
     count("resident memory, MiB", 150, "peak_rss_mib"),
 )
-DEBEZIUM = (Bar("rate at the topic, relay : Debezium as it comes", at("ratio", "default"), 1.0),)
+SOURCES = (
+    Bar("rate, log reader : tuned Debezium", at("ratio", "tuned", "events_per_second"), 1.5),
+    Bar("rate, log reader : polling relay", at("ratio", "polling", "events_per_second"), 1.5),
+    most("p50 to the consumer, log reader : tuned Debezium", 0.5, "ratio", "tuned", "p50_ms"),
+    most("p99 to the consumer, log reader : tuned Debezium", 0.5, "ratio", "tuned", "p99_ms"),
+)
+WRITE_ALONE = (most("time of a transaction, with the event alone : without", 1.15, "ratio"),)
+FIVE = "--rounds 5 --transactions 400"
+MILLION = "--broker kafka --source log --pending 1000000 --seconds 600"
 CONSUME = (Bar("events a second in batches", at("batched", "events_per_second", "product"), 10_000),)
 OUTAGE = (
     most("seconds until the full rate", 5, "full_rate_after_seconds"),
@@ -133,8 +141,10 @@ RUNS: tuple[Run, ...] = (
     Run("add-postgres", "add --database postgres", ADD),
     Run("add-mysql", "add --database mysql", ADD),
     Run("add-sqlite", "add --database sqlite"),
-    Run("write-postgres", "write --database postgres", WRITE),
-    Run("write-mysql", "write --database mysql", WRITE),
+    Run("write-postgres", f"write --database postgres {FIVE}", WRITE),
+    Run("write-log-postgres", f"write --database postgres --source log {FIVE}", WRITE_ALONE),
+    Run("write-mysql", f"write --database mysql {FIVE}", WRITE),
+    Run("write-log-mysql", f"write --database mysql --source log {FIVE}", WRITE_ALONE),
     Run("consume-postgres", "consume --database postgres", CONSUME),
     Run("consume-mysql", "consume --database mysql", CONSUME),
     Run("beside-postgres", "beside --database postgres", BESIDE),
@@ -154,7 +164,12 @@ RUNS: tuple[Run, ...] = (
     Run("outage-postgres", "outage --database postgres", OUTAGE),
     Run("history-postgres", "history --database postgres", HISTORY),
     Run("history-mysql", "history --database mysql", HISTORY),
-    Run("debezium-mysql-kafka", "debezium --database mysql --events 100000", DEBEZIUM, long=True),
+    Run("sources-postgres-kafka", "sources --database postgres", SOURCES, long=True),
+    Run("sources-mysql-kafka", "sources --database mysql", SOURCES, long=True),
+    Run("sources-postgres-rabbitmq", "sources --database postgres --broker rabbitmq --events 20000", long=True),
+    Run("sources-mysql-rabbitmq", "sources --database mysql --broker rabbitmq --events 20000", long=True),
+    Run("memory-log-postgres", f"memory --database postgres {MILLION}", MEMORY, long=True),
+    Run("memory-log-mysql", f"memory --database mysql {MILLION}", MEMORY, long=True),
     Run("memory-large", "memory --database postgres --pending 500 --payload 1048576", MEMORY, long=True),
     Run("memory-postgres", "memory --database postgres --broker kafka --pending 1000000", MEMORY, long=True),
     Run("memory-mysql", "memory --database mysql --broker kafka --pending 1000000", MEMORY, long=True),

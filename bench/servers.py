@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,6 +18,8 @@ from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
 from pillarbox.embedded import EmbeddedLog
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.switching import use_log
 from pillarbox.store.migrations.install import install
 from tests import servers
 
@@ -92,11 +94,12 @@ def fresh_broker(name: str) -> Iterator[Broker]:
 def _kafka(url: str) -> Iterator[Broker]:
     bootstrap: Settings = {"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0}
     admin = AdminClient(bootstrap)
-    topic = servers.create_topic(admin, TOPIC_PARTITIONS, 3, {})
+    topic = servers.create_topic(admin, TOPIC_PARTITIONS, 3, {"message.timestamp.type": "LogAppendTime"})
     try:
         _warm_up(bootstrap, topic)
-        before = _offsets(bootstrap, topic)
-        yield Broker(url, topic, lambda: _offsets(bootstrap, topic) - before)
+        with closing(kafka_reader(url)) as reader:
+            before = sum(ends(reader, topic))
+            yield Broker(url, topic, lambda: sum(ends(reader, topic)) - before)
     finally:
         admin.delete_topics([topic], operation_timeout=20)[topic].result(30)
 
@@ -111,13 +114,16 @@ def _warm_up(bootstrap: Settings, topic: str) -> None:
             raise NoServer(f"Kafka took no messages for {topic} in 30 s")
 
 
-def _offsets(bootstrap: Settings, topic: str) -> int:
-    consumer = Consumer({**bootstrap, "group.id": "bench"})
-    try:
-        places = [TopicPartition(topic, number) for number in range(TOPIC_PARTITIONS)]
-        return sum(consumer.get_watermark_offsets(place, timeout=10)[1] for place in places)
-    finally:
-        consumer.close()
+def kafka_reader(url: str) -> Consumer:
+    """A client that commits nothing, and does not pause when it has fetched much."""
+    settings: Settings = {"group.id": "bench", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
+    return Consumer({"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0, **settings})
+
+
+def ends(consumer: Consumer, topic: str) -> list[int]:
+    """Where each partition ends now."""
+    places = [TopicPartition(topic, number) for number in range(TOPIC_PARTITIONS)]
+    return [consumer.get_watermark_offsets(place, timeout=10)[1] for place in places]
 
 
 def _rabbitmq(url: str) -> Iterator[Broker]:
@@ -154,13 +160,15 @@ def _in_log(path: Path) -> int:
         return sum(log.topics().values())
 
 
-def installed(url: str) -> None:
-    """Tables as `pillarbox init` makes them."""
+def installed(url: str, source: str = "polling") -> None:
+    """Tables as `pillarbox init --source …` makes them."""
     engine = create_engine(url)
     try:
         install(engine, ["outbox"])
     finally:
         engine.dispose()
+    if source == "log":
+        use_log(relay_engine(url))
 
 
 def tell(line: str) -> None:

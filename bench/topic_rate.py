@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any, NamedTuple
 
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import TopicPartition
 
-from bench.servers import TOPIC_PARTITIONS, Settings
+from bench.servers import Broker, ends, kafka_reader
 
 PATIENCE = 30.0  # seconds without a record while some are missing
 AT_ONCE = 5_000
@@ -27,20 +28,20 @@ class Passage(NamedTuple):
         return self.records / self.seconds
 
 
-def passage(bootstrap: Settings, topic: str, beginning: list[int]) -> Passage:
+def passage(broker: Broker, beginning: list[int]) -> Passage:
     """Read a topic with ``message.timestamp.type=LogAppendTime`` from these offsets, one a partition, to its end.
 
     RuntimeError when a record has another kind of time, or none comes any more.
     """
-    consumer = Consumer({**bootstrap, "group.id": "bench", "enable.auto.commit": False})
+    consumer, topic = kafka_reader(broker.url), broker.destination
     try:
-        consumer.assign([TopicPartition(topic, number, offset) for number, offset in enumerate(beginning)])
         expected = sum(ends(consumer, topic)) - sum(beginning)
+        consumer.assign([TopicPartition(topic, number, offset) for number, offset in enumerate(beginning)])
         times: list[int] = []
         ids: set[Any] = set()
         seen = 0
         while seen < expected:
-            found = consumer.consume(AT_ONCE, PATIENCE)
+            found = consumer.consume(min(AT_ONCE, expected - seen), PATIENCE)
             if not found:
                 raise RuntimeError(f"{seen} of {expected} records came out of {topic}")
             for record in found:
@@ -57,7 +58,7 @@ def passage(bootstrap: Settings, topic: str, beginning: list[int]) -> Passage:
         consumer.close()
 
 
-def ends(consumer: Consumer, topic: str) -> list[int]:
+def ends_now(broker: Broker) -> list[int]:
     """Where each partition ends now."""
-    places = [TopicPartition(topic, number) for number in range(TOPIC_PARTITIONS)]
-    return [consumer.get_watermark_offsets(place, timeout=10)[1] for place in places]
+    with closing(kafka_reader(broker.url)) as consumer:
+        return ends(consumer, broker.destination)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -12,7 +11,7 @@ from sqlalchemy import Engine, create_engine, insert, select, text
 
 from bench.__main__ import main, parser
 from bench.bulk import Bulk, bulk, hold, show
-from bench.commands import add, debezium
+from bench.commands import add, sources
 from bench.commands.drain import Task, as_table, summarise, turns, verify
 from bench.commands.figures import BEGIN, END, Pair, bars, page, replaced
 from bench.commands.latency import spread
@@ -20,13 +19,12 @@ from bench.commands.steady import by_window
 from bench.counters import Counters, difference, own_account, per_event
 from bench.fill import fill
 from bench.job import Figures
-from bench.kafka_connect import configuration
+from bench.machine import facts
 from bench.raw.loop import all_or_nothing
 from bench.runs import RUNS
 from bench.servers import Broker, fresh_database, installed, wait_for_arrival
-from bench.topic_rate import Passage
 from pillarbox import Event, Outbox
-from pillarbox.event.message import Message, to_headers
+from pillarbox.event.message import Message
 from pillarbox.policy.partitions import UNORDERED, hash_of, partition_of
 from pillarbox.store.migrations.install import install
 from pillarbox.store.tables.schema import outbox_event, outbox_lane, outbox_ready, outbox_receipt
@@ -347,37 +345,15 @@ class TestReport:
         assert table.splitlines()[-1] == "ratio 0.50"
 
 
-class TestDebezium:
-    def test_the_ratio_is_the_relays_median_rate_over_each_configurations(self) -> None:
-        rates = {"default": [100, 300, 200], "tuned": [400, 400, 1], "relay": [500, 600, 400]}
-        passages = {side: [Passage(one, one, 1.0) for one in ones] for side, ones in rates.items()}
+class TestSources:
+    def test_the_page_judges_the_log_readers_medians_against_each_other_sides(self) -> None:
+        rates = {"log": [500, 600, 400], "polling": [100, 300, 200], "tuned": [400, 400, 1]}
+        lags = {"p50_ms": 4.0, "p99_ms": 9.0}
+        rounds = {side: [{"events_per_second": one, **lags} for one in ones] for side, ones in rates.items()}
+        run = {"bench": "sources", "database": "mysql", "broker": "kafka", "machine": facts() | {"busy_before": 0.02}}
 
-        found = debezium.summarise(debezium.Task(1000, 3, 100, 300), passages, {})
+        shown = page({"sources-mysql-kafka": run | sources.summarise(rounds)}, {})
 
-        assert found["events_per_second"] == {"default": 200, "tuned": 400, "relay": 500}
-        assert found["ratio"] == {"default": 2.5, "tuned": 1.25}
-        assert debezium.table(found).splitlines()[-1] == "relay : tuned 1.25"
-
-    def test_the_page_has_a_row_for_it(self) -> None:
-        passages = {side: [Passage(1000, 1000, 1.0)] for side in debezium.SIDES}
-        found = debezium.summarise(debezium.Task(1000, 1, 100, 300), passages, {})
-        found["machine"] |= {"load_average_before": [9.0, 9.0, 9.0], "busy_before": 0.02}
-
-        shown = page({"debezium-mysql-kafka": found}, {})
-
-        assert "| MySQL → Kafka | 1,000 | 1,000 | 1,000 | 1.00 | 1.00 |" in shown
-        assert "rate at the topic, relay : Debezium as it comes | ≥ 1 | 1 | met | 2% |" in shown
-
-    def test_both_configurations_send_the_headers_that_the_relay_sends(self) -> None:
-        default, tuned = (
-            configuration("mysql+pymysql://u:p@h:1/shop", "k:9", "orders", "name", 7, tuning)
-            for tuning in ("default", "tuned")
-        )
-        now = datetime.now(UTC)
-        message = Message("id", "t", 1, "order", "7", "7", now, None, "text/plain", b"", "orders", None)
-        sent = {name for name, _ in to_headers(message)} - {"id"}
-        assert sent == {
-            one.split(":")[2] for one in default["transforms.outbox.table.fields.additional.placement"].split(",")
-        }
-        assert default.items() <= tuned.items()
-        assert default["table.include.list"] == "shop.outbox_event"
+        assert "| MySQL → Kafka | log reader | 500 | 4.0 | 9.0 | - | - | - |" in shown
+        assert "log reader : polling relay | ≥ 1.5 | 2.5 | met |" in shown
+        assert "log reader : tuned Debezium | ≥ 1.5 | 1.25 | **missed** |" in shown

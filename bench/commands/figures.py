@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from xml.sax.saxutils import escape
 
+from bench.commands import sources
 from bench.commands.record import FIGURES, kept
 from bench.processes.child import CHECKOUT
 from bench.runs import RUNS, Summary
@@ -86,7 +87,7 @@ def drawn(answers: Answers) -> dict[str, str]:
 def page(answers: Answers, graphs: Mapping[str, str]) -> str:
     """What stands between the marks."""
     pictures = [f"![{name}](figures/{name}.svg)" for name in graphs]
-    tables = [list(make(answers)) for make in (_limits, _drains, _hot_keys, _debezium, _latencies, _writes)]
+    tables = [list(make(answers)) for make in (_limits, _drains, _hot_keys, _sources, _latencies, _writes)]
     limits, *rest = ["\n".join(lines) if len(lines) > HEADING else "" for lines in tables]
     return "\n\n".join(part for part in (_machine(answers), limits, *pictures, *rest) if part)
 
@@ -148,14 +149,13 @@ def _hot_keys(answers: Answers) -> Iterator[str]:
             yield f"| {_pair(one)} | {rates} | {one['unordered_ratio']:.2f} |"
 
 
-def _debezium(answers: Answers) -> Iterator[str]:
-    yield "| a backlog, records/s at the topic | Debezium as it comes | tuned | relay | relay : Debezium | tuned |"
-    yield "| --- | --- | --- | --- | --- | --- |"
+def _sources(answers: Answers) -> Iterator[str]:
+    yield "| sources | | backlog, events/s | p50, ms | p99 | CPU µs per event: sender | database | broker |"
+    yield "| --- | --- | --- | --- | --- | --- | --- | --- |"
     for one in answers.values():
-        if one["bench"] == "debezium":
-            rates, ratio = one["events_per_second"], one["ratio"]
-            speeds = " | ".join(f"{rates[side]:,}" for side in ("default", "tuned", "relay"))
-            yield f"| {_pair(one)} | {speeds} | {ratio['default']:.2f} | {ratio['tuned']:.2f} |"
+        if one["bench"] == "sources":
+            for side, found in one["median"].items():
+                yield f"| {_pair(one)} | {sources.SIDES[side]} | {' | '.join(sources.cells(found))} |"
 
 
 def _latencies(answers: Answers) -> Iterator[str]:
@@ -175,6 +175,7 @@ def _writes(answers: Answers) -> Iterator[str]:
             names = ("raw", "add") if one["bench"] == "add" else ("without", "with")
             before, after = (one["p50_microseconds"][name] for name in names)
             what = "two raw inserts, or `add`" if one["bench"] == "add" else "five statements"
+            what += ", the event alone" if one.get("source") == "log" else ""
             yield f"| {NAMES[one['database']]}, {what} | {before:,} | {after:,} | {one['ratio']:.2f} |"
 
 

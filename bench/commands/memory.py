@@ -20,14 +20,16 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--pending", type=int, default=100_000)
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
     parser.add_argument("--seconds", type=float, default=30, help="at most so long; less if all was sent before")
+    parser.add_argument("--source", choices=("polling", "log"), default="polling", help="log: all in one transaction")
     parser.set_defaults(run=run, table=as_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Memory at the start, and its peak while the relay works."""
     with fresh_database(options.database) as url, fresh_broker(options.broker) as broker:
-        installed(url)
-        bulk(url, Bulk(0, options.pending, broker.destination, options.payload))
+        installed(url, options.source)
+        how = {"alone": True, "chunk": options.pending} if options.source == "log" else {}
+        bulk(url, Bulk(0, options.pending, broker.destination, options.payload, **how))
         tell(f"{options.pending:,} events of {options.payload:,} bytes are pending")
         told = broker.told(url) | {"batch": 2000}
         with started("relay", told) as relay:
@@ -39,6 +41,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
     return {
         "bench": "memory",
         **servers_of(options.database, options.broker),
+        "source": options.source,
         "pending": options.pending,
         "payload_bytes": options.payload,
         "sent": state["confirmed"],

@@ -67,33 +67,47 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--transactions", type=int, default=2_000, help="of each kind and writer")
     parser.add_argument("--writers", type=int, default=1, help="that work at the same time")
     parser.add_argument("--payload", type=int, default=300, metavar="BYTES")
+    parser.add_argument("--rounds", type=int, default=1, help="the one with the median ratio counts")
+    parser.add_argument("--source", choices=("polling", "log"), default="polling", help="log: no ready row")
     parser.set_defaults(run=run, table=as_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Microseconds of both kinds, and how many times as long the one with outbox takes."""
-    with fresh_database(options.database) as url:
-        installed(url)
-        sqlite = make_url(url).get_backend_name() == "sqlite"
-        engine = sqlite_engine(url) if sqlite else create_engine(url, pool_size=options.writers)
-        try:
-            _fill(engine)
-            seconds = measure(engine, options)
-        finally:
-            engine.dispose()
+    rounds = sorted((one_round(options) for _ in range(options.rounds)), key=_ratio)
+    seconds = rounds[len(rounds) // 2]
     middle = {kind: median(found) * 1e6 for kind, found in seconds.items()}
     return {
         "bench": "write",
         "database": options.database,
         "version": server_of(options.database).version,
         "transactions": options.transactions,
+        "source": options.source,
         "writers": options.writers,
         "payload_bytes": options.payload,
         "p50_microseconds": {kind: round(value) for kind, value in middle.items()},
         "p99_microseconds": {kind: round(quantiles(found, n=100)[98] * 1e6) for kind, found in seconds.items()},
-        "ratio": round(middle["with"] / middle["without"], 3),
+        "ratio": _ratio(seconds),
+        "ratios": [_ratio(one) for one in rounds],
         "machine": machine.facts(),
     }
+
+
+def _ratio(seconds: dict[str, list[float]]) -> float:
+    return round(median(seconds["with"]) / median(seconds["without"]), 3)
+
+
+def one_round(options: argparse.Namespace) -> dict[str, list[float]]:
+    """On a database of its own."""
+    with fresh_database(options.database) as url:
+        installed(url, options.source)
+        sqlite = make_url(url).get_backend_name() == "sqlite"
+        engine = sqlite_engine(url) if sqlite else create_engine(url, pool_size=options.writers)
+        try:
+            _fill(engine)
+            return measure(engine, options)
+        finally:
+            engine.dispose()
 
 
 def measure(engine: Engine, options: argparse.Namespace) -> dict[str, list[float]]:

@@ -40,7 +40,7 @@ def _kafka(told: Told, arrivals: Arrivals, ready: threading.Event, stop: threadi
     for place in places:
         place.offset = consumer.get_watermark_offsets(place, timeout=10)[1]
     consumer.assign(places)
-    consumer.poll(1.0)
+    consumer.poll(0.2)
     ready.set()
     while not stop.is_set():
         for message in consumer.consume(500, timeout=0.1) if told.get("many") else [consumer.poll(0.1)]:
@@ -59,6 +59,7 @@ def _rabbitmq(told: Told, arrivals: Arrivals, ready: threading.Event, stop: thre
     def arrived(_channel: Any, _method: Any, properties: Any, _body: bytes) -> None:
         arrivals.append((properties.message_id, time.time_ns()))
 
+    channel.queue_purge(told["destination"])
     channel.basic_consume(told["destination"], arrived, auto_ack=True)
     connection.process_data_events(0.2)
     ready.set()

@@ -10,24 +10,35 @@ import logging
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Any
 
 from bench import machine
+from bench.job import Stopwatch
 from bench.processes.child import Told, questions, say
 from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
-from bench.raw.loop import Position, RawBroker, Row, follow
+from bench.raw.loop import Position, RawBroker, Row, drain, follow
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.relay import RelaySettings
+from pillarbox.store.connections.engines import relay_engine
 
 Notes = list[tuple[str, int]]
 """Event ids, and when their confirmation was known, in nanoseconds of the machine's clock."""
 
 
 def main(told: Told) -> None:
-    """``told``: database, broker, destination, and for some side, batch, poll, note, relay_id."""
+    """``told``: database, broker, destination, and for some side, batch, poll, note, relay_id.
+
+    With backlog it begins at the first question, and the raw loop drains before it follows.
+    """
     logging.basicConfig(level=logging.WARNING)
+    if told.get("backlog"):
+        open_publisher(told["broker"], 1.0)  # imports are not to be measured
+        relay_engine(told["database"])
+        say("waiting")
+        next(questions())
     (raw if told.get("side") == "raw" else product)(told)
 
 
@@ -42,19 +53,23 @@ def product(told: Told) -> None:
     thread.start()
     say("ready")
     for _ in questions():
-        say(_state(relay.stats.sent, confirmed.count))
+        say(_state(relay.stats.sent, confirmed))
     relay.stop()
     thread.join(30)
     last = {"notes": confirmed.notes, "stats": relay.stats.as_dict()}
-    say(_state(relay.stats.sent, confirmed.count) | last)
+    say(_state(relay.stats.sent, confirmed) | last)
 
 
 def raw(told: Told) -> None:
     """The raw loop that follows a trickle."""
     batch = told.get("batch", 2000)
+    confirmed = Confirmations(noted=told.get("note", False))
+    if told.get("backlog"):
+        gc.freeze()
+        with closing(NotingBroker(open_broker(told["broker"], told["destination"], batch), confirmed)) as draining:
+            drain(open_database(told["database"]), draining, batch, Stopwatch())
     database = open_database(told["database"], ahead=False)
     broker = open_broker(told["broker"], told["destination"], batch, linger_ms=told.get("linger_ms", 0))
-    confirmed = Confirmations(noted=told.get("note", False))
     noting = NotingBroker(broker, confirmed)
     stop = threading.Event()
     sent: list[int] = []
@@ -63,16 +78,16 @@ def raw(told: Told) -> None:
     thread.start()
     say("ready")
     for _ in questions():
-        say(_state(0, confirmed.count))
+        say(_state(0, confirmed))
     stop.set()
     thread.join(30)
     broker.close()
-    say(_state(sum(sent), confirmed.count) | {"notes": confirmed.notes})
+    say(_state(sum(sent), confirmed) | {"notes": confirmed.notes})
 
 
-def _state(sent: int, confirmed: int) -> dict[str, Any]:
+def _state(sent: int, confirmed: Confirmations) -> dict[str, Any]:
     memory = {"rss_mib": machine.rss_mib(), "peak_rss_mib": machine.rss_mib(peak=True)}
-    return {"sent": sent, "confirmed": confirmed, "cpu": time.process_time()} | memory
+    return {"sent": sent, "confirmed": confirmed.count, "rate": confirmed.rate, "cpu": time.process_time()} | memory
 
 
 class Confirmations:
@@ -80,6 +95,8 @@ class Confirmations:
 
     def __init__(self, *, noted: bool) -> None:
         self.count = 0
+        self.rate = 0.0  # a second, of those behind the first batch
+        self._first: tuple[int, int] | None = None
         self.notes: Notes = []
         self._noted = noted
 
@@ -88,6 +105,8 @@ class Confirmations:
         now = time.time_ns()
         found = [(event_id, now) for event_id in event_ids]
         self.count += len(found)
+        began, before = self._first = self._first or (now, self.count)
+        self.rate = (self.count - before) * 1e9 / max(now - began, 1)
         if self._noted:
             self.notes += found
 

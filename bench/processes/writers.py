@@ -19,23 +19,25 @@ from pillarbox.policy.partitions import hash_of, partition_of
 WRITERS = 4
 COLUMNS = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, destination, content_type, payload,"
-    " occurred_at, recorded_at"
+    " occurred_at, recorded_at, log_lane"
 )
 EVENT = (
     f"INSERT INTO outbox_event ({COLUMNS}) VALUES (%s, 'order.created', 1, 'order', %s, %s, %s, 'application/json', %s"
 )
 READY = "INSERT INTO outbox_ready (partition_no, id, dest, lane) "
-MYSQL_EVENT = EVENT + ", UTC_TIMESTAMP(6), UTC_TIMESTAMP(6))"
+MYSQL_EVENT = EVENT + ", UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), %s)"
 MYSQL_READY = READY + "VALUES (%s, %s, 0, %s)"
-PG_BOTH = f"WITH e AS ({EVENT}, clock_timestamp(), clock_timestamp()) RETURNING id) {READY}SELECT %s, id, 0, %s FROM e"
+PG_EVENT = EVENT + ", clock_timestamp(), clock_timestamp(), %s)"
+PG_BOTH = f"WITH e AS ({PG_EVENT} RETURNING id) {READY}SELECT %s, id, 0, %s FROM e"
 
 Commits = list[tuple[str, int]]
 
 
 def main(told: Told) -> None:
-    """``told``: database, destination, rate (events per second, all writers together), seconds, and perhaps payload."""
+    """``told``: database, destination, rate (events per second, all together), seconds; perhaps payload and alone."""
     per_writer = told["rate"] / WRITERS
-    writers = [Writer(told["database"], told["destination"], told.get("payload", 300)) for _ in range(WRITERS)]
+    payload, alone = told.get("payload", 300), told.get("alone", False)
+    writers = [Writer(told["database"], told["destination"], payload, alone=alone) for _ in range(WRITERS)]
     say("ready")
     next(questions())
     stop = threading.Event()
@@ -52,9 +54,10 @@ def main(told: Told) -> None:
 
 
 class Writer:
-    """One connection that writes one event at a time."""
+    """One connection that writes one event at a time; ``alone``: without its ready row."""
 
-    def __init__(self, url: str, destination: str, payload: int) -> None:
+    def __init__(self, url: str, destination: str, payload: int, *, alone: bool = False) -> None:
+        self._alone = alone
         self._postgres = make_url(url).get_backend_name() == "postgresql"
         self._connection = _connect(url)
         self._cursor: Any = self._connection.cursor()
@@ -77,8 +80,10 @@ class Writer:
         event_id = str(uuid.uuid4())
         key = f"order-{hash((id(self), self._number)) % AGGREGATES:04d}"
         key_hash = hash_of(key)
-        event = (event_id, key, key, self._destination, self._payload)
-        if self._postgres:
+        event = (event_id, key, key, self._destination, self._payload, key_hash if self._alone else None)
+        if self._alone:
+            self._cursor.execute(PG_EVENT if self._postgres else MYSQL_EVENT, event)
+        elif self._postgres:
             self._cursor.execute(PG_BOTH, (*event, partition_of(key_hash), key_hash), prepare=True)
         else:
             self._cursor.execute(MYSQL_EVENT, event)
