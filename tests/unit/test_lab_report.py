@@ -16,6 +16,8 @@ from rich.console import Console
 
 from pillarbox.lab import consumers, report, results, strategies, windows
 from pillarbox.lab.kafka.trial import SentEvent, Trial, save_trials
+from pillarbox.lab.matrix.run import matrix
+from pillarbox.lab.matrix.schedule import LabOptions
 from pillarbox.lab.model import (
     CellKey,
     CellResult,
@@ -275,6 +277,9 @@ def test_each_window_strategy_and_way_has_its_words(language: str) -> None:
 
 def sentences() -> Iterator[str]:
     """Everything that plans say on any servers, and timelines of the named points."""
+    for home in (None, Path("kafka")):
+        plans = matrix(LabOptions("mysql://host", "kafka://host", debezium=home)).values()
+        yield from (plan.reason for plan in plans if isinstance(plan, NotRun))
     for window in windows.WINDOWS:
         for column in strategies.STRATEGIES if window.side == "sending" else consumers.WAYS:
             for database in ("sqlite", "postgresql", "mysql", "mariadb"):

@@ -25,7 +25,7 @@ def identify(connection: Connection, name: str | None) -> tuple[capture.Captured
     table, stored = capture.captured_table(connection), capture.registered(connection)
     if stored is not None and name not in (None, stored.slot):
         raise ConfigError(f"This outbox has the connector {stored.slot}.", fix="Leave --name out.")
-    return table, connector_name(table, stored.slot if stored else name)
+    return table, connector_name(table, connection.engine.url, stored.slot if stored else name)
 
 
 class Capture:

@@ -100,10 +100,10 @@ class Choices:
     overrides: Mapping[str, str] = field(default_factory=dict)
 
 
-def connector_name(table: CapturedTable, chosen: str | None = None) -> str:
+def connector_name(table: CapturedTable, url: URL, chosen: str | None = None) -> str:
     """It also names slot and publication, hence the few characters. Raises ConfigError (PB-001)."""
     if chosen is None:
-        whole = f"{table.database}.{table.schema}.{table.name}"
+        whole = f"{url.host}:{url.port}/{table.database}.{table.schema}.{table.name}"  # one Connect, many servers
         readable = re.sub(r"[^a-z0-9]", "_", table.database.lower())[:40]
         return f"pillarbox_cdc_{readable}_{zlib.crc32(whole.encode()):08x}"
     if not _NAME.fullmatch(chosen):

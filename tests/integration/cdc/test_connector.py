@@ -19,6 +19,7 @@ BOTH = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=
 
 def settled_and_stopped(shop: Shop) -> list[str]:
     shop.register()
+    shop.cdc("settle")  # without the lock, an event may be in both snapshot and stream
     added = shop.add(3)
     assert shop.cdc("settle").json == {"settled": 3}
     shop.connector.stop()

@@ -102,7 +102,9 @@ class ThroughOutbox(Kafka):
             return sum(len(records(self.broker, topic)) for topic in {one.destination for one in messages})
 
         before = count()
-        write(self.outbox, messages)
+        if unstorable := [one for one in messages if len(one.event_id) > 36]:
+            super().send(unstorable)
+        write(self.outbox, [one for one in messages if one not in unstorable])
         until(lambda: count() >= before + len(messages))
 
 

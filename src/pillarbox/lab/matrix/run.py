@@ -125,7 +125,7 @@ def command_of(options: LabOptions, key: CellKey | None = None) -> str:
         ("--database", options.database),
         ("--broker", options.broker),
         ("--rocketmq", options.rocketmq),
-        ("--debezium", options.debezium and str(options.debezium)),
+        ("--debezium", str(options.debezium) if options.debezium else None),
         ("--kafka-via", options.kafka_via),
     ):
         if url is not None:
