@@ -73,6 +73,14 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
     return found
 
 
+def unpacked(packed: str | bytes) -> dict[str, str]:
+    """The headers in ``packedHeaders``; ValueError unless that is a JSON object of strings."""
+    try:
+        return msgspec.json.decode(packed, type=dict[str, str])
+    except msgspec.DecodeError as error:
+        raise ValueError(f"{PACKED}: {error}") from error
+
+
 def from_wire(
     headers: Mapping[str, str] | Iterable[tuple[str, str]], body: bytes, *, source: str, key: str | None
 ) -> Message:
@@ -95,8 +103,8 @@ def from_wire(
         if occurred_at.utcoffset() is None:
             raise ValueError("occurredAt has no zone")
         if PACKED in known:
-            known |= msgspec.json.decode(known.pop(PACKED), type=dict[str, str])
-    except (KeyError, ValueError, msgspec.DecodeError) as error:
+            known |= unpacked(known.pop(PACKED))
+    except (KeyError, ValueError) as error:
         raise CannotDecode(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
     content_type = known.pop(CONTENT_TYPE, JSON)
     aggregate_type, aggregate_id = known.pop(AGGREGATE_TYPE, None), known.pop(AGGREGATE_ID, None)

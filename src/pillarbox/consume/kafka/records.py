@@ -6,6 +6,7 @@ from typing import NamedTuple, cast
 
 from confluent_kafka import Message
 
+from ...event.message import PACKED, unpacked
 from .offsets import RecordPosition
 
 Headers = list[tuple[str, str | bytes | None]]
@@ -23,10 +24,20 @@ class KafkaRecord(NamedTuple):
 def readable_headers(message: Message) -> Headers:
     """The record's headers; none when the client cannot read them."""
     try:
-        return cast("Headers", message.headers() or [])
+        found = cast("Headers", message.headers() or [])
     except (SystemError, UnicodeDecodeError):
         # The client's way to say that a header's name is no UTF-8. The others cannot be had without it.
         return []
+    return _as_from_a_relay(found) if found and found[-1][0] == PACKED else found
+
+
+def _as_from_a_relay(headers: Headers) -> Headers:
+    """Those of Debezium's stock router, so that traces, retries and dead letters see no difference."""
+    *plain, (_, packed) = headers
+    try:
+        return [*(one for one in plain if one[1] is not None), *unpacked(packed or "{}").items()]
+    except ValueError:  # decoding the event refuses them, and sets it aside
+        return headers
 
 
 def text_headers(message: Message) -> dict[str, str]:
