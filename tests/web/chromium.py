@@ -35,10 +35,13 @@ def settled(page: Page) -> None:
     page.locator("[data-pending]").first.wait_for(state="detached", timeout=120_000)
 
 
-def faults(page: Page) -> list[str]:
-    """What axe finds, and whether the page is wider than its window."""
+def faults(page: Page, *only: str) -> list[str]:
+    """What axe finds, by all its rules or ``only`` these, and whether the page is wider than its window."""
     from axe_playwright_python.sync_playwright import Axe
 
-    found = Axe().run(page).response["violations"]
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(Axe().axe_script)
+    options = {"resultTypes": ["violations"], "preload": False} | ({"runOnly": only} if only else {})
+    found = page.evaluate("async (options) => (await axe.run(options)).violations", options)
     wide = page.evaluate("document.documentElement.scrollWidth > innerWidth")
     return [f"{one['id']}: {one['nodes'][0]['html'][:150]}" for one in found] + ["too wide"] * wide

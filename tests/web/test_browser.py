@@ -112,7 +112,7 @@ def test_axe_finds_nothing_on_any_screen(new_page: Any, troubled: str, language:
         for look, size in (("light", DESK), ("dark", DESK), ("phone", PHONE)):
             page.set_viewport_size(size)
             page.emulate_media(color_scheme="dark" if look == "dark" else "light")
-            found[name, look] = faults(page)
+            found[name, look] = faults(page, *["color-contrast", "link-in-text-block"] * (look == "dark"))
             keep(page, f"{name}-{language}-{look}")
         page.set_viewport_size(ZOOMED)
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name

@@ -97,6 +97,7 @@ def test_findings_are_in_chinese_and_their_evidence_is_not(office: Office) -> No
     office.block("a", behind=1)
     seen = office.open(language="zh-CN,en;q=0.5").says("有 1 条死信", "排除原因", "too large for the embedded log")
     assert '<span lang="en">' not in seen.response.text
+    assert Language("zh").runbook("lock", "Run `pillarbox new`.") == "Run `pillarbox new`."
     assert Language("zh").sentence("A new <cause>") == '<span lang="en">A new &lt;cause&gt;</span>'
 
 

@@ -14,6 +14,7 @@ from .payloads import harmless
 
 _ASKED: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
 _FIELD: Final = re.compile(r"\{(\w+)(?::([^|}]+)\|?([^}]*))?\}")
+_COMMAND: Final = re.compile(r"`pillarbox [^`]+`")
 _CODE: Final = re.compile(r"`([^`]+)`|(?<![A-Za-z])&#39;(.+?)&#39;(?![A-Za-z])")
 
 
@@ -30,7 +31,7 @@ class Language:
     def __init__(self, code: str) -> None:
         self.code = code
         found = {} if code == "en" else tomllib.loads(files(__package__).joinpath(f"{code}.toml").read_text("utf-8"))
-        self.runbooks: dict[str, str] = found.get("runbooks", {})
+        self._runbooks: dict[str, str] = found.get("runbooks", {})
         self._page: dict[str, str] = found.get("page", {})
         self._patterns = [(_pattern(english), ours) for english, ours in found.get("sentences", {}).items()]
 
@@ -56,6 +57,11 @@ class Language:
             if found := pattern.fullmatch(english):
                 return Markup(_with_code(ours.format(*found.groups())))
         return Markup(_with_code(english) if self.code == "en" else f'<span lang="en">{_with_code(english)}</span>')
+
+    def runbook(self, name: str, english: str) -> str:
+        """The English one where ours is missing, or out of date: its commands are other ones."""
+        ours = self._runbooks.get(name, english)
+        return ours if {*_COMMAND.findall(ours)} == {*_COMMAND.findall(english)} else english
 
     def duration(self, seconds: float) -> Markup:
         whole = int(seconds)

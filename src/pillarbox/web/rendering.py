@@ -71,6 +71,8 @@ def _environment(code: str) -> Environment:
 
 
 def _number(value: float) -> str:
+    if 0 < value < 0.1:
+        return "< 0.1"
     return f"{value:.1f}" if isinstance(value, float) and 0 < value < 10 else f"{value:,.0f}"
 
 
@@ -84,7 +86,8 @@ def _runbook(language: Language, name: str) -> tuple[str, Markup] | None:
     """Its title and the rest, with links to the runbooks that it names."""
     if name not in runbooks():
         return None
-    title, _, rest = (language.runbooks.get(name) or runbook(name)).partition("\n")
+    text = language.runbook(name, english := runbook(name))
+    title, _, rest = text.partition("\n")
     linked = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\1](./runbook?name=\1)", rest)
     html = MarkdownIt("commonmark", {"html": False}).render(linked)
-    return title.lstrip("# "), Markup(html if name in language.runbooks else f'<div lang="en">{html}</div>')
+    return title.lstrip("# "), Markup(html if text != english else f'<div lang="en">{html}</div>')
