@@ -43,7 +43,7 @@ long: $(VENV)/.dev  ## the tests that take minutes; long measurements: make benc
 browser: $(VENV)/.browser  ## the page in Chromium: each screen by axe, and the ten incidents cured on it
 	@$(PY) -m services run -- $(PY) -m pytest -m long tests/web $(ARGS)
 
-picture: $(VENV)/.browser  ## the README's picture of the page, from ten minutes of the demo
+picture: $(VENV)/.browser  ## the README's picture of the page, from five minutes of the demo
 	@$(PY) -m tests.web.picture
 
 venv: $(VENV)/.dev  ## .venv with every package of requirements/dev.txt

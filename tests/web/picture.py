@@ -1,4 +1,4 @@
-"""Makes the README's pictures of the page, from ten real minutes of the demo: `make picture`."""
+"""Makes the README's pictures of the page, from five real minutes of the demo: `make picture`."""
 
 from pathlib import Path
 
@@ -14,14 +14,15 @@ def main() -> None:
     urls: list[str] = []
     with living_shop(DemoOptions(), urls.append) as shop, chromium() as browser:
         page = browser.new_page(viewport=DESK, device_scale_factor=1.5, locale="en", timezone_id="Europe/Berlin")
-        shop.trade(400)
+        shop.trade(200)
         shop.large_invoices()
-        shop.trade(60)
+        shop.trade(20)
         page.goto(urls[-1])
+        settled(page)
         page.get_by_role("link", name="I am on it").last.click()
         page.fill("[name=reason]", "raising the limit")
         page.get_by_role("button", name="I am on it").click()
-        shop.trade(140)
+        shop.trade(70)
         page.goto(urls[-1])
         settled(page)
         page.evaluate("document.fonts.ready")

@@ -81,9 +81,10 @@ def test_payloads_are_masked_and_hidden_from_viewers_unless_allowed(office: Offi
         rb'{"body": "{\"token\": \"hush\"}"}',
         b'{"dsn": "mysql://app:hush@db"}',
         b"password=hush",
+        b'[{"name": "token", "value": "hush"}]',
         b"[" * 2000 + b'"hush"',
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_a_secret_does_not_slip_through_the_mask(payload: bytes) -> None:
     assert "hush" not in (masked(payload) or "")

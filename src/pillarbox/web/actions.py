@@ -187,7 +187,8 @@ def _redeliver(sources: Sources, order: Order) -> Outcome:
     inbox, consumer, source, ids = order.data
     tables, sent = _inbox(sources, inbox).tables, list[of_consumers.DeadMessage]()
     before = moment_of(tables, timedelta(0))
-    choice = of_consumers.Choice(frozenset(ids), limit=1 if order.form["first"] else None)
+    most = len(ids) if "" in ids else None  # all messages without an id are counted as one
+    choice = of_consumers.Choice(frozenset(ids), limit=1 if order.form["first"] else most)
     with open_dead_letters(broker_to_read(broker_url(sources.config)), consumer, source) as queue:
         request = of_consumers.ReplayRequest(order.by, order.reason, datetime.now(UTC))
         of_consumers.replay(queue, choice, request, told=sent.append)

@@ -61,7 +61,11 @@ def trace_id(headers: str | None) -> str | None:
 
 def _hide(value: object, names: Sequence[str]) -> object:
     if isinstance(value, dict):
-        return {name: MASK if _secret(name, names) else _hide(one, names) for name, one in value.items()}
+        label = f"{value.get('name', '')} {value.get('key', '')}"  # {"name": "token", "value": …}
+        return {
+            name: MASK if _secret(name + label * (name == "value"), names) else _hide(one, names)
+            for name, one in value.items()
+        }
     if isinstance(value, list):
         return [_hide(one, names) for one in value]
     if isinstance(value, str):  # it may hold fields itself: JSON, XML, a query
