@@ -34,9 +34,14 @@ def main(database: str) -> None:
     readings.PATIENCE = screens.BRIEF = 60
     with closing(Site(config_for(database), PageOptions(), secrets.token_hex())) as site:
         for link in (*SCREENS, "events?q=nowhere", re.findall(r'event\?id=[^"]+', timed(site, "events")[1])[0]):
-            cold = [site.sources.forget() or timed(site, link)[0] for _ in range(6)][1:]
+            timed(site, link)
+            began = time.process_time()
+            cold = [site.sources.forget() or timed(site, link)[0] for _ in range(3)]
+            cpu = 1000 * (time.process_time() - began) / len(cold)
             shared = median(timed(site, link)[0] for _ in range(5))
-            print(f"{link[:16]:16} cold {median(cold):5.0f} (at most {max(cold):5.0f}), shared {shared:4.0f}")
+            print(
+                f"{link[:16]:16} cold {median(cold):5.0f} (at most {max(cold):5.0f}, CPU {cpu:3.0f}), shared {shared:4.0f}"
+            )
     print(f"load {os.getloadavg()[0]:.1f}")
 
 
