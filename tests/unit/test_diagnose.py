@@ -21,7 +21,7 @@ def relay(name: str = "a", heard: float = 1, state: str = "working", reason: str
 
 
 def facts(*relays: RelayFacts, waits: float | None = 30, crashes: int = 0, **more: object) -> Facts:
-    partition = PartitionFacts(0, "a", ago(-30), crashes, 9, 5, None if waits is None else ago(waits))
+    partition = PartitionFacts(0, "a", ago(-30), crashes, 9, 5, None if waits is None else ago(waits), True)
     backlog = Backlog({"READY": 0 if waits is None else 3}, {}, waits, len(relays), 0)
     return Facts(NOW, backlog=backlog, relays=relays, partitions=[partition], **more)
 
@@ -52,6 +52,10 @@ CASES = {
         ["critical lock"],
     ),
     "one crash is an accident": (facts(relay(), waits=1, crashes=1), []),
+    "the second shows before the next takeover": (
+        facts(relay(heard=9), crashes=1),
+        ["critical crash-loop", "critical no-relay"],
+    ),
     "two are a loop": (facts(relay(), crashes=2), ["critical crash-loop"]),
     "catching up": (facts(relay(), minutes=SENT, written=50), ["notice backlog"]),
     "falling behind": (facts(relay(), minutes=SENT, written=150), ["warning backlog"]),

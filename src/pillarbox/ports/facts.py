@@ -74,6 +74,7 @@ class PartitionFacts(NamedTuple):
     careful_to: int
     first_id: int | None
     oldest: datetime | None
+    under_way: bool = False
 
 
 class DestinationFacts(NamedTuple):

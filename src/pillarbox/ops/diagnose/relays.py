@@ -91,8 +91,10 @@ def missing(facts: Facts) -> Iterator[Finding]:
 
 
 def crash_loop(facts: Facts) -> Iterator[Finding]:
-    """The partitions, and the rows among which the culprit is."""
-    hit = [one for one in facts.partitions if one.crashes >= CRASHES and (one.first_id or 0) <= one.careful_to]
+    """The partitions, and the rows among which the culprit is. The newest crash is not yet in the table."""
+    gone = set() if facts.locks else {"", *(one.relay_id for one in facts.relays if is_silent(one, facts))}
+    by_now = [one._replace(crashes=one.crashes + (one.under_way and one.owner in gone)) for one in facts.partitions]
+    hit = [one for one in by_now if one.crashes >= CRASHES and (one.first_id or 0) <= one.careful_to]
     if not hit:
         return
     hit.sort(key=lambda one: -one.crashes)

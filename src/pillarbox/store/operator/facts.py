@@ -56,7 +56,7 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     return [
         PartitionFacts(
             row.partition_no, row.owner if aware(row.leased_until) > now else "", aware(row.leased_until), row.crashes,
-            row.careful_to, *first.get(row.partition_no, (None, None)),
+            row.careful_to, *first.get(row.partition_no, (None, None)), row.handed_to > 0,
         )
         for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
     ]  # fmt: skip
