@@ -105,9 +105,9 @@ class NewestRead:
         sql = (
             f"SELECT 1 FROM outbox_ready WHERE partition_no = {number:d} AND {it}"
             f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {it})"
-            f" AND NOT EXISTS (SELECT 1 FROM outbox_replay WHERE {it})"  # else an operator sends it again
         )
-        return bool(fetch(connection, sql))
+        # An operator may be sending it again. Asked apart: a relay that does not prune has no other use for that table.
+        return bool(fetch(connection, sql)) and not fetch(connection, f"SELECT 1 FROM outbox_replay WHERE {it}")
 
 
 def report(connection: Connection, lost: Landmark, by: str) -> None:
