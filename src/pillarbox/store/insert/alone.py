@@ -8,42 +8,45 @@ from typing import Final
 
 from .mysql import insert_events, statements
 from .postgres import EVENT_TYPES
-from .rows import COLUMNS, MARKS, Executor, Row, deliveries_of, read_ids
+from .rows import COLUMNS, Executor, Row, deliveries_of, read_ids
 
 PREFIX: Final = "'pillarbox ' || CAST(CAST('outbox_event' AS regclass) AS oid)"
 """SQL for what tells the logical messages of this outbox from all others in the database."""
 
 _INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_lane, recorded_at)"
-_ONE: Final = f"{_INSERT} VALUES ({MARKS}, ?, clock_timestamp()) RETURNING id"
+_ONE: Final = (
+    f"{_INSERT} SELECT {', '.join(f'CAST(? AS {kind})' for kind in (*EVENT_TYPES, 'bigint'))}, clock_timestamp()"
+    " WHERE {} RETURNING id"
+)
 _MANY: Final = (
     f"WITH e AS ({_INSERT} SELECT {COLUMNS}, log_lane, clock_timestamp()"
     f" FROM unnest({', '.join(f'CAST(? AS {kind}[])' for kind in (*EVENT_TYPES, 'bigint'))})"
-    f" WITH ORDINALITY AS g({COLUMNS}, log_lane, place) ORDER BY place) SELECT 1"
+    f" WITH ORDINALITY AS g({COLUMNS}, log_lane, place)"
+    " WHERE {} ORDER BY place RETURNING 1) SELECT 1 FROM e LIMIT 1"
 )
 # The id is drawn all the same: should the event fail, it becomes a row with its place in its key's order.
 _EMIT: Final = (
     f"SELECT count(pg_logical_emit_message(true, {PREFIX},"
     " int8send(nextval(pg_get_serial_sequence('outbox_event', 'id'))) || body))"
-    " FROM unnest(CAST(? AS bytea[])) AS body"
+    " FROM unnest(CAST(? AS bytea[])) AS body WHERE {}"
 )
 
 
-def write_alone(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> None:
-    """One statement; on MySQL one for each MiB."""
+def write_alone(execute: Executor, dialect_name: str, rows: Sequence[Row], only_if: str = "true") -> bool:
+    """One statement; on MySQL one for each MiB. False: nothing was written, by PostgreSQL's condition ``only_if``."""
     if dialect_name != "postgresql":
         for part in statements(rows):
             insert_events(execute, part, alone=True)
-        return
+        return True
     each = [(*row.message, row.more_destinations, row.key_hash) for row in rows]
     if len(each) == 1:
-        execute.returned(_ONE, each[0])
-    else:
-        execute.returned(_MANY, [list(column) for column in zip(*each, strict=True)])
+        return bool(execute.returned(_ONE.format(only_if), each[0]))
+    return bool(execute.returned(_MANY.format(only_if), [list(column) for column in zip(*each, strict=True)]))
 
 
-def emit(execute: Executor, rows: Sequence[Row]) -> None:
-    """Logical messages, which count only if the transaction commits."""
-    execute.returned(_EMIT, [[body_of(row) for row in rows]])
+def emit(execute: Executor, rows: Sequence[Row], only_if: str = "true") -> bool:
+    """The same as logical messages, which count only if the transaction commits."""
+    return bool(execute.returned(_EMIT.format(only_if), [[body_of(row) for row in rows]])[0][0])
 
 
 def body_of(row: Row) -> bytes:

@@ -2,6 +2,9 @@
 
 Ready rows are right in every mode. An event alone is right only while somebody will read the log, so that permission
 is a lease: it is checked *after* the insert, and the way back to polling waits until every lease has ended.
+
+On PostgreSQL the search path may lead each statement to another tenant's outbox, in another mode. So there the
+statement that writes an event alone looks at the mode beside its own table, too.
 """
 
 from __future__ import annotations
@@ -12,17 +15,18 @@ from typing import Final
 
 from ...errors import NotForDebezium
 from ..tables import modes
-from .alone import make_ready
+from .alone import emit, make_ready, write_alone
 from .insert import Executor, Row, insert_with
 
 ASK_EVERY: Final = 60.0
 """Seconds between two looks at the mode while it is polling."""
 
 _MODE: Final = "SELECT mode FROM outbox_meta WHERE one = 1"
-_MODE_AND_AGE: Final = (
-    "SELECT mode, CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
-    " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END FROM outbox_meta WHERE one = 1"
+_AGE: Final = (
+    "CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
+    " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END"
 )
+_MODE_AND_AGE: Final = f"SELECT mode, {_AGE} FROM outbox_meta WHERE one = 1"
 
 
 class Writer:
@@ -41,12 +45,17 @@ class Writer:
         """
         if self._dialect != "sqlite" and any(row.later or row.more_destinations for row in rows):
             self._check_for_relay(ask or execute)
-        if before in modes.ALONE or not rows or rows[0].later is not None or self._dialect == "sqlite":
+        if not rows or rows[0].later is not None or self._dialect == "sqlite":
             insert_with(execute, self._dialect, rows, before)
             return before
+        if before in modes.ALONE:
+            self._go_on(execute, rows, before)
+            return before
         mode = self._mode(ask or execute)
-        insert_with(execute, self._dialect, rows, mode)
-        if mode not in modes.ALONE or self._mode(ask or execute) == mode:
+        if mode not in modes.ALONE or not self._begin(execute, rows, mode):
+            insert_with(execute, self._dialect, rows)
+            return modes.POLLING
+        if self._mode(ask or execute) == mode:
             return mode
         if mode == modes.MESSAGE:
             insert_with(execute, self._dialect, rows)
@@ -58,6 +67,17 @@ class Writer:
         self._mode(execute)
         if self._known[0] == modes.CDC:
             raise NotForDebezium("Debezium sends this outbox: it knows neither available_at nor several destinations.")
+
+    def _begin(self, execute: Executor, rows: Sequence[Row], mode: str) -> bool:
+        """Write a transaction's first events alone; False if this outbox may be in another mode."""
+        is_so = f"({_MODE}) = '{mode}' AND {_AGE} < {modes.TRUSTED_FOR}"
+        return emit(execute, rows, is_so) if mode == modes.MESSAGE else write_alone(execute, self._dialect, rows, is_so)
+
+    def _go_on(self, execute: Executor, rows: Sequence[Row], mode: str) -> None:
+        if mode == modes.MESSAGE and emit(execute, rows, f"({_MODE}) = '{mode}'"):
+            return
+        if not write_alone(execute, self._dialect, rows, f"({_MODE}) <> '{modes.POLLING}'"):
+            insert_with(execute, self._dialect, rows)
 
     def _mode(self, execute: Executor) -> str:
         mode, until = self._known

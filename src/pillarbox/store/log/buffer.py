@@ -70,9 +70,12 @@ class Buffer:
             self._pieces[-1].mark = mark
             return
         queues, partitions = self._queues, len(self._queues)
+        ids = []
         for one in events:
-            queues[(one.key_hash or 0) % partitions][one.id] = one
-        ids = [one.id for one in events]
+            queue = queues[(one.key_hash or 0) % partitions]
+            if one.id not in queue:  # a row that was copied back comes twice, and is confirmed once
+                ids.append(one.id)
+            queue[one.id] = one
         self._pieces.append(_Piece(ids, set(ids), size_of(events), mark))
         self._events += len(ids)
         self._bytes += self._pieces[-1].size
