@@ -1,10 +1,11 @@
-"""Writers that serve several outboxes, or write an event twice."""
+"""Writers that serve several outboxes, write an event twice, or write nonsense."""
 
 import uuid
 
 import pytest
 
 from pillarbox import Event, Outbox
+from pillarbox.store.insert.alone import PREFIX
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.tables import modes
 from tests.integration.log.world import World, until, world_at
@@ -61,3 +62,15 @@ def test_without_a_table_an_event_id_that_comes_twice_leaves_nothing_dead(
 
         assert (world.drain(), world.states()) == ([1, 1], {"SENT": 2})
         assert f"{event.id} is in the table already" in caplog.text
+
+
+def test_without_a_table_a_message_that_is_no_event_costs_none_behind_it(
+    postgres_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with world_at(postgres_url, log=False) as world:
+        use_log(world.engine, table=False)
+        world.sql(f"SELECT pg_logical_emit_message(true, {PREFIX}, 'nonsense')")
+        world.add(2)
+
+        assert world.drain() == [1, 2]
+        assert "is no event, and is passed over" in caplog.text

@@ -15,11 +15,16 @@ _INSERT, _BEGIN, _COMMIT, _RELATION, _MESSAGE, _TRUNCATE = b"IBCRMT"
 _NULL, _BINARY = b"nb"
 _TEXT: Final = (25, 1043)
 _TYPES: Final = {"id": (20,), "log_lane": (20,), "schema_version": (23,), "payload": (17,), "occurred_at": (1184,)}
+_BROKEN: Final = (IndexError, ValueError, TypeError, AttributeError, OverflowError, struct.error, RecursionError)
 _EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 
 _u16, _u32, _u64 = (struct.Struct(f">{kind}").unpack_from for kind in "HIQ")
 _int4, _int8 = struct.Struct(">i").unpack, struct.Struct(">q").unpack
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples
+
+
+class NoEvent(Exception):
+    """A whole logical message with our prefix that ``add`` has not written. It hides nothing: the log can go on."""
 
 
 class Decoder:
@@ -37,7 +42,7 @@ class Decoder:
         self._places: list[int] | None = None  # where our columns are, unless they are all that there is
 
     def decode(self, data: bytes) -> Logged | None:
-        """The event in one message, if it has one. LogLost (PB-102) for what cannot be read."""
+        """The event in one message, if it has one. LogLost (PB-102) for what cannot be read; NoEvent."""
         try:
             kind = data[0]
             if kind == _INSERT:
@@ -52,7 +57,7 @@ class Decoder:
                 self._relation(data)
             elif kind == _TRUNCATE:
                 raise LogLost("outbox_event was truncated: its ids may have begun again.")
-        except (IndexError, ValueError, TypeError, AttributeError, OverflowError, struct.error) as error:
+        except _BROKEN as error:
             raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error
         return None
 
@@ -98,12 +103,20 @@ class Decoder:
         end = data.index(0, 10)
         if data[10:end] != self._prefix or not data[1] & 1:
             return None
-        head, _, payload = data[end + 13 :].partition(b"\n")
+        if _u32(data, end + 1)[0] != len(data) - end - 5:
+            raise ValueError("length")
+        try:
+            return self._emitted(data, end + 5)
+        except _BROKEN as error:
+            raise NoEvent(f"a logical message of transaction {self.xid} is no event") from error
+
+    def _emitted(self, data: bytes, at: int) -> Logged:
+        head, _, payload = data[at + 8 :].partition(b"\n")
         *fields, more, lane = json.loads(head)
-        if _u32(data, end + 1)[0] != len(data) - end - 5 or fields[9] != len(payload):
+        if fields[9] != len(payload):
             raise ValueError("length")
         fields[6], fields[9] = datetime.fromisoformat(fields[6]), payload
-        return Logged(_u64(data, end + 5)[0], int(lane), Message(*fields), more, self.xid, in_table=False)
+        return Logged(_u64(data, at)[0], int(lane), Message(*fields), more, self.xid, in_table=False)
 
 
 def _values(data: bytes, count: int) -> list[Any]:

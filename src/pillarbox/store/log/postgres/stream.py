@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import selectors
 import struct
 import time
@@ -15,7 +16,9 @@ from ....errors import LogLost
 from ...connections import psycopg_connection
 from ...connections.raw import fetch
 from ..source import PIECE, PIECE_BYTES, Logged, Piece
-from .pgoutput import Decoder
+from .pgoutput import Decoder, NoEvent
+
+log = logging.getLogger("pillarbox.store")
 
 APPLICATION: Final = "pillarbox-log"
 
@@ -114,8 +117,11 @@ class PostgresStream:
                 break
             total += size
             if data[0] == _DATA:
-                if (event := decode(data[25:].tobytes())) is not None:
-                    events.append(event)
+                try:
+                    if (event := decode(data[25:].tobytes())) is not None:
+                        events.append(event)
+                except NoEvent as error:  # to give up the position would lose all events behind it
+                    log.error("%s, and is passed over at %s", error, as_text(int.from_bytes(data[1:9])))
             elif data[0] == _KEEPALIVE and not self._decoder.xid:
                 # Nothing of ours was committed up to there: without this an idle outbox would pin the others' WAL.
                 self._offset = max(self._offset, int.from_bytes(data[1:9]))
