@@ -40,7 +40,8 @@ def main(database: str) -> None:
             cpu = 1000 * (time.process_time() - began) / len(cold)
             shared = median(timed(site, link)[0] for _ in range(5))
             print(
-                f"{link[:16]:16} cold {median(cold):5.0f} (at most {max(cold):5.0f}, CPU {cpu:3.0f}), shared {shared:4.0f}"
+                f"{link[:16]:16} cold {median(cold):5.0f} (at most {max(cold):5.0f}, CPU {cpu:3.0f}),"
+                f" shared {shared:4.0f}"
             )
     print(f"load {os.getloadavg()[0]:.1f}")
 
