@@ -32,7 +32,7 @@ def test_one_first_tells_whether_the_rest_would_go(office: Office) -> None:
     with office.relay(100).started():
         form = form.send(first="1").says("it failed again", "Replay 3 events?")
     with office.relay().started():
-        form.send(first="1").says("the broker confirmed it", "Replay 2 events?")
+        form.send(first="1").says("the broker confirmed it", "yes The broker", "Replay 2 events?")
     assert office.states() == {"SENT": 1, "DEAD": 2}
 
 
@@ -87,5 +87,7 @@ def test_what_consumers_left_is_replayed_closed_and_resolved(office: Office) -> 
 
     office.doubt(ids[0])
     form = form.go("consumers").says("1 effect is in doubt").click("Resolve…")
-    form.send(verdict="perhaps").says("PB-001").send(verdict="done", answer="7").says("Resolved")
+    for answer in ("paid", "[" * 1_900):
+        form = form.send(verdict="done", answer=answer).says("Nothing was changed", "PB-010")
+    form.send(verdict="perhaps").says("PB-001").send(verdict="done", answer="7").says("Resolved", "replay that")
     assert office.shop.rows("SELECT state, answer FROM inbox_effect WHERE step = 'charge'") == [("done", "7")]

@@ -36,7 +36,7 @@ def test_an_event_is_found_and_followed(office: Office) -> None:
     assert other not in found.response.text
     one = found.click("order.created").says(wanted, "added and committed", "read back at")
     assert f'href="https://traces.example/{"ab" * 16}"' in one.response.text
-    found.go(f"events?q={other}").says(other, "Its way")
+    found.go(f"events?q={other}").says(other, "Timeline")
     found.go("events?until=2001-01-01T00:00").says("None found")
     assert {found.go(f"events?{bad}").status for bad in ("q=%00", "before=x", "since=0001-01-01", "until=x")} == {400}
     assert {found.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/zh.toml")} == {404}

@@ -49,7 +49,8 @@ def run_with_page(options: DemoOptions) -> int:
     """A shop in which things go wrong, and the page on which to mend them, until Ctrl-C or for an hour."""
     from .on_call import living_shop
 
-    with _ended_by_signals(), living_shop(options, partial(print, "Open the page:", flush=True)) as shop:
+    announce = partial(print, "Open the page (each address works once):", flush=True)
+    with _ended_by_signals(), living_shop(options, announce) as shop:
         shop.play(partial(print, flush=True))
     return 0
 

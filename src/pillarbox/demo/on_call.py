@@ -52,15 +52,17 @@ class Shop:
     def play(self, say: Callable[[str], None]) -> None:
         """The whole story, in an hour; all that goes wrong does so in its first two minutes."""
         say("Orders come in, two relays send their events, two consumers apply them. Ctrl-C ends it.")
+        say("Keep this terminal in view: it says what breaks, and when it is your turn (in about 80 seconds).")
         self.trade(20)
         say("Some invoices are too large for the broker, a handler has a bug, and a payment gets no answer.")
         self.large_invoices()
         self.odd_orders()
         self.trade(30)
-        say("Both relays are killed with SIGKILL.")
+        say("Both relays are killed with SIGKILL. Just watch: new ones start in 25 seconds.")
         self.kill_relays()
         self.trade(25)
         say("New relays start, the broker's limit is raised, the handler is mended. The rest is yours, on the page.")
+        say("The bank says that the unanswered payment did not take place.")
         self.mended = True
         self.start_relays()
         self.trade(3_500)

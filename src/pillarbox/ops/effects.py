@@ -35,8 +35,9 @@ class Decision:
             raise ConfigError("Who decides, and why, must be given.", fix="Pass --by and --reason.")
         try:
             json.loads(self.answer or "null")
-        except ValueError as error:
-            raise InvalidEvent(f"The answer is no JSON: {error}.", fix="""Quote it: '{"id": 7}'.""") from error
+        except (ValueError, RecursionError) as error:
+            fix = 'Write it like {"id": 7} or "paid". In a shell, put single quotes around that.'
+            raise InvalidEvent(f"The answer is no JSON: {error}.", fix=fix) from error
 
 
 def in_doubt(

@@ -11,6 +11,7 @@ from sqlalchemy import Connection
 
 from ..consume import dead_letters as of_consumers
 from ..consume.brokers import open_dead_letters
+from ..errors import PillarboxError
 from ..ops import consumers, effects, held, previews, replay, requeue
 from ..ops.dead_letters import DeadFilter, reason_id
 from ..ops.diagnose import SETTLED_BY_HAND
@@ -209,7 +210,10 @@ def _effect(sources: Sources, query: Fields) -> Proposal:
 def _resolve(sources: Sources, order: Order) -> Outcome:
     inbox, effect_id, attempts = order.data
     kind: Any = order.form["verdict"]
-    decision = effects.Decision(kind, order.by, order.reason, order.form.get("answer"))
+    try:
+        decision = effects.Decision(kind, order.by, order.reason, order.form.get("answer"))
+    except PillarboxError as error:
+        return Outcome(0, "invalid", str(error))
 
     def unless_called_again(connection: Connection) -> Outcome:
         if effects.details(connection, effect_id).effect.attempts != attempts:

@@ -121,7 +121,7 @@ class Site:
             log.info("%r: %s %r, for %r: %r", order.by, name, ticket.what, order.reason, outcome)
             tables.write(lambda c: audit.finish(c, ticket.turn, *outcome))
             self.sources.forget()
-        if form["first"] or outcome.name == "failed":
+        if form["first"] or outcome.name in ("failed", "invalid"):
             return redirect(link(name, **{**query, "done": ticket.turn}))
         return redirect(link(action.screen, done=ticket.turn))
 

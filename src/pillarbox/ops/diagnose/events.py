@@ -161,7 +161,9 @@ def consumers(facts: Facts) -> Iterator[Finding]:
             "consumer-dead-letters",
             "warning",
             f"Consumer {one.consumer!r} gave up {counted(one.events, 'event')} of {one.source!r}",
-            "Look at them, mend the handler, then replay:",
+            "Resolve the effect if it is still in doubt, then replay:"
+            if "PB-044" in one.reason
+            else "Look at them, mend the handler, then replay:",
             [f"pillarbox dead-letters list {which}", f"pillarbox dead-letters replay {which} --all --reason TEXT"],
             [one.reason],
             one.since,
