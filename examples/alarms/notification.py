@@ -16,6 +16,7 @@ from . import settings
 from .events import AlarmChanged, AlarmEscalated, SmsRequested
 
 SPELLED_OUT = 2
+"""Alarms that a text names; it only counts the others."""
 
 engine = settings.engine()
 outbox = Outbox(bind=engine, table_prefix="sms_", routes={SmsRequested: settings.named("sms")})
@@ -66,8 +67,8 @@ def send(event: Received[SmsRequested]) -> None:
 def main() -> None:
     """Run until SIGTERM."""
     relay = relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="sms_")
-    outbox.nudges(relay.nudge)
-    with relay.started(), grouper.start(timeout=0):
+    outbox.nudges(relay.nudge)  # each commit wakes the relay
+    with relay.started(), grouper.start(timeout=0):  # both run on threads
         sender.run()
 
 
