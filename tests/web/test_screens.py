@@ -85,11 +85,12 @@ def test_what_does_not_answer_is_named_and_the_rest_stands(office: Office) -> No
 
 def test_the_graphs_mark_where_it_began() -> None:
     now = datetime(2026, 3, 1, 3, tzinfo=UTC)
-    minutes = [Minute(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 0) for n in range(11, 60)]
+    minutes = [Minute(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
     finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
     hour = overview.hour(Status([finding], {}, frozenset(), Facts(now, minutes=minutes)))
 
     assert (hour.minutes, hour.rate.peak, hour.rate.now) == (60, 10, 0)
+    assert (hour.dead.peak, hour.dead.now) == (6, 0)
     assert re.search(rf" {hour.mark:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
 
 
@@ -126,6 +127,7 @@ def test_it_is_mounted_in_litestar_with_an_async_login(office: Office) -> None:
         assert "No dead letters" in client.get("/outbox/dead").text
 
 
+@pytest.mark.long
 def test_a_consumers_own_figures_come_from_its_metrics(office: Office, cli: Cli) -> None:
     office.add("a", payload={"text": "fine"})
     office.relay().run(until_empty=True)

@@ -11,13 +11,14 @@ from datetime import UTC, datetime, timedelta
 from itertools import count
 from typing import Any, Final
 
-from sqlalchemy import Engine, insert
+from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
 from ..consume import Consumer, Received
 from ..effects import Effects
 from ..event.event import Event
 from ..observe.server import ListenAddress
+from ..ops.status import acknowledge
 from ..outbox import Outbox
 from ..outbox.drafts import Routes
 from ..policy.retry import RetryPolicy
@@ -37,6 +38,11 @@ _ROUTES: Final[Routes] = {
     "review.asked": "mail",
 }
 _LIMIT: Final = 16_384
+_NEWS: Final = {
+    "dead-letters": "I raised the limit: please replay",
+    "consumer-dead-letters": "The handler is fixed: please replay",
+    "effects-in-doubt": "The bank says that it charged nothing",
+}
 
 
 class Shop:
@@ -65,7 +71,19 @@ class Shop:
         say("The bank says that the unanswered payment did not take place.")
         self.mended = True
         self.start_relays()
+        with self._engine.begin() as connection:
+            for cause, news in _NEWS.items():
+                acknowledge(connection, cause, by="Bo", reason=news)
         self.trade(3_500)
+
+    def warm_up(self, stock: Engine) -> None:
+        """Until an order has gone all the way, for at most a minute: the page should open on a shop at work."""
+        self._order()
+        for _ in range(300):
+            with stock.connect() as connection:
+                if connection.scalar(select(Movement.id).limit(1)):
+                    return
+            time.sleep(0.2)
 
     def trade(self, seconds: float) -> None:
         """Five orders a second, more or less."""
@@ -128,8 +146,9 @@ def living_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterat
         shop.start_relays()
         for consumer in _consumers(shop, stock, Effects("payments", calls), world.broker_url):
             stack.enter_context(consumer.start(60))
+        shop.warm_up(stock)
         config, page = config_for(world.shop_url, world.broker_url), PageOptions("shop", inboxes=urls[1:])
-        with serving(config, page, User("on call", "operator"), ListenAddress("127.0.0.1", 0), announce):
+        with serving(config, page, User("Ann", "operator"), ListenAddress("127.0.0.1", 0), announce):
             yield shop
 
 

@@ -77,7 +77,7 @@ def hour(status: Status) -> Hour:
         values = [*past[:-1], now]
         top = max(*values, 1)
         points = (f"{x:.1f},{100 - 100 * value / top:.1f}" for x, value in zip(places, values, strict=True))
-        return Graph(now, max(values), " ".join(points))
+        return Graph(now, max(*past, now), " ".join(points))
 
     oldest, dead = status.oldest_age or 0.0, facts.count("DEAD")
     # Without a relay nobody writes minutes; but what waits now has waited then.
@@ -90,7 +90,7 @@ def hour(status: Status) -> Hour:
         graph(ages, oldest),
         graph([sum(one.waiting for one in rows[at]) for at in starts], facts.count("READY", "RETRY", "HELD")),
         graph([sum(one.sent for one in rows[at]) / 60 for at in starts], _rate(facts, facts.minutes)),
-        graph([max(0, dead - sum(died[n + 1 :])) for n in range(len(starts))], dead),
+        graph([max(died[n], dead - sum(died[n + 1 :])) for n in range(len(starts))], dead),
     )
 
 

@@ -76,8 +76,8 @@ class Site:
         status = self.sources.status()
         shown = SCREENS[name](self.sources, query) if name in SCREENS else self._propose(user, name, query)
         for kind, turn in news.items():
-            shown[kind] = self.sources.search(turn, partial(audit.entry, turn=turn)).reading().value
-        shown.setdefault("status", status.reading(BRIEF))
+            shown[kind] = self.sources.tables.read(partial(audit.entry, turn=turn))
+        shown.setdefault("status", status.reading(None if news else BRIEF))  # after an action none stands in
         return self._html(request, name if shown.get("count", 1) else "nothing", query=query, **shown)
 
     def _event_named(self, text: str) -> str | None:
