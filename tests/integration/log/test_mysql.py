@@ -7,6 +7,7 @@ import pytest
 from pillarbox.errors import LogUnfit
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.switching import use_log
+from pillarbox.store.tables.view import WITHOUT_ROWS
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
 
 
@@ -85,6 +86,18 @@ def test_what_a_restore_took_away_is_not_sent_though_its_id_is_there_again(world
     world.add(2, "another")
 
     assert world.drain() == [3, 4]
+
+
+def test_the_range_of_an_event_is_found_without_walking_over_the_others(world: World) -> None:
+    def rows_read() -> int:
+        return sum(int(row[1]) for row in world.sql("SHOW SESSION STATUS LIKE 'Handler_read%'"))
+
+    world.add(1_000)
+    world.sql("INSERT INTO outbox_range SELECT id, id, event_id, recorded_at, 'r' FROM outbox_event")
+    before = rows_read()
+
+    assert world.sql(f"SELECT {WITHOUT_ROWS} FROM outbox_event e WHERE id > 990") == [("SENT",)] * 10
+    assert rows_read() - before < 1_000
 
 
 def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: World) -> None:

@@ -143,7 +143,8 @@ def test_what_init_asks_of_the_administrator_is_all_that_it_takes(postgres_url: 
     with world_at(postgres_url, log=False) as world:
         world.sql("CREATE ROLE humble LOGIN", "GRANT ALL ON ALL TABLES IN SCHEMA public TO humble")
         world.url = world.url.replace("pillarbox@", "humble@")
-        for lacking in ("no REPLICATION right", "may not create the publication"):
+        world.sql("REVOKE EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) FROM PUBLIC")
+        for lacking in ("no REPLICATION right; humble may not mark", "may not create the publication"):
             with pytest.raises(LogUnfit, match=lacking) as refusal:
                 use_log(relay_engine(world.url))
             assert "log-lost" not in findings(world)

@@ -11,6 +11,7 @@ from pillarbox.ops.prune_preview import preview
 from pillarbox.policy.retention import Keep
 from pillarbox.ports import Rejected
 from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.insert.alone import PREFIX
 from pillarbox.store.log import buffer, feed
 from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.operator.dead import DeadFilter
@@ -134,6 +135,17 @@ def test_pruning_takes_what_was_sent_and_nothing_that_waits_in_the_log(world: Wo
     assert world.count("outbox_event") == 1
 
 
+def test_erasing_the_last_event_of_a_range_leaves_the_others_sent(world: World) -> None:
+    world.add(3)
+    world.drain()
+
+    world.sql("DELETE FROM outbox_event WHERE id = 3")
+
+    assert (world.states(), world.drain()) == ({"SENT": 2}, [1, 2, 3])
+    use_polling(world.engine)
+    assert world.states() == {"SENT": 2}
+
+
 def test_two_outboxes_of_one_database_each_have_their_own_source(world: World) -> None:
     with world_at(world.url, prefix="shop_", log=False) as shop:
         with pytest.raises(WrongSource, match="init --source log"):
@@ -160,6 +172,7 @@ def test_the_other_drivers_will_do(world: World, mysqldb: object) -> None:
 def test_without_a_table_only_what_fails_becomes_a_row(postgres_url: str) -> None:
     with world_at(postgres_url, log=False) as world:
         use_log(world.engine, table=False)
+        world.sql(f"SELECT pg_logical_emit_message(true, {PREFIX}, 'no event')", "TRUNCATE outbox_event")
         with world.app.begin() as connection:
             world.add(2, on=connection)
             savepoint = connection.begin_nested()

@@ -42,6 +42,7 @@ class Buffer:
 
     def __init__(self, partitions: int, mark: Mark) -> None:
         self.mark = mark
+        self.confirmed = 0
         self._queues: list[dict[int, Logged]] = [{} for _ in range(partitions)]
         self._pieces: deque[_Piece] = deque()
         self._events = self._bytes = 0
@@ -112,6 +113,7 @@ class Buffer:
         queues = self._queues
         sent = {row: queues[number].pop(row) for number, row, _ in keys}
         self._sent |= sent
+        self.confirmed += len(sent)
         self._advance(set(sent))
 
     def remove(self, events: Sequence[Logged]) -> None:

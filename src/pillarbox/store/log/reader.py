@@ -76,6 +76,7 @@ class LogReader:
         self._pool = engine.pool
         self._audit: Audit | None = None
         self._passed: Audit | None = None
+        self._confirmed = 0  # at the last heartbeat
         self._unwritten: list[Range] = []
         self._checkpoint_at = self._heartbeat_at = time.monotonic()
 
@@ -201,7 +202,8 @@ class LogReader:
 
     def _heartbeat(self, feed: Feed) -> None:
         self.unread.update(range(self._partitions))  # for what operators have put there
-        is_stuck = self._checkpoint_at <= self._heartbeat_at  # then all that was sent is recorded, gaps or not
+        is_stuck = self.buffer.confirmed == self._confirmed  # then all that was sent is recorded, gaps or not
+        self._confirmed = self.buffer.confirmed
         self._checkpoint_with(None, None if is_stuck else ())
         if not self._database.read(feed.stream.look):
             self.hang_up()

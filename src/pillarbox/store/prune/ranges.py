@@ -3,7 +3,8 @@
 An event that was written alone is in exactly one of three states: *untouched* (it waits in the log), in a range, or
 among the ordinary rows (ready, parked, receipt). So the tables always know what is sent, whatever happens to the log.
 
-A range names the event id of its last row, and counts only while that row has it: ids may be drawn a second time.
+A range names the event id of its last row, and counts no more when that row has another: ids may be drawn a second
+time. With that row deleted, it counts for the events that were recorded before it was.
 """
 
 from __future__ import annotations
@@ -15,14 +16,13 @@ from sqlalchemy import Connection
 
 from ...policy.retention import stretches
 from ..connections.raw import fetch, in_parts
+from ..tables.limits import LONGEST_RANGE
 from .bounds import Bounds
 from .dialect import IDS_PER_STATEMENT, PruneDialect
 from .unsent import with_work
 
-LONGEST: Final = 2_000
-"""Ids in one range, at most: the range of an id is found within so many ids behind it."""
-
 _VALID: Final = "(SELECT e.event_id FROM outbox_event e WHERE e.id = g.last_id) = g.event_id"
+_OWN: Final = f"COALESCE({_VALID}, s.recorded_at <= g.sent_at)"
 
 
 class Range(NamedTuple):
@@ -40,7 +40,7 @@ def ranges_of(sent: Sequence[tuple[int, str]]) -> list[Range]:
     [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
     """
     event_ids = dict(sent)
-    runs = [run for part in in_parts([*event_ids], LONGEST) for run in runs_of(part)]
+    runs = [run for part in in_parts([*event_ids], LONGEST_RANGE) for run in runs_of(part)]
     return [Range(first, last, event_ids[last]) for first, last in runs]
 
 
@@ -52,19 +52,26 @@ def runs_of(ids: Sequence[int]) -> list[tuple[int, int]]:
 def covered(connection: Connection, first: int, last: int) -> set[int]:
     """Ids from ``first`` to ``last`` that are in a range."""
     sql = (
-        f"SELECT g.first_id, g.last_id FROM outbox_range g WHERE g.last_id BETWEEN {first:d} AND {last + LONGEST:d}"
-        f" AND g.first_id <= {last:d} AND {_VALID}"
+        f"SELECT g.first_id, g.last_id, {_VALID} FROM outbox_range g"
+        f" WHERE g.last_id BETWEEN {first:d} AND {last + LONGEST_RANGE:d} AND g.first_id <= {last:d}"
     )
     found: set[int] = set()
-    for low, high in fetch(connection, sql):
-        found.update(range(max(low, first), min(high, last) + 1))
+    for low, high, is_valid in fetch(connection, sql):
+        ids = range(max(low, first), min(high, last) + 1)
+        found.update(ids if is_valid else [row[0] for row in fetch(connection, f"SELECT s.id {_events(high, ids)}")])
     return found
+
+
+def _events(last: int, ids: range) -> str:
+    """FROM and WHERE for those events ``s`` among ``ids`` for which the range ``g`` that ends at ``last`` counts."""
+    among = f"s.id >= {ids.start:d} AND s.id < {ids.stop:d}"
+    return f"FROM outbox_range g, outbox_event s WHERE g.last_id = {last:d} AND {among} AND {_OWN}"
 
 
 def untouched(connection: Connection, dialect: PruneDialect, ids: Sequence[int], partitions: int) -> list[int]:
     """Those of ``ids`` (ascending) without work, range or receipt; looked for in the order in which events move."""
     left = set(ids) - with_work(connection, dialect, ids, partitions)
-    for first, last in stretches(sorted(left), gap=LONGEST):
+    for first, last in stretches(sorted(left), gap=LONGEST_RANGE):
         left -= covered(connection, first, last)
         # A receipt that is older than its event is of another one that had this id.
         receipts = (
@@ -93,26 +100,31 @@ def alone(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> 
 
 def drop_stale(connection: Connection, after: int, to: int) -> None:
     """Delete ranges that count no more, of those that end behind ``after`` and up to ``to``."""
-    sql = f"SELECT g.last_id FROM outbox_range g WHERE g.last_id > {after:d} AND g.last_id <= {to:d}"
-    for part in in_parts(fetch(connection, f"{sql} AND ({_VALID}) IS NOT TRUE"), IDS_PER_STATEMENT):
-        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(str(n) for (n,) in part)})")
+    sql = f"SELECT g.first_id, g.last_id FROM outbox_range g WHERE g.last_id > {after:d} AND g.last_id <= {to:d}"
+    lowest = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or to
+    stale = [
+        last
+        for first, last in fetch(connection, f"{sql} AND ({_VALID}) IS NOT TRUE")
+        if last < lowest or not fetch(connection, f"SELECT 1 {_events(last, range(first, last + 1))} LIMIT 1")
+    ]
+    for part in in_parts(stale, IDS_PER_STATEMENT):
+        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, part))})")
 
 
 def expand(connection: Connection, *, after: int = 0, to: int = 2**63 - 1, sent_until: str | None = None) -> int | None:
     """Turn the next ranges that end behind ``after`` and up to ``to`` into ordinary receipts, in the open transaction.
 
-    About LONGEST ids at once; with ``sent_until`` only what was sent by then. Returns the last id, None when done.
+    About LONGEST_RANGE ids at once; with ``sent_until`` only what was sent by then. Returns the last id, or None.
     """
     old = "" if sent_until is None else f" AND g.sent_at <= '{sent_until}'"
     within = f"g.last_id > {after:d} AND g.last_id <= {to:d}{old}"
     found = fetch(connection, f"SELECT g.last_id FROM outbox_range g WHERE {within} ORDER BY g.last_id LIMIT 100")
-    lasts: list[int] = [last for (last,) in found if last < found[0][0] + LONGEST]
+    lasts: list[int] = [last for (last,) in found if last < found[0][0] + LONGEST_RANGE]
     for last in lasts:
         for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
             connection.exec_driver_sql(
                 "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token) SELECT s.id, 0, g.sent_at, g.relay, 0"
-                f" FROM outbox_range g, outbox_event s WHERE g.last_id = {last:d} AND {_VALID}"
-                f" AND s.id BETWEEN {first:d} AND {last:d}{unless_there(connection, 'outbox_receipt.dest')}"
+                f" {_events(last, range(first, last + 1))}{unless_there(connection, 'outbox_receipt.dest')}"
             )
             connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id = {last:d}")
     return max(lasts, default=None)

@@ -7,6 +7,9 @@ from typing import Final
 MAX_ERROR: Final = 2_000
 MAX_ATTEMPTS: Final = 32_767
 
+LONGEST_RANGE: Final = 2_000
+"""Ids in one range, at most: the range of an id is found within so many ids behind it."""
+
 
 def storable(error: str) -> str:
     """The error text as every database takes it: no NUL, no lone surrogate, at most 2,000 characters.

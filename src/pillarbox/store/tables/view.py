@@ -21,6 +21,7 @@ from __future__ import annotations
 from typing import Final
 
 from ...policy.partitions import PARTITIONS
+from .limits import LONGEST_RANGE
 from .schema import SCHEMA_VERSION
 
 VIEW: Final = "outbox_status"
@@ -68,10 +69,11 @@ _NULL_NUMBER: Final = {"postgresql": "CAST(NULL AS bigint)", "mysql": "CAST(NULL
 def of_range(column: str, event: str = "e") -> str:
     """SQL for a column of the range that has the event with this alias, NULL without one; see :mod:`..prune.ranges`."""
     return (
-        f"CASE WHEN {event}.log_lane IS NOT NULL THEN (SELECT g.{column} FROM outbox_range g WHERE g.last_id ="
-        f" (SELECT n.last_id FROM outbox_range n WHERE n.last_id >= {event}.id ORDER BY n.last_id LIMIT 1)"
-        f" AND g.first_id <= {event}.id"
-        " AND (SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id) END"
+        # Joined to the event once more: MySQL takes the bounds of an index range from a join, not from an outer query.
+        f"CASE WHEN {event}.log_lane IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_range g"
+        f" ON g.last_id BETWEEN o.id AND o.id + {LONGEST_RANGE} WHERE o.id = {event}.id AND g.first_id <= o.id"
+        " AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,"
+        " o.recorded_at <= g.sent_at) LIMIT 1) END"
     )
 
 

@@ -55,7 +55,7 @@ class Decoder:
                 return self._message(data)
             elif kind == _RELATION and _u32(data, 1)[0] == self._table:
                 self._relation(data)
-            elif kind == _TRUNCATE:
+            elif kind == _TRUNCATE and self._prefix is None:  # a new position would lose the messages
                 raise LogLost("outbox_event was truncated: its ids may have begun again.")
         except _BROKEN as error:
             raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error

@@ -26,6 +26,10 @@ _SETTINGS: Final = (
     " (SELECT 1 FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(g.oid, 'member'))"
     " FROM pg_roles WHERE rolname = session_user"
 )
+_MAY_NOT_EMIT: Final = (
+    "SELECT oid::regprocedure::text FROM pg_proc WHERE proname = 'pg_logical_emit_message'"
+    " AND proargtypes[2] = 'text'::regtype AND NOT has_function_privilege(oid, 'execute')"
+)
 _SLOT: Final = (
     "SELECT to_jsonb(s), database = current_database(), CAST(pg_current_wal_lsn() AS text),"
     " EXISTS (SELECT 1 FROM pg_stat_replication r WHERE NOT EXISTS"
@@ -63,6 +67,8 @@ class PostgresSource:
         needs = {} if may else {f"{user} has no REPLICATION right": f"ALTER ROLE {user} REPLICATION;"}
         if level != "logical":
             needs[f"wal_level is {level}"] = "ALTER SYSTEM SET wal_level = logical; and restart the server."
+        for (function,) in fetch(connection, _MAY_NOT_EMIT):
+            needs[f"{user} may not mark the end of the log"] = f"GRANT EXECUTE ON FUNCTION {function} TO {user};"
         if needs:
             raise LogUnfit.lacking(needs)
 
