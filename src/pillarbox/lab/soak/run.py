@@ -106,7 +106,7 @@ def run_soak(options: SoakOptions, show: Show = lambda _: None, *, command: str 
     ):
         soak = _Soak(options, database, broker, folder, show)
         consumer = f"{broker.destination.name}.notifier"
-        shop = relay_engine(database.shop_url, pool_size=1)
+        shop = relay_engine(database.shop_url, pool_size=2)
         make_devices(shop, options.keys)
         if options.source == "log":
             use_log(shop)

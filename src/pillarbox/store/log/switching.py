@@ -39,7 +39,8 @@ _MESSAGES_LOST: Final = "Events without a row that were not sent by then cannot 
 def use_log(engine: Engine, *, table: bool = True, deadline: float = 60.0) -> list[str]:
     """Have the outbox sent from the database's log; says what it did. After a lost position, it closes the gap.
 
-    ``engine`` is a :func:`.relay_engine`. ``table`` False (PostgreSQL): events are logical messages and no rows.
+    ``engine`` is a :func:`.relay_engine` with a pool of two at least.
+    ``table`` False (PostgreSQL): events are logical messages and no rows.
     Open transactions with events are waited for ``deadline`` seconds. Raises LogUnfit (PB-101) before anything is
     changed, InitBusy (PB-009), ConfigError (PB-001).
     """

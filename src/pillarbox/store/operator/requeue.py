@@ -14,7 +14,7 @@ from ...policy.retention import stretches
 from ...ports import OrderingKey
 from ..connections import clock
 from ..prune import ranges
-from ..tables.limits import storable
+from ..tables.limits import LONGEST_RANGE, storable
 from ..tables.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from . import holds
 from .deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
@@ -77,7 +77,7 @@ def _park(connection: Connection, found: Sequence[DeliveryState], key: Callable[
 def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> None:
     if keys := [{"i": one.event.id, "d": one.dest} for one in found if one.state == "SENT"]:
         if has_ranges(connection):  # a range cannot have a hole: it becomes receipts
-            for first, last in stretches(sorted(key["i"] for key in keys), gap=ranges.LONGEST):
+            for first, last in stretches(sorted(key["i"] for key in keys), gap=LONGEST_RANGE):
                 _expand(connection, first, last)
         s = outbox_receipt.c
         connection.execute(delete(outbox_receipt).where(s.id == bindparam("i"), s.dest == bindparam("d")), keys)
@@ -86,7 +86,7 @@ def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> 
 def _expand(connection: Connection, first: int, last: int) -> None:
     after: int | None = first - 1
     while after is not None and after < last:
-        after = ranges.expand(connection, after=after, to=last + ranges.LONGEST)
+        after = ranges.expand(connection, after=after, to=last + LONGEST_RANGE)
 
 
 def _record(connection: Connection, found: Sequence[DeliveryState], by: str, reason: str) -> None:
