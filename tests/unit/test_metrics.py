@@ -17,6 +17,7 @@ from pillarbox.policy.health import Health
 from pillarbox.ports import Backlog
 from pillarbox.relay import RelayStats
 from pillarbox.testing.clock import FakeClock
+from tests.crash.relay_lab import wait_until
 
 DOCS = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text(encoding="utf-8")
 LINES = re.findall(r"^\| `(pillarbox_\w+)` \|", DOCS, re.MULTILINE)
@@ -143,6 +144,22 @@ def test_a_slow_look_is_repeated_the_later() -> None:
     cache.latest()
     assert looks == [0.0]
     assert cache.latest().age == 50
+
+
+def test_a_look_that_timed_out_does_not_hide_the_end_of_the_outage() -> None:
+    clock = FakeClock()
+
+    def look() -> Backlog:
+        if clock.monotonic():
+            return EMPTY
+        clock.advance(8)
+        raise DatabaseUnavailable("timed out")
+
+    cache = BacklogCache(look, clock=clock, patience=10)
+    until_looked(cache)
+    wait_until(lambda: not cache._busy, 30, "the end of the look")
+    clock.advance(15)
+    wait_until(lambda: cache.latest().backlog, 30, "the next look")
 
 
 def test_a_database_that_is_away_leaves_the_last_figures_and_counts() -> None:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from ..clock import Clock, SystemClock
 from ..errors import PillarboxError
-from ..policy.waiting import Waiting
+from ..policy.waiting import LONGEST, Waiting
 from ..ports.facts import Backlog, Finding
 
 log = logging.getLogger("pillarbox.observe")
@@ -72,7 +72,7 @@ class BacklogCache:
         threading.Thread(target=self._take, name="pillarbox-backlog", daemon=True).start()
 
     def _take(self) -> None:
-        began = self._clock.monotonic()
+        began, errors = self._clock.monotonic(), self._errors
         try:
             found = self._look()
         except PillarboxError as error:
@@ -88,7 +88,10 @@ class BacklogCache:
                 self._waiting.over()
         finally:
             self._took = self._clock.monotonic() - began
-            self._next_at = began + max(self._pace, SHARE * self._took)
+            interval = SHARE * self._took
+            if self._errors > errors:  # a timeout is no measure of work, and the alert must end with the outage
+                interval = min(interval, self._took + LONGEST)
+            self._next_at = began + max(self._pace, interval)
             self._done.set()
             with self._lock:
                 self._busy = False
