@@ -63,6 +63,7 @@ CASES = {
         facts(waits=None, unread={"relays": "slow"}),
         ["warning partial-view"],
     ),
+    "a topic": (refusing("destination-outage: no topic 'orders'"), ["critical destination-missing"]),
     "replicas": (refusing("Broker: Not enough in-sync replicas"), ["critical too-few-replicas"]),
     "a name is no reason": (refusing("'leaders' is full", "leaders"), ["critical destination-refuses"]),
 }
@@ -72,6 +73,12 @@ CASES = {
 def test_the_cause_is_named_and_not_its_consequences(case: str) -> None:
     known, expected = CASES[case]
     assert [f"{one.severity} {one.cause}" for one in diagnose(known)] == expected
+
+
+def test_a_relay_that_has_just_begun_is_neither_credited_nor_blamed_for_the_minute_before() -> None:
+    (finding,) = diagnose(facts(relay()._replace(state_since=ago(3)), minutes=SENT, written=150))
+    assert finding.severity == "notice"
+    assert "and 100 sent" in finding.evidence[0]
 
 
 @pytest.mark.parametrize(("age", "shown"), [(10, True), (40, False)])

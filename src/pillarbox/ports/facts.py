@@ -65,7 +65,10 @@ class RelayFacts(NamedTuple):
 
 
 class PartitionFacts(NamedTuple):
-    """``owner`` is empty when its lease has ended. ``first_id`` and ``oldest``: of its first ready row."""
+    """``owner`` is empty when its lease has ended. ``first_id``: of its first ready row.
+
+    ``oldest``: when that was recorded, or when a scheduled event fell due, whichever is earlier.
+    """
 
     number: int
     owner: str

@@ -58,6 +58,20 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
         Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", settled=True))
 
 
+def test_a_scheduled_event_is_late_once_its_time_has_passed(outbox: SqlOutbox, monitor: Monitor) -> None:
+    outbox.add([event(key="a")])
+    relay = outbox.relay()
+    relay.settle(parked=[park(one, "DEAD") for one in relay.read()])
+    relay.leave()
+    for year, severity in ((2999, "warning"), (2001, "critical")):
+        with outbox.engine.begin() as connection:
+            connection.exec_driver_sql(
+                f"UPDATE outbox_parked SET state = 'SCHEDULED', due_at = '{year}-06-01 00:00:00'"
+            )
+        assert found(monitor)["no-relay"].severity == severity
+    assert found(monitor)["no-relay"].since.year == 2001
+
+
 def test_dead_letters_are_grouped_by_reason_whatever_its_numbers(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event(key=f"k{n}") for n in range(3)])
     relay, errors = outbox.relay(), ("too large: 1,200 bytes", "too large: 99 bytes", "invalid")
@@ -189,19 +203,20 @@ def test_a_lock_is_named_with_its_holder_and_the_printed_statement_ends_it(
         with engine.begin() as connection:
             connection.exec_driver_sql("DELETE FROM outbox_ready")
 
-    holder, waiter = engine.connect(), threading.Thread(target=wait)
+    holder, waiters = engine.connect(), [threading.Thread(target=wait) for _ in range(2)]
     try:
         holder.exec_driver_sql(statement)
-        waiter.start()
+        for waiter in waiters:
+            waiter.start()
         wait_until(lambda: "lock" in found(monitor) or time.sleep(0.2), 30, "the finding")
-        finding = found(monitor)["lock"]
+        (finding,) = (one for one in monitor.status().findings if one.cause == "lock")  # who waits is not named
         if outbox.dialect == "postgresql" or engine.dialect.server_version_info[0] == 9:
             assert statement in finding.evidence[0]
         if finding.subject or of == "rows":
             outbox.run(finding.commands[0])
-            waiter.join(30)
-            assert not waiter.is_alive()
+            wait_until(lambda: not any(one.is_alive() for one in waiters), 30, "those that waited")
     finally:
         with suppress(exc.DBAPIError):
             holder.invalidate()
-        waiter.join(30)
+        for waiter in waiters:
+            waiter.join(30)

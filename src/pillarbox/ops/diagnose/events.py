@@ -18,7 +18,7 @@ _DESTINATIONS: Final = (
     (REFUSED, "access-refused", "The relay may not write to {!r}", "Give the relay's user the right."),
     (
         re.compile(
-            r"unknown[_ ](topic|partition)|no (such topic|exchange|queue|stream)|not exist|unroutable|not_found",
+            r"unknown[_ ](topic|partition)|no (such )?(topic|exchange|queue|stream)|not exist|unroutable|not_found",
             re.I,
         ),
         "destination-missing",

@@ -70,7 +70,7 @@ def missing(facts: Facts) -> Iterator[Finding]:
         last = [f"the lease of relay {one.relay_id} ended at {one.seen_until:%F %T} UTC" for one in facts.relays[:1]]
         finding = Finding(
             "no-relay",
-            "critical" if facts.count("READY", "RETRY") else "warning",
+            "critical" if late or facts.count("READY", "RETRY") else "warning",
             "No relay is at work",
             "Start one. If one runs, its log says why it does not reach this database.",
             ["pillarbox relay"],
@@ -121,12 +121,13 @@ def backlog(facts: Facts) -> Iterator[Finding]:
         return
     recent = [one for one in facts.minutes if facts.age(one.at) <= 120]
     running = max((facts.age(one.state_since) for one in _living(facts)), default=1.0)
-    sent = sum(one.sent for one in recent) / max(1.0, min(running, facts.age(recent[0].at))) if recent else 0.0
+    window = max(1.0, facts.age(recent[0].at)) if recent else 1.0
+    sent = sum(one.sent for one in recent) / window
     evidence = [
         f"about {facts.written:,.0f} events a second are written, and {sent:,.0f} sent by"
         f" {counted(len(_living(facts)), 'relay')}"
     ]
-    if facts.written > sent > 0:
+    if facts.written > sent > 0 and running >= window:  # an outage within it says nothing about their speed
         advice = "Add relays, unless the database or the broker is at its limit."
         if facts.log is not None:
             advice = "One relay reads the log. To share the work, run `pillarbox init --source polling` and add relays."

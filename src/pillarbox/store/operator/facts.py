@@ -12,6 +12,7 @@ from sqlalchemy import Connection, DateTime, func, select, text
 from ...ports.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
 from ..connections import clock
 from ..connections.clock import aware
+from ..relay.has_work import due_rows
 from ..tables.catalog import has_table
 from ..tables.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
 from .backlog import first_ready, ranges, union
@@ -46,13 +47,16 @@ def relays(connection: Connection) -> list[RelayFacts]:
 
 
 def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
-    """Each with the first row of its range in ``outbox_ready``, or in the log."""
+    """Each with the first row of its range in ``outbox_ready``, or in the log, and since when it has work."""
     heads = first_ready(connection)
     if (waits := in_log(connection)).ids:
         both = f"{heads} UNION ALL SELECT partition_no, id FROM {waits.first(SAMPLE)}"
         heads = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
     sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")
     first = {n: (row, at and aware(at)) for n, row, at in connection.execute(sql.columns(recorded_at=DateTime))}
+    for number, due in _overdue(connection, [*first]).items():
+        head, recorded = first[number]
+        first[number] = head, min(due, recorded or due)
     return [
         PartitionFacts(
             row.partition_no, row.owner if aware(row.leased_until) > now else "", aware(row.leased_until), row.crashes,
@@ -60,6 +64,16 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
         )
         for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
     ]  # fmt: skip
+
+
+def _overdue(connection: Connection, numbers: list[int]) -> dict[int, datetime]:
+    """Scheduled events whose time has come. Only a relay makes them ready, so without one they would never be late."""
+    sql = text(
+        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT p.partition_no, p.due_at"
+        f" FROM {due_rows(connection, 'SCHEDULED', numbers)} ORDER BY p.state, p.due_at LIMIT {SAMPLE}) w"
+        " GROUP BY partition_no"
+    )
+    return {number: aware(due) for number, due in connection.execute(sql.columns(due_at=DateTime))}
 
 
 def holds(connection: Connection) -> list[HoldFacts]:

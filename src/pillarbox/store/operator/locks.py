@@ -38,20 +38,22 @@ _SESSIONS: Final = (
 )
 _OURS: Final = f"object_schema = DATABASE() AND object_name IN ({_TABLES})"
 _HOLDERS: Final = (
+    # Each gives a session that blocks, and one that waits for its rows. InnoDB counts those ahead in a queue, too.
     # Tables: MySQL 8, and others where the instrument is on.
-    "SELECT t.processlist_id FROM performance_schema.metadata_locks l"
+    "SELECT t.processlist_id, NULL FROM performance_schema.metadata_locks l"
     " JOIN performance_schema.threads t ON t.thread_id = l.owner_thread_id WHERE lock_status = 'GRANTED' AND"
     f" ((object_type = 'GLOBAL' AND lock_type = 'SHARED') OR {_OURS} AND (lock_type NOT IN"
     f" ('SHARED_READ', 'SHARED_WRITE', 'SHARED_UPGRADABLE')"
     " OR object_name IN (SELECT object_name FROM performance_schema.metadata_locks"
     f" WHERE {_OURS} AND lock_status = 'PENDING' AND lock_type IN ('EXCLUSIVE', 'SHARED_NO_READ_WRITE'))))",
     # Rows: MySQL 8.
-    "SELECT b.processlist_id FROM performance_schema.data_lock_waits w"
+    "SELECT b.processlist_id, r.processlist_id FROM performance_schema.data_lock_waits w"
     " JOIN performance_schema.threads b ON b.thread_id = w.blocking_thread_id"
     " JOIN performance_schema.threads r ON r.thread_id = w.requesting_thread_id"
     " WHERE r.processlist_db = DATABASE() AND LOCATE('outbox_', r.processlist_info)",
     # Rows: MySQL 5.7 and MariaDB.
-    "SELECT b.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w"
+    "SELECT b.trx_mysql_thread_id, r.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w"
+    " JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id"
     " JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id"
     " JOIN information_schema.innodb_locks l ON l.lock_id = w.requested_lock_id"
     " WHERE LOCATE(CONCAT('`', DATABASE(), '`.'), l.lock_table) = 1 AND LOCATE('outbox_', l.lock_table)",
@@ -86,7 +88,8 @@ def _of_mysql(connection: Connection) -> list[Lock]:
         for row in sessions
         if row[5] and "outbox_" in (row[3] or "") and (row[4] or "").endswith(" lock") and row[4].startswith("Waiting")
     ]
-    holders = {row[0] for sql in _HOLDERS for row in _if_shown(connection, sql)} - {row[0] for row in waiting}
+    pairs = [row for sql in _HOLDERS for row in _if_shown(connection, sql)]
+    holders = {blocks for blocks, _ in pairs} - {waits for _, waits in pairs} - {row[0] for row in waiting}
     last = dict(_if_shown(connection, _LAST_STATEMENTS)) if holders else {}
     found = [
         Lock(number, who, float(seconds or 0), (running or last.get(number) or "")[:500], f"KILL {number:d};")

@@ -46,7 +46,7 @@ class DatabaseJournal:
         now = time.monotonic()
         self._due = {"waiting": now + 10, "orphans": now + 10, "old": now + 60}
         self._failed: dict[str, float] = {}
-        self._waiting = Waiting(log, "the relay's journal", "the database; events are sent without it", time.monotonic)
+        self._waiting = Waiting(log, "the relay's journal (events are sent without it)", "the database", time.monotonic)
 
     def state(self, state: RelayState) -> bool:
         """See Journal.state."""
