@@ -12,7 +12,6 @@ from sqlalchemy import Connection, DateTime, func, select, text
 from ...ports.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
 from ..connections import clock
 from ..connections.clock import aware
-from ..relay.has_work import due_rows
 from ..tables.catalog import has_table
 from ..tables.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
 from .backlog import first_ready, ranges, union
@@ -54,8 +53,8 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
         heads = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
     sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")
     first = {n: (row, at and aware(at)) for n, row, at in connection.execute(sql.columns(recorded_at=DateTime))}
-    for number, due in _overdue(connection, [*first]).items():
-        head, recorded = first[number]
+    for number, due in _overdue(connection).items():
+        head, recorded = first.get(number, (None, None))
         first[number] = head, min(due, recorded or due)
     return [
         PartitionFacts(
@@ -66,12 +65,13 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     ]  # fmt: skip
 
 
-def _overdue(connection: Connection, numbers: list[int]) -> dict[int, datetime]:
+def _overdue(connection: Connection) -> dict[int, datetime]:
     """Scheduled events whose time has come. Only a relay makes them ready, so without one they would never be late."""
     sql = text(
-        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT p.partition_no, p.due_at"
-        f" FROM {due_rows(connection, 'SCHEDULED', numbers)} ORDER BY p.state, p.due_at LIMIT {SAMPLE}) w"
-        " GROUP BY partition_no"
+        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT partition_no, lane, target, due_at FROM outbox_parked"
+        f" WHERE state = 'SCHEDULED' ORDER BY due_at LIMIT {SAMPLE}) p WHERE due_at <= {clock.now(connection)}"
+        " AND NOT EXISTS (SELECT 1 FROM outbox_lane h WHERE h.partition_no = p.partition_no"
+        " AND h.lane IN (p.lane, -1) AND h.target = p.target) GROUP BY partition_no"
     )
     return {number: aware(due) for number, due in connection.execute(sql.columns(due_at=DateTime))}
 
