@@ -29,7 +29,7 @@ from .consumer_faults import break_consumers, read_everything
 from .effects import effects_of, with_other_effects
 from .half_message_faults import break_half_messages
 from .relay_faults import break_relays, rest
-from .running_cell import BROKER_DEADLINE, LEASE, Cancelled, RunningCell
+from .running_cell import Cancelled, RunningCell
 from .schedule import LabOptions, schedule
 from .timeline import seen_in_servers
 
@@ -202,7 +202,7 @@ def _settings(cell: RunningCell, seen: ServersSeen, *, consuming: bool) -> Mappi
     found |= {f"session.{name}": seen.servers["database"][name] for name in ("driver", "isolation_level", "autocommit")}
     found |= cell.connector or _prefixed("sender", sender_settings(cell.broker.url, transactional=transactional))
     if fault.point.startswith("relay."):
-        found |= {"relay.lease_seconds": LEASE, "relay.broker_deadline_seconds": BROKER_DEADLINE}
+        found |= {"relay.lease_seconds": cell.lease, "relay.broker_deadline_seconds": cell.broker_deadline}
     found |= _prefixed("database", seen.servers["database"]) | _prefixed("broker", seen.servers["broker"])
     if consuming:
         found["consumer.auto_commit"] = False

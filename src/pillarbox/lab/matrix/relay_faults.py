@@ -10,7 +10,7 @@ from ...errors import LabError
 from ..model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
 from ..processes import Process, Reached
 from .application_faults import serve
-from .running_cell import BROKER_DEADLINE, LEASE, REST, RunningCell
+from .running_cell import REST, RunningCell
 from .schedule import schedule, waves
 
 AT_ONCE: Final = 10
@@ -52,7 +52,7 @@ def break_relays(cell: RunningCell, strategy: str) -> None:
 def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
     """SIGSTOP until the lease is over and another relay has sent everything; then the first one goes on."""
     relay.freeze()
-    cell.timeline.fault(relay, f"SIGSTOP, for longer than its lease of {LEASE:g} s")
+    cell.timeline.fault(relay, f"SIGSTOP, for longer than its lease of {cell.lease:g} s")
     second = cell.relay()
     cell.until(lambda: cell.database.waiting() == 0, "the second relay's end of the work")
     relay.thaw()
@@ -60,7 +60,9 @@ def _freeze(cell: RunningCell, relay: Process, reached: Reached) -> None:
     relay.go(reached)
     # It sends what it had claimed, and finds that it may not settle it.
     confirmed = relay.count("relay.after-confirm")
-    _let_pass(cell, relay, lambda: relay.count("relay.after-confirm") > confirmed, BROKER_DEADLINE + 2 * LEASE)
+    _let_pass(
+        cell, relay, lambda: relay.count("relay.after-confirm") > confirmed, cell.broker_deadline + 2 * cell.lease
+    )
     second.stop()
     rest(cell, relay)
 

@@ -25,6 +25,9 @@ LEASE: Final = 1.6
 BROKER_DEADLINE: Final = 0.7
 """Seconds that such a relay waits for the broker's answer; it must be below half the lease."""
 
+ON_KAFKA: Final = 5
+"""Both are so many times as long there: a new producer needs its id and the leaders before its first record."""
+
 CALM: Final = (20.0, 8.0)
 """Lease and deadline of a relay that is left alone: what it sends late on a busy machine must not be sent twice."""
 
@@ -64,6 +67,16 @@ class RunningCell:
     debezium: Path | None = None
     connector: dict[str, object] = field(default_factory=dict)
 
+    @property
+    def lease(self) -> float:
+        """Seconds, of a relay that a fault will meet."""
+        return LEASE * (ON_KAFKA if self.broker.name == "kafka" else 1)
+
+    @property
+    def broker_deadline(self) -> float:
+        """Seconds, of the same."""
+        return BROKER_DEADLINE * (ON_KAFKA if self.broker.name == "kafka" else 1)
+
     def check(self) -> None:
         """Raise Cancelled when the run is being ended."""
         if self.cancelled.is_set():
@@ -91,7 +104,7 @@ class RunningCell:
 
     def relay(self, *, waits_at: Collection[str] = (), broker_url: str | None = None) -> Process:
         """The product's relay. One that a fault will meet waits at a point, and has a short lease."""
-        lease, deadline = (LEASE, BROKER_DEADLINE) if waits_at else CALM
+        lease, deadline = (self.lease, self.broker_deadline) if waits_at else CALM
         task = {
             "shop_url": self.database.shop_url,
             "broker_url": broker_url or self.broker.url,
