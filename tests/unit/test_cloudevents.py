@@ -10,7 +10,7 @@ from pillarbox.consume.dead_letters import DeadMessage
 from pillarbox.errors import BadUrl, CannotDecode
 from pillarbox.event.cloudevents import NAMES, to_binary, to_plain
 from pillarbox.event.destination import Topic
-from pillarbox.event.message import KEY, RESERVED_HEADERS, from_wire, to_headers
+from pillarbox.event.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
 from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox.testing.conformance.publisher_world import message
 
@@ -20,7 +20,7 @@ own_headers = st.dictionaries(text.filter(lambda name: name not in RESERVED_HEAD
 
 
 def test_every_header_of_ours_has_its_attribute() -> None:
-    assert NAMES.keys() == RESERVED_HEADERS - {KEY}
+    assert NAMES.keys() == RESERVED_HEADERS - {KEY, PACKED}  # no publisher writes the second
 
 
 def test_a_message_has_all_attributes_that_CloudEvents_asks_for() -> None:

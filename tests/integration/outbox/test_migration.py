@@ -288,6 +288,18 @@ def parked_in_every_way(engine: Engine) -> None:
     )
 
 
+def test_who_could_read_the_view_before_a_migration_can_afterwards(postgres_url: str) -> None:
+    engine = relay_engine(postgres_url)
+    install(engine, ["outbox"])
+    with engine.begin() as connection:
+        connection.exec_driver_sql("GRANT SELECT ON outbox_status TO pg_monitor")
+    downgrade(engine, "0004")
+    install(engine, ["outbox"])
+    with engine.begin() as connection:
+        assert connection.scalar(text("SELECT has_table_privilege('pg_monitor', 'outbox_status', 'SELECT')"))
+    engine.dispose()
+
+
 def test_the_way_back_to_the_second_schema_changes_no_event(engine: Engine) -> None:
     install(engine, ["outbox"])
     parked_in_every_way(engine)

@@ -98,7 +98,9 @@ def _run(connection: Connection, context: MigrationContext, part: Part, deadline
     """Without the view meanwhile: PostgreSQL refuses to change columns that a view shows."""
     tables = [*METADATA[part].sorted_tables, *(archive_metadata.sorted_tables if part == "outbox" else ())]
     lock_tables(connection, [table.name for table in tables if has_table(connection, table.name)], deadline)
+    readers: Sequence[str] = ()
     if part == "outbox":
+        readers = connection.scalars(text(view.READERS)).all() if connection.dialect.name == "postgresql" else ()
         connection.execute(text(view.DROP))
     context.run_migrations(op=Operations(context))
     if part == "outbox":
@@ -106,6 +108,8 @@ def _run(connection: Connection, context: MigrationContext, part: Part, deadline
         connection.exec_driver_sql(
             view.create(connection.dialect.name, schema=version, ranges=has_table(connection, "outbox_range"))
         )
+    for role in readers:
+        connection.execute(text(f"GRANT SELECT ON {view.VIEW} TO {role}".replace(":", "\\:")))
 
 
 def downgrade(

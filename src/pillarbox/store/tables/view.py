@@ -28,6 +28,12 @@ VIEW: Final = "outbox_status"
 
 DROP: Final = f"DROP VIEW IF EXISTS {VIEW}"
 
+READERS: Final = (
+    "SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(a.grantee)) END"
+    f" FROM pg_class c, aclexplode(c.relacl) a WHERE c.oid = to_regclass('{VIEW}') AND a.privilege_type = 'SELECT'"
+)
+"""Who may read it, as GRANT names them: PostgreSQL forgets that with the view."""
+
 # Text that PostgreSQL's convert_from accepts, as hex: valid UTF-8 (RFC 3629) without NUL. convert_from raises on
 # anything else, and one row of bytes would then break every SELECT of the view.
 _UTF8_AS_HEX: Final = (
