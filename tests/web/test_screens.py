@@ -14,7 +14,7 @@ from litestar.testing import TestClient
 from sqlalchemy import Engine, event
 
 from pillarbox.ops.status import Status
-from pillarbox.ports.facts import Facts, Finding, Minute
+from pillarbox.ports.facts import Backlog, Facts, Finding, Minute
 from pillarbox.web import Page, User, overview
 from pillarbox.web.language import Language
 from pillarbox.web.readings import Questions
@@ -87,10 +87,13 @@ def test_the_graphs_mark_where_it_began() -> None:
     now = datetime(2026, 3, 1, 3, tzinfo=UTC)
     minutes = [Minute(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
     finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
-    hour = overview.hour(Status([finding], {}, frozenset(), Facts(now, minutes=minutes)))
+    hour = overview.hour(
+        Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, {}, 600.0, 0, 0), minutes=minutes))
+    )
 
     assert (hour.minutes, hour.rate.peak, hour.rate.now) == (60, 10, 0)
     assert (hour.dead.peak, hour.dead.now) == (6, 0)
+    assert hour.oldest.peak == hour.oldest.now == 600
     assert re.search(rf" {hour.mark:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
 
 

@@ -81,7 +81,9 @@ def hour(status: Status) -> Hour:
 
     oldest, dead = status.oldest_age or 0.0, facts.count("DEAD")
     # Without a relay nobody writes minutes; but what waits now has waited then.
-    ages = [max([0.0, oldest - facts.age(at + _MINUTE), *(one.oldest_age for one in rows[at])]) for at in starts]
+    ages = [
+        max([0.0, oldest - max(0.0, facts.age(at + _MINUTE)), *(one.oldest_age for one in rows[at])]) for at in starts
+    ]
     died = [sum(one.dead for one in rows[at]) for at in starts]
     return Hour(
         count,
