@@ -76,7 +76,7 @@ def old_schema(engine: Engine, revision: str, part: Part = "outbox") -> None:
         context = MigrationContext.configure(connection, opts=options)
         context.run_migrations(op=Operations(context))
         if part == "outbox":
-            connection.exec_driver_sql(view.create(engine.dialect.name, schema=int(revision)))
+            connection.exec_driver_sql(view.create(engine.dialect.name, schema=int(revision), ranges=False))
 
 
 def put(engine: Engine, name: str) -> None:

@@ -100,10 +100,11 @@ def test_no_statement_examines_more_rows_than_its_batch_on_mysql(crowded: SqlOut
     examined: dict[str, tuple[int, int]] = {}
     with crowded.engine.connect() as connection:
         for name, act, most in actions(connection):
-            before = handler_reads(connection)
-            with connection.begin_nested() as savepoint:
-                act(connection)
-                savepoint.rollback()
+            for _ in range(2):  # the first use of a table reads the data dictionary, which is counted, too
+                before = handler_reads(connection)
+                with connection.begin_nested() as savepoint:
+                    act(connection)
+                    savepoint.rollback()
             examined[name] = (handler_reads(connection) - before, most)
         connection.rollback()
     assert {name: found for name, found in examined.items() if found[0] > found[1] + 20} == {}
