@@ -39,7 +39,8 @@ def test_create_all_gives_an_outbox_that_outlives_emptying_and_goes_with_drop_al
     assert sends_one(engine, prefix)
     metadata.create_all(engine)
     with engine.begin() as connection:
-        assert sum(connection.execute(table.delete()).rowcount for table in metadata.sorted_tables) == 2
+        emptied = {table.name for table in metadata.sorted_tables if connection.execute(table.delete()).rowcount}
+    assert emptied == {f"{prefix}outbox_{name}" for name in ("event", "receipt", "minute")}
     assert sends_one(engine, prefix)
     metadata.drop_all(engine)
     assert inspect(engine).get_table_names() + inspect(engine).get_view_names() == []
