@@ -30,13 +30,14 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
     install(engine, ["inbox"])
     world = ConsumerWorld(Rabbit(each_rabbitmq_url), engine)
     applied: list[tuple[int, str]] = []
-    some = threading.Event()
+    sent, some = threading.Event(), threading.Event()
 
     def consumer(name: str) -> Consumer:
         made = world.consumer("stock", sources=["things"])
 
         @made.on("thing.happened")
         def handle(event: Received[Thing]) -> None:
+            sent.wait(30)
             applied.append((event.payload.n, name))
             if len(applied) == KEYS:
                 some.set()
@@ -45,8 +46,10 @@ def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
         return made
 
     first, second = consumer("first"), consumer("second")
-    world.send(*[world.message(n, key=str(n % KEYS), destination="", routing_key="things") for n in range(EVENTS)])
     with first.start() as stopping, second.start() as successor:
+        # Not before: each notes its start, and on SQLite the second would wait for the first to finish.
+        world.send(*[world.message(n, key=str(n % KEYS), destination="", routing_key="things") for n in range(EVENTS)])
+        sent.set()
         assert some.wait(10)
         stopping.stop()
         successor.wait_until(lambda: len(applied) >= EVENTS, 20)
