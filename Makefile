@@ -10,7 +10,7 @@ help:  ## this list
 demo: $(VENV)/.run  ## three ways to tell of 1,000 orders, processes killed while they work; needs no server
 	@$(VENV)/bin/pillarbox demo $(ARGS)
 
-test: $(VENV)/.dev  ## every test; starts the real servers it can, and stops those that it started
+test: $(VENV)/.dev  ## all tests but the long ones; starts the real servers it can, and stops those that it started
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run --no-fsync -- $(PY) -m tests $(ARGS)
 
 example: $(VENV)/.dev  ## orders and stock: two services under load and kill -9, and the balance

@@ -29,7 +29,7 @@ def known_orphans(connection: Connection) -> Orphans | None:
     """Among the newest events and in some of the noted windows: there may be more."""
     if not _has_ready_rows(connection):
         return None
-    last = _edge(connection, "MAX")
+    last = _last_id(connection)
     windows = [(one.first_id, one.last_id) for one in notes.newest(connection, notes.ORPHANS, _NOTED)]
     found = {row for window in [*windows, (last - WINDOW + 1, last)] for row in _among(connection, *window)}
     since = (
@@ -42,7 +42,7 @@ def sweep(connection: Connection, by: str) -> bool:
     """Look at the next window below all that is ready. Returns whether there are more."""
     if not _has_ready_rows(connection):
         return False
-    last = _edge(connection, "MAX")
+    last = _last_id(connection)
     heads = first_ready(connection)
     end = (connection.scalar(text(f"SELECT MIN(id) FROM ({heads}) w")) or last + 1) - 1
     swept = next((one.last_id for one in notes.newest(connection, notes.SWEPT, 1)), 0)
@@ -67,8 +67,8 @@ def _has_ready_rows(connection: Connection) -> bool:
     return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.BY_LOG))
 
 
-def _edge(connection: Connection, which: str) -> int:
-    return connection.scalar(text(f"SELECT {which}(id) FROM outbox_event")) or 0
+def _last_id(connection: Connection) -> int:
+    return connection.scalar(text("SELECT MAX(id) FROM outbox_event")) or 0
 
 
 def _among(connection: Connection, first: int, last: int) -> list[int]:

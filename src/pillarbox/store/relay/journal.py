@@ -44,7 +44,12 @@ class DatabaseJournal:
         self._lost: tuple[Landmark | None, float] = (None, 0.0)
         self._swept = Landmark()
         now = time.monotonic()
-        self._due = {"waiting": now + 10, "orphans": now + 10, "old": now + 60}
+        self._due = {
+            "waiting": now + 10,
+            "orphans": now + 10,
+            "old": now + 60,
+            "orphans in a quiet partition": now + 900,
+        }
         self._failed: dict[str, float] = {}
         self._waiting = Waiting(log, "the relay's journal (events are sent without it)", "the database", time.monotonic)
 
