@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psycopg
 
+from services import conda
 from services.apt import Package
 from services.place import Place, user_for
 from services.process import Process, run
@@ -21,6 +22,11 @@ OPTIONS = {
     "wal_level": "logical",
     "max_prepared_transactions": "20",
 }
+
+
+def binaries(place: Place, version: int) -> Path:
+    """Where the programs of a major version are; any but Debian's is fetched from conda-forge."""
+    return BINARIES if version == 15 else conda.unpack(place, f"postgresql={version}", f"postgresql-{version}") / "bin"
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,6 @@ It has two processes: the node, and epmd, Erlang's port mapper. A node without e
 that nobody owns, so an own one is started first, on a port of its own.
 """
 
-import shutil
 import urllib.error
 import urllib.request
 from base64 import b64encode
@@ -15,10 +14,10 @@ from pathlib import Path
 import pika
 from pika.exceptions import AMQPError
 
+from services import conda
 from services.apt import Package
-from services.cache import kept
 from services.place import Place, port_is_free, user_for
-from services.process import Process, ServiceError, run
+from services.process import Process
 
 # The script itself: the one on PATH insists on the package's own data folder and hides why a start fails.
 SERVER = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
@@ -148,7 +147,7 @@ class RabbitMQ4(RabbitMQ):
 
     def fetch(self) -> None:
         """From conda-forge: a third of a gigabyte on disk, with an Erlang of its own."""
-        kept(self._folder, self._make)
+        conda.unpack(self.place, f"rabbitmq-server={VERSION_4}", self._folder.name)
 
     def programs(self) -> tuple[Path, str]:
         return (
@@ -163,11 +162,3 @@ class RabbitMQ4(RabbitMQ):
     @property
     def _folder(self) -> Path:
         return self.place.cache / f"rabbitmq-{VERSION_4}"
-
-    def _make(self, new: Path) -> None:
-        tool = next(filter(shutil.which, ("micromamba", "mamba", "conda")), None)
-        if tool is None:
-            raise ServiceError("needs micromamba, mamba or conda to fetch it")
-        package = f"rabbitmq-server={VERSION_4}"
-        command = [tool, "create", "--yes", "--prefix", str(new), "--channel", "conda-forge", package]
-        run(command, self.place.path("log") / f"{self.name}-fetch.log", seconds=600)

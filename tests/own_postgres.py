@@ -15,8 +15,11 @@ from pathlib import Path
 
 import psycopg
 
-from services.place import user_for
-from services.postgres import BINARIES
+from services.place import Place, user_for
+from services.postgres import binaries
+
+VERSION = int(os.environ.get("PILLARBOX_OWN_POSTGRES", "15"))
+"""The major version, unless a test asks for one."""
 
 OPTIONS = {
     "listen_addresses": "127.0.0.1",
@@ -30,9 +33,10 @@ class OwnPostgres:
     """``url`` is of an empty database. ``small`` is a folder for a tablespace of 24 MiB, None where there is no right
     to mount one."""
 
-    def __init__(self, folder: Path, primary: OwnPostgres | None = None, **options: str) -> None:
+    def __init__(self, folder: Path, programs: Path, primary: OwnPostgres | None = None, **options: str) -> None:
         self.options = OPTIONS | options
         self._folder = folder
+        self._programs = programs
         self.data = folder / "data"
         self._user = user_for("postgres")
         self._port = _free_port()
@@ -40,10 +44,10 @@ class OwnPostgres:
         self.small: Path | None = None
         self.url = f"postgresql+psycopg://pillarbox@127.0.0.1:{self._port}/postgres"
         self._own(folder)
-        made = [BINARIES / "initdb", "-D", folder / "data", "-U", "pillarbox", "-A", "trust", "-E", "UTF8", "--no-sync"]
+        made = [programs / "initdb", "-D", folder / "data", "-U", "pillarbox", "-A", "trust", "-E", "UTF8", "--no-sync"]
         if primary is not None:  # as its standby
             login = primary.url.replace("+psycopg", "")
-            made = [BINARIES / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
+            made = [programs / "pg_basebackup", "-D", folder / "data", "-d", login, "-R", "-c", "fast", "--no-sync"]
         subprocess.run(made, user=self._user, cwd="/", check=True, capture_output=True, timeout=120)
 
     def start(self) -> None:
@@ -51,7 +55,7 @@ class OwnPostgres:
         options = [f"--{name}={value}" for name, value in self.options.items()]
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
-                [BINARIES / "postgres", "-D", self._folder / "data", "-p", str(self._port), *options],
+                [self._programs / "postgres", "-D", self._folder / "data", "-p", str(self._port), *options],
                 user=self._user,
                 cwd="/",
                 stdout=log,
@@ -98,13 +102,14 @@ class OwnPostgres:
 
 
 @contextmanager
-def own_postgres(primary: OwnPostgres | None = None, **options: str) -> Iterator[OwnPostgres]:
+def own_postgres(primary: OwnPostgres | None = None, version: int = VERSION, **options: str) -> Iterator[OwnPostgres]:
     """Started; about two seconds. FileNotFoundError without the programs."""
-    if not (BINARIES / "initdb").exists():
-        raise FileNotFoundError(BINARIES / "initdb")
+    programs = binaries(Place.of_checkout(), version)
+    if not (programs / "initdb").exists():
+        raise FileNotFoundError(programs / "initdb")
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-postgres-"))
     os.chmod(folder, 0o755)
-    server = OwnPostgres(folder, primary, **options)
+    server = OwnPostgres(folder, programs, primary, **options)
     try:
         server.start()
         yield server

@@ -34,7 +34,7 @@ class Pair:
 @contextmanager
 def postgres_rabbitmq() -> Iterator[Pair]:
     """Each ends as in a crash, and recovers."""
-    with own_postgres() as database, own_rabbitmq() as broker:
+    with own_postgres(wal_level="logical") as database, own_rabbitmq() as broker:
 
         def restart_database() -> None:
             database.kill()
