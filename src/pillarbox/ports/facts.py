@@ -169,6 +169,7 @@ class LogFacts(NamedTuple):
 
     ``behind``: bytes that the server has to keep; ``room``: how many more it will, ``expires``: for how many seconds.
     ``failover``: why one may lose the position. ``messages``: some events may be in no table.
+    ``withheld``: why the server hands out nothing new.
     """
 
     slot: str
@@ -180,6 +181,7 @@ class LogFacts(NamedTuple):
     room: int | None = None
     expires: float | None = None
     failover: str = ""
+    withheld: str = ""
 
 
 class Backlog(NamedTuple):

@@ -34,7 +34,7 @@ def lost(facts: Facts) -> Iterator[Finding]:
 
 
 def unreadable(facts: Facts) -> Iterator[Finding]:
-    """Settings, rights, or a relay that was told another source."""
+    """Settings, rights, a relay that was told another source, or a standby that has to get the log first."""
     relays = [one for one in facts.relays if one.seen_until > facts.now and re.search("PB-10[13]", one.reason)]
     if relays:
         yield Finding(
@@ -46,6 +46,16 @@ def unreadable(facts: Facts) -> Iterator[Finding]:
             [f"relay {one.relay_id}: {one.reason}" for one in relays[:3]],
             min(one.state_since for one in relays),
             facts.count("READY"),
+        )
+    elif facts.log is not None and facts.log.withheld:
+        yield Finding(
+            "log-unreadable",
+            "critical",
+            "The server keeps its log from the relay until a standby has it",
+            "Start that standby, or take its slot out of the setting. Nothing is lost.",
+            ["pillarbox runbook log-unreadable"],
+            [facts.log.withheld],
+            events=facts.count("READY"),
         )
 
 

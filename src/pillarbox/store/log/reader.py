@@ -145,9 +145,11 @@ class LogReader:
             self._database.read(self.fence.check)
             raise LogLost(self._lost)
         self._database.read(self._source.check)
+        pool = self._engine.pool
         self.checkpoint()
         self.buffer.rewind()
-        self._open, self._pool = self._database.read(self._start), self._engine.pool
+        self.buffer.mark = self._checkpoint
+        self._open, self._pool = self._database.read(self._start), pool
         log.info("reads the log from %s", self._checkpoint.position)
         return self._open
 
@@ -223,17 +225,19 @@ class LogReader:
     def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:
         """The server hears of a position only when it is committed, and that only with the ranges before it."""
         self._unwritten += ranges_of(self.buffer.take_sent(early))
-        mark = self.buffer.mark
 
-        def write(connection: Connection) -> None:
+        def write(connection: Connection) -> Mark:
             self.fence.lock(connection)
             self._beside(connection)
             state.store_ranges(connection, self.fence.owner, self._unwritten)
-            state.store_mark(connection, mark)
             if more is not None:
                 more(connection)
+            if self._pool is not self._engine.pool:  # after a failover, other events may lie before our position
+                return state.stored_mark(connection)
+            state.store_mark(connection, self.buffer.mark)
+            return self.buffer.mark
 
-        self._database.write(write)
+        mark = self._database.write(write)
         self._unwritten, self._checkpoint, self._checkpoint_at = [], mark, time.monotonic()
         if self._open is not None:
             self._open[0].stored = mark.position

@@ -51,6 +51,7 @@ class Retained(NamedTuple):
 
     ``behind``: bytes of log that have to be kept. ``room``: bytes until the server gives the position up; ``expires``:
     seconds after which it removes old files; None for no limit. ``failover``: what one would do to the position.
+    ``withheld``: why the server hands out nothing new.
     """
 
     lost: str = ""
@@ -58,6 +59,7 @@ class Retained(NamedTuple):
     room: int | None = None
     expires: float | None = None
     failover: str = ""
+    withheld: str = ""
 
 
 class Stream(Protocol):

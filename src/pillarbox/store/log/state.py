@@ -85,6 +85,11 @@ def highest_id(connection: Connection) -> int:
     return int(fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0)
 
 
+def stored_mark(connection: Connection) -> Mark:
+    """It came with the tables, and so is of this server's past."""
+    return Mark(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE one = 1")[0])
+
+
 def store_mark(connection: Connection, mark: Mark) -> None:
     """From here the next reader begins."""
     sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE one = 1"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Sequence
 from hashlib import sha256
@@ -124,7 +125,9 @@ class PostgresSource:
         if not lost and not _is_published(connection, slot):
             lost = f"The publication {slot} is gone, or leaves out inserts or columns of outbox_event."
         failover = _failover(found, synchronized) if has_standby else ""
-        return Retained(lost, lsn(end) - lsn(found["restart_lsn"] or end), found["safe_wal_size"], None, failover)
+        withheld = _withheld(connection, synchronized) if found.get("failover") and synchronized else ""
+        behind = lsn(end) - lsn(found["restart_lsn"] or end)
+        return Retained(lost, behind, found["safe_wal_size"], None, failover, withheld)
 
     def open(self, connection: Connection, slot: str, position: str, *, messages: bool) -> PostgresStream:
         """See Source.open. It logs in as ``connection`` did."""
@@ -173,6 +176,13 @@ def _failover(slot: dict[str, Any], synchronized: str | None) -> str:
     if not slot.get("failover"):
         return "The server has a standby, and the slot is not copied to it: that takes PostgreSQL 17."
     return "" if synchronized else "synchronized_standby_slots is empty: the relay may be ahead of the standby."
+
+
+def _withheld(connection: Connection, synchronized: str) -> str:
+    """To its reader such a log looks like one in which nothing happens."""
+    read = fetch(connection, "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'physical' AND active")
+    absent = ", ".join(sorted(set(re.findall(r"\w+", synchronized.lower())) - {name for (name,) in read}))
+    return absent and f"synchronized_standby_slots names {absent}, which no standby reads."
 
 
 def _is_published(connection: Connection, name: str) -> bool:
