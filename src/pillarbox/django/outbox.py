@@ -174,6 +174,10 @@ class OverCursor:
         self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
         return int(self._cursor.lastrowid or 0)
 
+    def counted(self, sql: str, parameters: Sequence[object]) -> int:
+        self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        return int(self._cursor.rowcount)
+
     def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
         self._cursor.executemany(said(sql, "format", PLAIN), [tuple(one) for one in parameters])
 

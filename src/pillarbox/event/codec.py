@@ -16,7 +16,7 @@ import msgspec
 from ..errors import CannotDecode, InvalidEvent, NotSerialisable
 
 JSON = "application/json"
-_TWO: Final = tuple(f"{number:02d}" for number in range(60))
+
 T = TypeVar("T")
 
 _WRITTEN_HERE: Final = (Decimal, datetime)
@@ -30,8 +30,7 @@ def encode(payload: object, *, event_type: str) -> bytes:
     """
     try:
         plain = msgspec.to_builtins(payload, str_keys=True, builtin_types=_WRITTEN_HERE, enc_hook=_encode_other)
-        text = json.dumps(plain, allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=_as_text)
-        return text.encode("utf-8")
+        return _ENCODER.encode(plain).encode("utf-8")
     except (TypeError, ValueError, RecursionError, OverflowError, msgspec.MsgspecError) as error:
         raise NotSerialisable(f"The payload of {event_type!r} cannot be written as JSON: {_reason(error)}.") from error
 
@@ -123,9 +122,10 @@ def _reason(error: Exception) -> str:
 
 def as_utc_text(moment: datetime) -> str:
     """RFC 3339 in UTC with microseconds, e.g. ``2026-01-31T12:00:00.000001Z``: the form on the wire."""
-    if moment.tzinfo is UTC and moment.year >= 1_000:
-        # As isoformat would, in 0.7 of its 1.6 us: each published event pays for it.
-        day = f"{moment.year}-{_TWO[moment.month]}-{_TWO[moment.day]}"
-        fraction = str(1_000_000 + moment.microsecond)[1:]
-        return f"{day}T{_TWO[moment.hour]}:{_TWO[moment.minute]}:{_TWO[moment.second]}.{fraction}Z"
+    if type(moment) is datetime and moment.tzinfo is UTC:
+        text: str = msgspec.to_builtins(moment)  # in a sixth of isoformat's time: each published event pays for it
+        return text if len(text) == 27 else f"{text[:-1]}.000000Z"
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+_ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=_as_text)

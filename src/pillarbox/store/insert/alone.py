@@ -16,13 +16,13 @@ PREFIX: Final = "'pillarbox ' || CAST(CAST('outbox_event' AS regclass) AS oid)"
 _INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_lane, recorded_at)"
 _ONE: Final = (
     f"{_INSERT} SELECT {', '.join(f'CAST(? AS {kind})' for kind in (*EVENT_TYPES, 'bigint'))}, clock_timestamp()"
-    " WHERE {} RETURNING id"
+    " WHERE {}"
 )
 _MANY: Final = (
-    f"WITH e AS ({_INSERT} SELECT {COLUMNS}, log_lane, clock_timestamp()"
+    f"{_INSERT} SELECT {COLUMNS}, log_lane, clock_timestamp()"
     f" FROM unnest({', '.join(f'CAST(? AS {kind}[])' for kind in (*EVENT_TYPES, 'bigint'))})"
     f" WITH ORDINALITY AS g({COLUMNS}, log_lane, place)"
-    " WHERE {} ORDER BY place RETURNING 1) SELECT 1 FROM e LIMIT 1"
+    " WHERE {} ORDER BY place"
 )
 # The id is drawn all the same: should the event fail, it becomes a row with its place in its key's order.
 _EMIT: Final = (
@@ -40,8 +40,8 @@ def write_alone(execute: Executor, dialect_name: str, rows: Sequence[Row], only_
         return True
     each = [(*row.message, row.more_destinations, row.key_hash) for row in rows]
     if len(each) == 1:
-        return bool(execute.returned(_ONE.format(only_if), each[0]))
-    return bool(execute.returned(_MANY.format(only_if), [list(column) for column in zip(*each, strict=True)]))
+        return execute.counted(_ONE.format(only_if), each[0]) > 0
+    return execute.counted(_MANY.format(only_if), [list(column) for column in zip(*each, strict=True)]) > 0
 
 
 def emit(execute: Executor, rows: Sequence[Row], only_if: str = "true") -> bool:

@@ -24,7 +24,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, CursorResult
 
 from ..connections.raw import styled
 from ..tables import modes
@@ -108,12 +108,18 @@ class OverCore:
         self._connection.exec_driver_sql(said(sql, self._style, self._naming), [tuple(one) for one in parameters])
         self.statements += 1
 
+    def counted(self, sql: str, parameters: Sequence[object]) -> int:
+        return self._run(sql, parameters).rowcount
+
     def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        return self._run(sql, parameters).all()
+
+    def _run(self, sql: str, parameters: Sequence[object]) -> CursorResult[Any]:
         sql = said(sql, self._style, self._naming)
         if self._connection.dialect.driver == "psycopg":
             # It sends lists as text, and escapes their bytes once too often where standard_conforming_strings is off.
             sql = sql.replace("%s AS bytea[]", "%b AS bytea[]")
-        return self._connection.exec_driver_sql(sql, tuple(parameters)).all()
+        return self._connection.exec_driver_sql(sql, tuple(parameters))
 
 
 _KEPT: Final = 4_096

@@ -54,6 +54,10 @@ class Executor(Protocol):
         """Run one INSERT; the id that the database gave to the (first) row, 0 where it gives none."""
         ...
 
+    def counted(self, sql: str, parameters: Sequence[object]) -> int:
+        """Run one INSERT; how many rows it wrote. Cheaper than to have one returned."""
+        ...
+
     def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
         """Run one INSERT for each parameter list."""
         ...
