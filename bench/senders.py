@@ -34,7 +34,7 @@ class Sender(NamedTuple):
 @contextmanager
 def own_process(side: str, url: str, broker: Broker) -> Iterator[Sender]:
     """The relay, which follows the outbox's mode, or the raw loop."""
-    told = broker.told(url) | {"side": side, "batch": 2000, "poll": 0.002, "backlog": True}
+    told = broker.told(url) | {"side": side, "batch": 2000 if side == "raw" else None, "poll": 0.002, "backlog": True}
     with started("relay", told) as child:
         yield Sender([child.pid], lambda: child.ask("go"), lambda: child.ask("state")["rate"])
 

@@ -78,11 +78,11 @@ def fresh_database(name: str) -> Iterator[str]:
 
 
 @contextmanager
-def fresh_broker(name: str) -> Iterator[Broker]:
+def fresh_broker(name: str, partitions: int = TOPIC_PARTITIONS, replicas: int = 3) -> Iterator[Broker]:
     """A topic, or an exchange with a quorum queue, or a file, or nothing."""
     match name:
         case "kafka":
-            yield from _kafka(server_of(name).url)
+            yield from _kafka(server_of(name).url, partitions, replicas)
         case "rabbitmq":
             yield from _rabbitmq(server_of(name).url)
         case "embedded":
@@ -91,12 +91,13 @@ def fresh_broker(name: str) -> Iterator[Broker]:
             yield Broker("null:", "bench", None)
 
 
-def _kafka(url: str) -> Iterator[Broker]:
+def _kafka(url: str, partitions: int, replicas: int) -> Iterator[Broker]:
     bootstrap: Settings = {"bootstrap.servers": servers.bootstrap_of(url), "log_level": 0}
     admin = AdminClient(bootstrap)
-    topic = servers.create_topic(admin, TOPIC_PARTITIONS, 3, {"message.timestamp.type": "LogAppendTime"})
+    config = {"message.timestamp.type": "LogAppendTime", "min.insync.replicas": str(min(2, replicas))}
+    topic = servers.create_topic(admin, partitions, replicas, config)
     try:
-        _warm_up(bootstrap, topic)
+        _warm_up(bootstrap, topic, partitions)
         with closing(kafka_reader(url)) as reader:
             before = sum(ends(reader, topic))
             yield Broker(url, topic, lambda: sum(ends(reader, topic)) - before)
@@ -104,12 +105,12 @@ def _kafka(url: str) -> Iterator[Broker]:
         admin.delete_topics([topic], operation_timeout=20)[topic].result(30)
 
 
-def _warm_up(bootstrap: Settings, topic: str) -> None:
+def _warm_up(bootstrap: Settings, topic: str, partitions: int) -> None:
     """The first messages of a new topic take a second or more, which would be most of a short round."""
     producer = Producer({**bootstrap, "acks": "all", "enable.idempotence": True})
     for _ in range(5):
-        for number in range(TOPIC_PARTITIONS * 20):
-            producer.produce(topic, b"warm-up", partition=number % TOPIC_PARTITIONS)
+        for number in range(partitions * 20):
+            producer.produce(topic, b"warm-up", partition=number % partitions)
         if producer.flush(30):
             raise NoServer(f"Kafka took no messages for {topic} in 30 s")
 
@@ -122,8 +123,12 @@ def kafka_reader(url: str) -> Consumer:
 
 def ends(consumer: Consumer, topic: str) -> list[int]:
     """Where each partition ends now."""
-    places = [TopicPartition(topic, number) for number in range(TOPIC_PARTITIONS)]
+    places = [TopicPartition(topic, number) for number in range(_partitions(consumer, topic))]
     return [consumer.get_watermark_offsets(place, timeout=10)[1] for place in places]
+
+
+def _partitions(consumer: Consumer, topic: str) -> int:
+    return len(consumer.list_topics(topic, timeout=10).topics[topic].partitions)
 
 
 def _rabbitmq(url: str) -> Iterator[Broker]:

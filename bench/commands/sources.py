@@ -2,6 +2,8 @@
 
 Rates leave out what each takes to start. On Kafka they are taken at the topic, by the brokers' clocks; on RabbitMQ from
 the first confirmation to the last.
+
+"No outbox" is the broker's share of the latency: each writer sends behind its commit.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from bench.bulk import Bulk, bulk
 from bench.commands.latency import spread
 from bench.processes.child import Child, started
 from bench.senders import WARM_UP_EVENTS, Sender, debezium, own_process, wait_for_count
-from bench.servers import Broker, fresh_broker, fresh_database, installed, servers_of, tell
+from bench.servers import TOPIC_PARTITIONS, Broker, fresh_broker, fresh_database, installed, servers_of, tell
 from bench.topic_rate import ends_now, passage
 from services.connect import VERSIONS
 from tests import servers
@@ -30,6 +32,7 @@ SIDES: Final = {
     "raw": "raw polling loop",
     "tuned": "Debezium, tuned",
     "untuned": "Debezium, untuned",
+    "direct": "no outbox",
 }
 DEBEZIUM: Final = ("tuned", "untuned")
 POLLERS: Final = ("polling", "raw")
@@ -49,17 +52,19 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--events", type=int, default=100_000, help="of the backlog")
     parser.add_argument("--rate", type=int, default=1_000, help="events per second behind it")
     parser.add_argument("--seconds", type=float, default=3, help="for so long")
+    parser.add_argument("--partitions", type=int, default=TOPIC_PARTITIONS, help="of the Kafka topic")
+    parser.add_argument("--replicas", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=5)
     parser.set_defaults(run=run, table=as_table)
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
     """Each round begins with another side. Debezium has one turn before them, since a cold JVM is slow."""
-    sides = [side for side in options.sides if options.broker == "kafka" or side not in DEBEZIUM]
+    sides = [side for side in options.sides if options.broker == "kafka" or side not in (*DEBEZIUM, "direct")]
     rounds: dict[str, list[Figures]] = {side: [] for side in sides}
     where = servers_of(options.database, options.broker)
     with ExitStack() as stack:
-        broker = stack.enter_context(fresh_broker(options.broker))
+        broker = stack.enter_context(fresh_broker(options.broker, options.partitions, options.replicas))
         turns = Turns(options, broker)
         if rounds.keys() & DEBEZIUM:
             turns = Turns(options, broker, stack.enter_context(kafka_connect(broker.url)))
@@ -69,7 +74,7 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             for side in (sides * 2)[number % len(sides) :][: len(sides)]:
                 rounds[side].append(turns.take(side))
                 tell(f"{time.strftime('%X')} round {number + 1}, {side}: {rounds[side][-1]}")
-    asked = {name: getattr(options, name) for name in ("events", "rate", "seconds", "rounds")}
+    asked = {name: getattr(options, name) for name in ("events", "rate", "seconds", "rounds", "partitions", "replicas")}
     return {"bench": "sources", **where, **asked, **summarise(rounds), "machine": machine.facts()}
 
 
@@ -87,8 +92,12 @@ class Turns:
         with fresh_database(options.database) as url, ExitStack() as stack:
             installed(url, "log" if side == "log" else "polling")
             pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP, "alone": alone}
+            pace["direct"] = side == "direct"
             writers = Child("writers", broker.told(url) | pace)
             stack.callback(writers.kill)
+            if side == "direct":
+                writers.hear(60)
+                return self._follow(writers, url)
             if side in DEBEZIUM:
                 sender = stack.enter_context(debezium(self.connect, url, broker, tuned=side == "tuned"))
             else:
@@ -134,7 +143,7 @@ def summarise(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
     """Medians by side; ``ratio`` is the log reader's over each other side's."""
     middle = {side: {name: median(one[name] for one in all_) for name in all_[0]} for side, all_ in rounds.items()}
     ratio = {
-        side: {name: round(middle["log"][name] / theirs[name], 3) for name in COLUMNS[:3]}
+        side: {name: round(middle["log"][name] / theirs[name], 3) for name in COLUMNS[:3] if name in theirs}
         for side, theirs in middle.items()
         if side != "log" and "log" in middle
     }
@@ -142,8 +151,8 @@ def summarise(rounds: dict[str, list[Figures]]) -> dict[str, Any]:
 
 
 def cells(found: Figures) -> list[str]:
-    """In the order of the columns; processor time that could not be read is a dash."""
-    return [f"{found[COLUMNS[0]]:,.0f}", *(f"{found[name]:.1f}" if name in found else "-" for name in COLUMNS[1:])]
+    """In the order of the columns; what was not measured is a dash."""
+    return [f"{found[name]:,.{min(place, 1)}f}" if name in found else "-" for place, name in enumerate(COLUMNS)]
 
 
 def as_table(summary: dict[str, Any]) -> str:

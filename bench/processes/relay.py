@@ -5,7 +5,6 @@ Asked anything, it says how much it has sent, its memory, and when each event wa
 
 from __future__ import annotations
 
-import gc
 import logging
 import threading
 import time
@@ -20,6 +19,7 @@ from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, follow
 from pillarbox.event.message import Message
+from pillarbox.memory_limit import collect_less_often
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.relay import RelaySettings
 from pillarbox.store.connections.engines import relay_engine
@@ -48,7 +48,7 @@ def product(told: Told) -> None:
     confirmed = Confirmations(noted=told.get("note", False))
     publisher = watched(open_publisher(told["broker"], settings.broker_deadline), see=confirmed.see)
     relay = make_relay(told["database"], publisher, settings, relay_id=told.get("relay_id", RELAY_ID))
-    gc.freeze()
+    collect_less_often()
     thread = threading.Thread(target=relay.run, daemon=True)
     thread.start()
     say("ready")
@@ -65,7 +65,7 @@ def raw(told: Told) -> None:
     batch = told.get("batch", 2000)
     confirmed = Confirmations(noted=told.get("note", False))
     if told.get("backlog"):
-        gc.freeze()
+        collect_less_often()
         with closing(NotingBroker(open_broker(told["broker"], told["destination"], batch), confirmed)) as draining:
             drain(open_database(told["database"]), draining, batch, Stopwatch())
     database = open_database(told["database"], ahead=False)
@@ -73,7 +73,7 @@ def raw(told: Told) -> None:
     noting = NotingBroker(broker, confirmed)
     stop = threading.Event()
     sent: list[int] = []
-    gc.freeze()
+    collect_less_often()
     thread = threading.Thread(target=lambda: sent.append(follow(database, noting, batch, told["poll"], stop)))
     thread.start()
     say("ready")
@@ -100,19 +100,21 @@ class Confirmations:
         self.notes: Notes = []
         self._noted = noted
 
-    def add(self, event_ids: Iterator[str]) -> None:
+    def add(self, count: int, event_ids: Iterator[str]) -> None:
         """They were confirmed now."""
         now = time.time_ns()
-        found = [(event_id, now) for event_id in event_ids]
-        self.count += len(found)
+        self.count += count
         began, before = self._first = self._first or (now, self.count)
         self.rate = (self.count - before) * 1e9 / max(now - began, 1)
         if self._noted:
-            self.notes += found
+            self.notes += [(event_id, now) for event_id in event_ids]
 
     def see(self, messages: Sequence[Message], outcomes: Sequence[Outcome]) -> None:
         """Those of a publisher."""
-        self.add(m.event_id for m, one in zip(messages, outcomes, strict=True) if type(one) is Confirmed)
+        kinds = [*map(type, outcomes)]
+        self.add(
+            kinds.count(Confirmed), (m.event_id for m, kind in zip(messages, kinds, strict=True) if kind is Confirmed)
+        )
 
 
 class NotingBroker:
@@ -130,5 +132,5 @@ class NotingBroker:
 
     def finish(self) -> Sequence[Position]:
         positions = self._broker.finish()
-        self._confirmed.add(row[2] for row in self._rows)
+        self._confirmed.add(len(self._rows), (row[2] for row in self._rows))
         return positions

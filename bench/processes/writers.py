@@ -34,10 +34,13 @@ Commits = list[tuple[str, int]]
 
 
 def main(told: Told) -> None:
-    """``told``: database, destination, rate (events per second, all together), seconds; perhaps payload and alone."""
+    """``told``: database, destination, rate (events per second in all), seconds; perhaps payload, alone, direct."""
     per_writer = told["rate"] / WRITERS
     payload, alone = told.get("payload", 300), told.get("alone", False)
     writers = [Writer(told["database"], told["destination"], payload, alone=alone) for _ in range(WRITERS)]
+    producer = _producer(told) if told.get("direct") else None
+    for writer in writers:
+        writer.producer = producer
     say("ready")
     next(questions())
     stop = threading.Event()
@@ -50,6 +53,8 @@ def main(told: Told) -> None:
         thread.start()
     for thread in threads:
         thread.join()
+    if producer is not None:
+        producer.flush(30)
     say([commit for writer in writers for commit in writer.commits])
 
 
@@ -64,6 +69,7 @@ class Writer:
         self._destination = destination
         self._payload = payload_of(payload)
         self._number = 0
+        self.producer: Any = None  # sends behind each commit
         self.commits: Commits = []
 
     def run(self, start: float, interval: float, seconds: float, stop: threading.Event) -> None:
@@ -90,6 +96,20 @@ class Writer:
             self._cursor.execute(MYSQL_READY, (partition_of(key_hash), self._cursor.lastrowid, key_hash))
         self._connection.commit()
         self.commits.append((event_id, time.time_ns()))
+        if self.producer is not None:
+            self.producer.produce(self._destination, self._payload, key, headers={"id": event_id})
+
+
+def _producer(told: Told) -> Any:
+    """With the relay's guarantees, connected."""
+    from confluent_kafka import Producer
+
+    settings = {"enable.idempotence": True, "linger.ms": 0, "max.in.flight": 1}
+    producer = Producer({"bootstrap.servers": told["broker"].removeprefix("kafka://"), **settings})
+    for number in range(100):
+        producer.produce(told["destination"], b"warm-up", str(number))
+    producer.flush(30)
+    return producer
 
 
 def _connect(url: str) -> Any:
