@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,6 +41,13 @@ def give_back_large_blocks() -> None:
 
         if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
             mallopt(_M_MMAP_THRESHOLD, 1 << 20)
+
+
+def collect_less_often() -> None:
+    """In a relay process of our own. What is loaded by now stays for good, and batches are freed without the collector,
+    which would walk over each event again and again."""
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 def _of_process() -> Iterator[int]:

@@ -62,7 +62,9 @@ RELAY: Final = {
     "relay__source": Annotated[
         str | None, option("--source WHAT", "polling or log (default: auto, as `init --source` has set it).")
     ],
-    "relay__batch": Annotated[int | None, option("--batch N", "Events read at once (default 2000).")],
+    "relay__batch": Annotated[
+        int | None, option("--batch N", "Events read at once (default 2000; 8000 from the log).")
+    ],
     "relay__lease": Annotated[
         float | None, option("--lease SECONDS", "How long a dead relay's events wait (default 60).")
     ],

@@ -118,7 +118,7 @@ class RelayConfig(_Section):
     source: Literal["auto", "polling", "log"] = "auto"
     lease: Seconds = 60.0
     broker_deadline: Seconds = 20.0
-    batch: Annotated[int, Field(ge=1, le=10_000)] = 2000
+    batch: Annotated[int, Field(ge=1, le=10_000)] | None = None
     max_bytes: Annotated[int, Field(ge=1_048_576)] = 33_554_432
     poll_min: Seconds = 0.005
     poll_max: Seconds = 0.56

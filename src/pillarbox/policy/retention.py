@@ -101,6 +101,8 @@ def stretches(ids: Sequence[int], gap: int = 16) -> list[tuple[int, int]]:
     >>> stretches([1, 2, 5, 100])
     [(1, 5), (100, 100)]
     """
+    if ids and ids[-1] - ids[0] == len(ids) - 1:
+        return [(ids[0], ids[-1])]
     found: list[tuple[int, int]] = []
     for number in ids:
         if found and number - found[-1][1] < gap:

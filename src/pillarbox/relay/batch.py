@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from ..policy.partitions import is_ordered
 from ..ports import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
+from ..ports.columns import ids_of, messages_of
 from .owned import OrderingKeys, OwnedPartition
 
 
@@ -38,7 +39,7 @@ class Batch:
     def add(self, other: Batch) -> None:
         """Take over all that is in ``other``, a fresh batch of other partitions."""
         self.owned = {**self.owned, **other.owned}
-        self.send = [*self.send, *other.send]
+        self.send = [*self.send, *other.send] if self.send else other.send
         self.parked += other.parked
         self.read_to = {**self.read_to, **other.read_to}
         self.bytes += other.bytes
@@ -68,12 +69,7 @@ class Batch:
 
     def highest(self) -> dict[int, int]:
         """The highest id that it sends, by partition."""
-        found: dict[int, int] = {}
-        for delivery in self.send:
-            number, row, _ = delivery.key
-            if row > found.get(number, 0):
-                found[number] = row
-        return found
+        return {number: max(rows) for number, rows in ids_of(self.send).items()}
 
 
 class NeedsPayload(Exception):
@@ -87,16 +83,22 @@ def fresh(
 
     ``held_hashes`` were read without payload. Raises NeedsPayload.
     """
-    numbers = {d.key.partition_no for d in reading.deliveries} | {o.key.partition_no for o in reading.orphans}
-    owned = {number: read[number] for number in numbers}
+    ids = ids_in(reading)
+    owned = {number: read[number] for number in ids}
     parked = [orphan(one) for one in reading.orphans]
+    send: Sequence[Delivery]
     if any(one.holds for one in owned.values()):
         send, held = _without_held(reading.deliveries, owned, ordering_keys, held_hashes)
         parked += held
     else:
-        send = list(reading.deliveries)
-    size = sum([len(delivery.message.payload) for delivery in send])
-    return Batch(owned, send, parked, _read_to(reading, read), None, size)
+        send = reading.deliveries
+    size = sum([len(message.payload) for message in messages_of(send)])
+    return Batch(owned, send, parked, _read_to(ids, read, more=reading.more), None, size)
+
+
+def ids_in(reading: Reading) -> Mapping[int, Sequence[int]]:
+    """Of its deliveries and orphans, by partition."""
+    return ids_of([*reading.deliveries, *reading.orphans] if reading.orphans else reading.deliveries)
 
 
 ORPHAN = "orphan: the event row is missing (deleted by hand?); there is nothing to send"
@@ -140,12 +142,12 @@ def behind(head_id: int) -> str:
     return f"held: behind event row {head_id} of its key"
 
 
-def _read_to(reading: Reading, read: Mapping[int, OwnedPartition]) -> dict[int, int]:
+def _read_to(ids: Mapping[int, Sequence[int]], read: Mapping[int, OwnedPartition], *, more: bool) -> dict[int, int]:
     """A reading goes by partition number, so those before the last row's were read to their end."""
-    if not reading.more:
+    if not more:
         return {number: one.passed for number, one in read.items()}
-    last = max([d.key for d in reading.deliveries[-1:]] + [o.key for o in reading.orphans[-1:]])
-    found = {number: one.passed for number, one in read.items() if number < last.partition_no}
+    last = max(ids)
+    found = {number: one.passed for number, one in read.items() if number < last}
     # The other destinations of the last event may have been cut off.
-    found[last.partition_no] = min(read[last.partition_no].passed, last.id - 1)
+    found[last] = min(read[last].passed, max(ids[last]) - 1)
     return found

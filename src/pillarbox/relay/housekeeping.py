@@ -90,7 +90,9 @@ class Housekeeping:
         self._next["due"] = now + self._settings.due_interval
         free = [one for one in self._owned if one.is_free]
         try:
-            moved = self._store.move_due([one.lease for one in free], self._settings.batch) if free else {}
+            moved = (
+                self._store.move_due([one.lease for one in free], self._settings.batch_of("polling")) if free else {}
+            )
         except DatabaseUnavailable:
             for one in free:  # it may be committed: then rows are ready below the watermarks
                 _lower(one, 0)

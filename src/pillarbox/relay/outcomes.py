@@ -28,12 +28,11 @@ from ..ports import (
     Unknown,
     Withheld,
 )
+from ..ports.columns import AllSent
 from ..ports.journal import Attempt
 from .batch import Batch, behind
 from .outage import MOST_DEAD, part_of, route_of
 from .owned import OrderingKeys
-
-_new_tuple = tuple.__new__
 
 OnFailure = Literal["hold", "skip"]
 Pause = Callable[[str], float]
@@ -61,7 +60,7 @@ class Decided:
     good, by destination.
     """
 
-    sent: list[Sent] = field(default_factory=list)
+    sent: Sequence[Sent] = field(default_factory=list)
     sent_parked: list[SentParked] = field(default_factory=list)
     parked: list[Parked] = field(default_factory=list)
     holds: dict[OrderingKey, Hold] = field(default_factory=dict)
@@ -79,7 +78,7 @@ class Decided:
 def decide(batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: Rules) -> Decided:
     """One outcome for each event that the batch sent, in the same order."""
     found = Decided()
-    if all(type(outcome) is Confirmed for outcome in outcomes):  # nearly always
+    if {*map(type, outcomes)} <= {Confirmed}:  # nearly always
         _all_confirmed(found, batch, outcomes)
     else:
         _Judge(found, batch, outcomes, ordering_keys, rules).go()
@@ -89,8 +88,7 @@ def decide(batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKey
 
 def _all_confirmed(found: Decided, batch: Batch, outcomes: Sequence[Outcome]) -> None:
     if batch.draining is None:
-        # As Sent(d.key, *o), in half the time: each event pays for it.
-        found.sent = [_new_tuple(Sent, (d[0], *o)) for d, o in zip(batch.send, outcomes, strict=True)]
+        found.sent = AllSent(batch.send, outcomes)
         return
     found.sent_parked = [
         SentParked(d.key, d.key_hash, o[0], o[1])  # type: ignore[misc,arg-type]
@@ -108,6 +106,8 @@ class _Judge:
         self, found: Decided, batch: Batch, outcomes: Sequence[Outcome], ordering_keys: OrderingKeys, rules: Rules
     ) -> None:
         self._found = found
+        self._sent: list[Sent] = []
+        found.sent = self._sent
         self._round = batch
         self._pairs = list(zip(batch.send, outcomes, strict=True))
         self._ordering_keys = ordering_keys
@@ -155,7 +155,7 @@ class _Judge:
                 SentParked(delivery.key, delivery.key_hash, outcome.partition, outcome.offset)
             )
         else:
-            self._found.sent.append(Sent(delivery.key, outcome.partition, outcome.offset))
+            self._sent.append(Sent(delivery.key, outcome.partition, outcome.offset))
 
     def _failed(self, delivery: Delivery, ordering_key: OrderingKey, outcome: Rejected | Unavailable | Unknown) -> None:
         kind = classify(outcome)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from ..ports import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading, WorkKey
+from ..ports import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading
 from . import crash_loop
-from .batch import Batch, NeedsPayload, fresh, orphan
+from .batch import Batch, NeedsPayload, fresh, ids_in, orphan
 from .owned import OrderingKeys, OwnedPartition, OwnedPartitions
 
 _HEADS_PER_BATCH: Final = 200
@@ -26,11 +26,17 @@ class Read(NamedTuple):
 
 
 def next_reads(
-    free: Sequence[OwnedPartition], start: int, limit: int, *, backlog: bool, spread_over: int = 1
+    free: Sequence[OwnedPartition],
+    start: int,
+    limit: int,
+    *,
+    backlog: bool,
+    spread_over: int = 1,
+    spans: int = _SPANS_OF_A_BACKLOG,
 ) -> list[Read]:
     """Which partitions are read next, from number ``start`` on: all of them, so that idling costs one statement.
 
-    With a ``backlog`` each partition probably fills a batch by itself, so that few are enough. ``spread_over``: how
+    With a ``backlog`` a few partitions, ``spans``, probably fill a batch. ``spread_over``: how
     many are to share a batch, by a statement for each. A publisher that waits for the confirmation of a key's event
     before it sends the next one wants many keys at once: two partitions of sixteen hold an eighth of them, so that with
     1,000 keys 2,000 events would be waited for 16 times, and 4 times with eight partitions.
@@ -39,7 +45,7 @@ def next_reads(
     if backlog and spread_over > 1 and limit > 1:
         some = turn[: min(spread_over, limit)]
         return [Read([one], limit // len(some)) for one in some]
-    return [Read(turn[:_SPANS_OF_A_BACKLOG] if backlog else turn, limit)] if turn else []
+    return [Read(turn[:spans] if backlog else turn, limit)] if turn else []
 
 
 class Reader:
@@ -63,11 +69,11 @@ class Reader:
         self._begin_anew = begin_anew
         self._one_in_flight = one_in_flight
         self._start = 0
-        self._backlog = False  # the last reading left something behind
+        self.backlog = False  # the last reading left something behind
         self._drain_from = 0
         self._drained_last = False
 
-    def next_batch(self, limit: int, budget: int, now: float) -> Batch | None:
+    def next_batch(self, limit: int, budget: int, now: float, *, by_log: bool = False) -> Batch | None:
         """At most ``limit`` events and ``budget`` bytes of payload (but at least one event); None: nothing to do."""
         crash_loop.wake(self._owned, now)
         drain_first, self._drained_last = not self._drained_last, False
@@ -75,14 +81,22 @@ class Reader:
             self._drained_last = True
             return batch
         # Partitions that had drained for long are looked at by the first, and may drain again.
-        return self._after_crash(limit, budget, now) or self._fresh(limit, budget) or self._drain(limit, budget, now)
+        return (
+            self._after_crash(limit, budget, now)
+            or self._fresh(limit, budget, by_log)
+            or self._drain(limit, budget, now)
+        )
 
     # Fresh events -------------------------------------------------------------------------------------------------
 
-    def _fresh(self, limit: int, budget: int) -> Batch | None:
+    def _fresh(self, limit: int, budget: int, by_log: bool) -> Batch | None:
         free = self._owned.free(lambda one: not one.after_crash)
-        spread_over = -(-len(self._owned) // 2) if self._one_in_flight else 1
-        reads = next_reads(free, self._start, limit, backlog=self._backlog, spread_over=spread_over)
+        half = -(-len(self._owned) // 2)
+        if by_log:  # memory has about two batches, spread over all partitions
+            reads = next_reads(free, self._start, limit, backlog=self.backlog, spans=half)
+        else:
+            spread_over = half if self._one_in_flight else 1
+            reads = next_reads(free, self._start, limit, backlog=self.backlog, spread_over=spread_over)
         batch = self._read_all(reads, budget)
         if not batch.owned and sum(len(one.partitions) for one in reads) < len(free):
             batch = self._read_all([Read(free, limit)], budget)
@@ -90,15 +104,15 @@ class Reader:
 
     def _read_all(self, reads: Sequence[Read], budget: int) -> Batch:
         """The next turn begins behind the last partition that gave something, if that was not all there is."""
-        batch, self._backlog = Batch({}, []), False
+        batch, self.backlog = Batch({}, []), False
         for partitions, limit in reads:
             if batch.bytes >= budget:
-                self._backlog = True
+                self.backlog = True
                 break
             reading, part = self._read(partitions, limit, budget - batch.bytes)
             batch.add(part)
-            self._backlog = self._backlog or reading.more
-        self._start = max(batch.owned) + 1 if self._backlog and batch.owned else 0
+            self.backlog = self.backlog or reading.more
+        self._start = max(batch.owned) + 1 if self.backlog and batch.owned else 0
         return batch
 
     def _after_crash(self, limit: int, budget: int, now: float) -> Batch | None:
@@ -125,7 +139,7 @@ class Reader:
         held = frozenset(key_hash for holds in holding for key_hash in holds.key_hashes(_HASHES_PER_READ))
         read = {one.number: one for one in partitions}
         reading = self._store.read(spans, limit, budget, held)
-        stray = next((n for n, row, _ in _keys_of(reading) if row <= read[n].low_id), None)
+        stray = next((n for n, rows in ids_in(reading).items() if min(rows) <= read[n].low_id), None)
         if stray is not None:
             self._begin_anew(stray)
             return self._read(partitions, limit, budget, whole=whole)
@@ -172,8 +186,3 @@ class Reader:
             parked += [orphan(one, hold.ordering_key.destination_hash) for one in reading.orphans]
             size += sum(len(delivery.message.payload) for delivery in reading.deliveries)
         return Batch({owned.number: owned}, send, parked, {}, draining, size)
-
-
-def _keys_of(reading: Reading) -> Iterator[WorkKey]:
-    yield from (one.key for one in reading.deliveries)
-    yield from (one.key for one in reading.orphans)

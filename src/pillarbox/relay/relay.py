@@ -39,6 +39,9 @@ log = logging.getLogger("pillarbox.relay")
 
 _BUSY_POLL: Final = 0.05  # seconds between looks for more while a batch is under way
 _RAMP: Final = 8  # after an outage the batches grow by this factor: 1, 8, 64, …
+_ONE_AT_A_TIME: Final = 0.25
+"""Seconds that a trickle from the log waits for the batch before it. The log wakes the relay for single events; small
+batches would queue at the broker, each keeping its partitions from the next, and all would take twice as long."""
 
 
 class Relay(Lifecycle):
@@ -106,7 +109,7 @@ class Relay(Lifecycle):
         )
         patience = Patience(self.settings.lease, self._clock.monotonic, self._await_database, lambda: self._stopping)
         self._settling = Settler(store, self.stats, patience, self._rebalancing)
-        self._allowed = self.settings.batch  # grows again after an outage
+        self._allowed = self.settings.batch_of("log")  # grows again after an outage
         self._unsure_since: float | None = None  # the database was lost: the leases have to be confirmed
         self._active_until = 0.0
         self._looping: set[int] = set()  # partitions of which the database says that they crash relays
@@ -235,9 +238,12 @@ class Relay(Lifecycle):
             return False
         if permit == "probe" and self._sender.under_way:
             return False
-        limit = 1 if permit == "probe" else min(self._allowed, self.settings.batch)
+        by_log = self._log is not None and self._log.is_read()
+        if by_log and not self._reader.backlog and 0 < self._sender.unanswered_for < _ONE_AT_A_TIME:
+            return False
+        limit = 1 if permit == "probe" else min(self._allowed, self.settings.batch_of("log" if by_log else "polling"))
         budget = self.settings.max_bytes - self._sender.bytes_under_way
-        batch = self._reader.next_batch(limit, budget, now) if budget > 0 else None
+        batch = self._reader.next_batch(limit, budget, now, by_log=by_log) if budget > 0 else None
         return batch is not None and self._hand_over(batch)
 
     def _hand_over(self, batch: Batch) -> bool:
@@ -348,7 +354,7 @@ class Relay(Lifecycle):
                 self.stats.outages += 1
             self._for_broker.pause(decided.outage, 0.0)
         elif decided.answered or decided.outages:
-            self._allowed = min(self.settings.batch, self._allowed * _RAMP)
+            self._allowed = min(self.settings.batch_of("log"), self._allowed * _RAMP)
             self._breaker.success()
             self._for_broker.over()
         self.stats.unknown += decided.unknown

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
+from ..ports.columns import messages_of
 from ..ports.facts import MOST_DESTINATIONS, OTHER
 from ..ports.journal import Attempt, Journal, RelayState
 from .batch import Batch
@@ -22,7 +23,7 @@ MOST_ATTEMPTS: Final = 20_000
 """Attempts that wait for the journal; more are left out, and the log says how many."""
 
 _ATTEMPTS_AT_ONCE: Final = 2_000
-_DESTINATION: Final = attrgetter("message.destination")
+_DESTINATION: Final = attrgetter("destination")
 
 
 class Reporter:
@@ -51,8 +52,8 @@ class Reporter:
             sent, dead = [one for one in sent if one.key in confirmed], [one for one in sent if one.key in given_up]
         now = time.monotonic()
         with self._lock:
-            self._add(self._sent, map(_DESTINATION, sent))
-            self._add(self._dead, map(_DESTINATION, dead))
+            self._add(self._sent, map(_DESTINATION, messages_of(sent)))
+            self._add(self._dead, map(_DESTINATION, messages_of(dead)))
             room = MOST_ATTEMPTS - len(self._attempts)
             self._attempts += [(one, now) for one in decided.attempts[:room]]
             self._left_out += len(decided.attempts[room:])

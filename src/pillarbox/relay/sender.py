@@ -14,6 +14,7 @@ from .. import tracing
 from ..errors import BrokerUnavailable
 from ..policy.partitions import UNORDERED
 from ..ports import Outcome, PipelinesBatches, Publisher, Unavailable, UnderWay
+from ..ports.columns import key_hashes_of, messages_of
 from .batch import Batch
 
 if TYPE_CHECKING:
@@ -130,8 +131,8 @@ class Sender:
         return bool(self._begun)
 
     def _begin(self, batch: Batch) -> UnderWay:
-        messages = [delivery.message for delivery in batch.send]
-        unordered = [place for place, delivery in enumerate(batch.send) if delivery.key_hash >= UNORDERED]
+        messages = messages_of(batch.send)
+        unordered = [place for place, key_hash in enumerate(key_hashes_of(batch.send)) if key_hash >= UNORDERED]
         if self._ahead is not None:
             return self._ahead.begin(messages, unordered)
         return lambda seconds: self._publisher.publish(messages, unordered)
@@ -146,7 +147,7 @@ class Sender:
         if outcomes is not None:
             self._begun.popleft()
             if tracing.is_on():
-                self._spans.record([delivery.message for delivery in batch.send], outcomes, began)
+                self._spans.record(messages_of(batch.send), outcomes, began)
             self._heard_at = time.monotonic()
             with self._news:
                 self._finished.append(Finished(batch, outcomes))

@@ -15,7 +15,7 @@ class RelaySettings:
 
     ``lease``: how long a claim holds without renewal, and so how long a dead relay's events wait at most.
     ``broker_deadline``: how long a publish may wait for its acknowledgements; must be below half the lease, so that a
-    slow send cannot outlive its claim. ``batch``: events per claim. ``poll_min``/``poll_max``: pause after an empty
+    slow send cannot outlive its claim. ``batch``: see :meth:`batch_of`. ``poll_min``/``poll_max``: pause after an empty
     claim, growing from one to the other. ``due_interval``: how often parked events are looked at.
     ``probe_interval``: how often one event is tried while the broker is out of reach. ``linger``: how long after the
     last event the pause stays at ``poll_min``.
@@ -24,13 +24,13 @@ class RelaySettings:
     it. ``max_bytes``: payload bytes that may be under way. ``late_commit``: see :mod:`.watermark`.
     ``source`` auto follows the outbox (``init --source``); polling and log refuse to work with the other one.
 
-    >>> RelaySettings(lease=30, broker_deadline=10).batch
+    >>> RelaySettings(lease=30, broker_deadline=10).batch_of("polling")
     2000
     """
 
     lease: float = 60.0
     broker_deadline: float = 20.0
-    batch: int = 2000
+    batch: int | None = None
     retry: RetryPolicy = field(default_factory=RetryPolicy)
     poll_min: float = 0.005
     poll_max: float = 0.56
@@ -47,7 +47,7 @@ class RelaySettings:
             raise DeadlineTooLong(
                 f"The broker deadline of {self.broker_deadline:g} s does not fit the lease of {self.lease:g} s."
             )
-        if not 1 <= self.batch <= 10_000:
+        if self.batch is not None and not 1 <= self.batch <= 10_000:
             raise ConfigError(f"The batch must be between 1 and 10,000 events, got {self.batch}.")
         if not 0 < self.poll_min <= self.poll_max or self.due_interval <= 0 or self.probe_interval <= 0:
             raise ConfigError(f"Poll, due and probe intervals must be positive and poll_min <= poll_max: {self}.")
@@ -55,3 +55,7 @@ class RelaySettings:
             raise ConfigError(f"on_failure is hold or skip, and the limits are positive: {self}.")
         if self.source not in ("auto", "polling", "log"):
             raise ConfigError(f"The source is auto, polling or log, got {self.source!r}.")
+
+    def batch_of(self, source: Literal["polling", "log"]) -> int:
+        """Events read at once. From the log they are in memory already, and no transaction grows with their number."""
+        return self.batch or (8_000 if source == "log" else 2_000)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from ..errors import DatabaseUnavailable
 from ..event.message import Message
 from ..ports import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
+from ..ports.columns import ids_of
 from .batch import Batch
 from .log_limit import LogLimit
 from .outcomes import Decided
@@ -87,12 +88,9 @@ class Settler:
 
     def _progress(self, batch: Batch, decided: Decided) -> list[Progress]:
         """The new state of each partition: where to read from, and up to where ids may be handed out next."""
-        gone: dict[int, int] = {}  # the highest id that leaves the queue, by partition
-        keys = [one.key for one in decided.sent]
-        keys += [one.key for one in batch.parked] + [one.key for one in decided.parked]
-        for number, row, _ in keys:
-            if row > gone.get(number, 0):
-                gone[number] = row
+        parked = [*batch.parked, *decided.parked]
+        leaving = ids_of([*decided.sent, *parked] if parked else decided.sent)
+        gone = {number: max(rows) for number, rows in leaving.items()}
         for number, owned in batch.owned.items():
             if owned.outdated:
                 owned.outdated = False

@@ -28,7 +28,15 @@ maybe = st.none() | texts
 moments = st.datetimes(min_value=datetime(1000, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001
 payloads = st.binary() | st.sampled_from([255, 256, 65_535, 65_536]).map(lambda size: b"\n" * size)
 fields = st.tuples(texts, st.integers(1, 2**31 - 1), maybe, maybe, maybe, moments, maybe, texts, payloads, texts, maybe)
-events = st.lists(st.tuples(fields, st.lists(st.builds(Destination, texts, maybe), max_size=2)), min_size=1, max_size=4)
+# What one match decodes, and its edges.
+short = st.sampled_from(["", "n", "b", "nb", "\1", "\n", "\x7f", "order", "n" * 127] * 3 + ["b" * 128, "é"])
+short_or_none = st.none() | short
+usual = st.tuples(
+    *(short, st.integers(1, 130), short_or_none, short_or_none, short_or_none, moments, short_or_none),
+    *(short, payloads, short, short_or_none),
+)
+more = st.lists(st.builds(Destination, texts, maybe), max_size=2)
+events = st.lists(st.tuples(fields, more) | st.tuples(usual, st.just([])), min_size=1, max_size=8)
 fuzzed = settings(deadline=None, database=None, derandomize=True, suppress_health_check=list(HealthCheck))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import threading
 import time
@@ -13,7 +12,7 @@ from typing import Any
 
 from ...errors import PillarboxError
 from ...masking import mask_whole_url
-from ...memory_limit import give_back_large_blocks
+from ...memory_limit import collect_less_often, give_back_large_blocks
 from ...observe.backlog import BacklogCache
 from ...observe.metrics import NO_COUNTERS
 from ...observe.snapshot import Snapshot, not_running
@@ -99,7 +98,7 @@ class RelayRunner:
             place = mask_whole_url(database_url(config)) + prefix
             log.info("relay %s: %s to %s", name, place, mask_whole_url(broker_url(config)))
             give_back_large_blocks()
-            gc.freeze()  # what is loaded by now stays for good: the collector need not walk it batch after batch
+            collect_less_often()
             waking = (
                 listening(database_of(config), relay.nudge, table_prefix=config.table_prefix)
                 if config.relay.listen

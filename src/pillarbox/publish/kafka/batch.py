@@ -56,6 +56,7 @@ class KafkaBatch(MessageBatch):
         self.whole = False  # the producer has all of it
         self.prepared = False  # its topics were looked up, and the client asked for trouble
         self.ended = False
+        self._answered_to = 0  # all before it have an outcome
         self.failures: dict[int, Failure] = {}
         self.states: dict[str, TopicState] = {}  # what the cluster said about topics, when it had to be asked
         self.refusals: list[Outcome] = []  # given before anything was sent
@@ -86,12 +87,20 @@ class KafkaBatch(MessageBatch):
     @property
     def is_confirmed(self) -> bool:
         """True when every message was confirmed as it was handed over: nothing is left to be done or judged."""
-        return None not in self.outcomes and not self.has_failed and not self.refusals
+        return not (self.has_failed or self.refusals) and self._is_answered()
 
     @property
     def has_failed(self) -> bool:
         """True when anything but a confirmation has come for a message."""
         return self.broken or self.reported or bool(self.failures)
+
+    def _is_answered(self) -> bool:
+        """Asked every few milliseconds, so it goes on where it was."""
+        try:
+            self._answered_to = self.outcomes.index(None, self._answered_to)
+        except ValueError:
+            self._answered_to = len(self.outcomes)
+        return self._answered_to == len(self.outcomes)
 
     def refuse(self, answers: Mapping[str, Outcome]) -> None:
         """Give the messages for these topics their outcome before anything is sent, or sent again."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
+from types import MethodType
 from typing import Final, Literal
 
 from confluent_kafka import KafkaError, KafkaException
@@ -86,7 +86,7 @@ def hand_over(producer: Producer, batch: KafkaBatch, indexes: Sequence[int], blo
                     message.payload,
                     message.key,
                     _ANY_PARTITION,
-                    partial(report, index),
+                    MethodType(report, index),  # as partial would, with one object instead of three
                     None,
                     0,
                     headers_of(message),  # type: ignore[arg-type]  # lists are invariant

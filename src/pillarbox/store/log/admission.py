@@ -7,6 +7,7 @@ Counting the rows by their ids, in one statement for all that was read, rules th
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Sequence
 from typing import Final
 
@@ -35,13 +36,20 @@ class Admission:
 
     def admit(self, connection: Connection, events: Sequence[Logged]) -> list[Logged]:
         """Those to send. When it returns, all of ``events`` are committed for everybody or gone. Raises Deposed."""
-        wanted = [one for one in events if one.key_hash is not None and one.id not in self._known]
-        old = sorted([one.id for one in wanted if one.id <= self._old_to])
-        unwanted = set(old).difference(untouched(connection, self._dialect, old, len(self._fence.leases)))
-        if messages := [one for one in events if not one.in_table]:
-            self._source.await_commits(connection, messages)
-        rows = [one for one in events if one.in_table]
-        if not self._all_there(connection, rows):
+        ids, key_hashes, _, _, _, in_table = zip(*events, strict=True)
+        wanted = rows = list(events)
+        if None in key_hashes:
+            wanted = [one for one in events if one.key_hash is not None]
+        ascending = sorted(set(ids))
+        old = ascending[: bisect(ascending, self._old_to)]
+        unwanted = self._known.intersection(ids) if self._known else set()
+        if old and len(left := untouched(connection, self._dialect, old, len(self._fence.leases))) < len(old):
+            unwanted |= set(old).difference(left)
+        if not all(in_table):
+            self._source.await_commits(connection, [one for one in events if not one.in_table])
+            rows = [one for one in events if one.in_table]
+            ascending = sorted({one.id for one in rows})
+        if not self._all_there(connection, rows, ascending):
             unseen = self._missing(connection, rows)
             self._source.await_commits(connection, unseen)
             gone = {(one.id, one.message.event_id) for one in self._missing(connection, unseen)}
@@ -49,19 +57,21 @@ class Admission:
             self._fence.check(connection)
         return [one for one in wanted if one.id not in unwanted] if unwanted else wanted
 
-    def _all_there(self, connection: Connection, rows: Sequence[Logged]) -> bool:
+    def _all_there(self, connection: Connection, rows: Sequence[Logged], ids: Sequence[int]) -> bool:
         """And the fence holds: what another reader has parked meanwhile must not be passed over.
 
         After a restore other events may have these ids. That shows at one of the ends, or as an id that comes twice.
         """
-        ids, ends = sorted({one.id for one in rows}), [*rows[:1], *rows[1:][-1:]]
+        ends = [rows[0], rows[-1]] if rows else []
         runs = runs_of(ids)
-        among = [f"id BETWEEN {first:d} AND {last:d}" for first, last in runs]
+        # As parameters, so that PostgreSQL prepares it: at a trickle each event waits for this statement.
+        among, bounds = ["id BETWEEN %s AND %s"] * len(runs), [number for run in runs for number in run]
         if len(runs) > _MOST_RUNS:
-            among = [self._dialect.among(ids)]
+            among, bounds = [self._dialect.among(ids)], []
         counts = " + ".join(f"(SELECT COUNT(*) FROM outbox_event{self._dialect.by_key} WHERE {one})" for one in among)
-        names = "".join(f", (SELECT event_id FROM outbox_event WHERE id = {one.id:d})" for one in ends)
-        found = fetch(connection, f"SELECT {self._fence.holds}, {counts or 0}{names}", (self._fence.owner,))
+        names = ", (SELECT event_id FROM outbox_event WHERE id = %s)" * len(ends)
+        values = (self._fence.owner, *bounds, *(one.id for one in ends))
+        found = fetch(connection, f"SELECT {self._fence.holds}, {counts or 0}{names}", values)
         return found[0] == (True, len(rows), *(one.message.event_id for one in ends))
 
     def _missing(self, connection: Connection, events: Sequence[Logged]) -> list[Logged]:

@@ -10,16 +10,18 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from ...errors import LogLost
+from ...policy.retention import within_bytes
 from ...ports import Delivery, OrphanWork, Reading, WorkKey
+from ...ports.columns import Columns
+from ..prune.ranges import Range, joined, ranges_of
 from .feed import size_of
 from .source import Logged
 
 EVENTS: Final = 16_000
 BYTES: Final = 32 << 20
-
-_new: Any = tuple.__new__  # quicker than the constructors of named tuples
 
 
 class Mark(NamedTuple):
@@ -31,8 +33,8 @@ class Mark(NamedTuple):
 
 @dataclass(slots=True)
 class _Piece:
-    ids: list[int]
-    left: set[int]
+    unrecorded: dict[int, Logged]
+    count: int
     size: int
     mark: Mark | None
 
@@ -43,14 +45,14 @@ class Buffer:
     def __init__(self, partitions: int, mark: Mark) -> None:
         self.mark = mark
         self.confirmed = 0
+        self._waiting: set[int] = set()
         self._queues: list[dict[int, Logged]] = [{} for _ in range(partitions)]
         self._pieces: deque[_Piece] = deque()
         self._events = self._bytes = 0
-        self._sent: dict[int, Logged] = {}  # of pieces that are not finished
-        self._finished: list[tuple[int, str]] = []
+        self._finished: list[Range] = []
 
     def __len__(self) -> int:
-        return sum(map(len, self._queues))
+        return len(self._waiting)
 
     @property
     def is_full(self) -> bool:
@@ -61,26 +63,33 @@ class Buffer:
         """Whether this delivery waits here."""
         return key.id in self._queues[key.partition_no]
 
+    def has_all(self, ids: Mapping[int, Sequence[int]]) -> bool:
+        """The same for row ids by partition."""
+        return all(map(self._waiting.issuperset, ids.values()))
+
     def known(self) -> set[int]:
         """Ids that the tables do not know to be taken care of."""
-        return {number for number, _ in self._finished}.union(self._sent, *self._queues)
+        finished = (range(first, last + 1) for first, last, _ in self._finished)
+        return set[int]().union(*finished, *(piece.unrecorded for piece in self._pieces))
 
     def add(self, events: list[Logged], mark: Mark) -> None:
         """The next piece of the log: events with a key hash and one destination."""
         if not events and self._pieces:
             self._pieces[-1].mark = mark
             return
+        new = {one.id: one for one in events}
+        for row in self._waiting.intersection(new):  # a row that was copied back comes twice, and is confirmed once
+            again = new.pop(row)
+            if (first := self._queue_of(again).get(row)) is None or first.message.event_id != again.message.event_id:
+                raise LogLost(f"Row id {row} was drawn a second time, before its first event was sent.")
         queues, partitions = self._queues, len(self._queues)
-        ids = []
-        for one in events:
-            queue = queues[(one.key_hash or 0) % partitions]
-            if one.id not in queue:  # a row that was copied back comes twice, and is confirmed once
-                ids.append(one.id)
-            queue[one.id] = one
-        self._pieces.append(_Piece(ids, set(ids), size_of(events), mark))
-        self._events += len(ids)
+        for row, one in new.items():
+            queues[(one.key_hash or 0) % partitions][row] = one
+        self._waiting.update(new)
+        self._pieces.append(_Piece(new, len(new), size_of(events), mark))
+        self._events += len(new)
         self._bytes += self._pieces[-1].size
-        self._advance(set())
+        self._advance()
 
     def rewind(self) -> None:
         """The log is read again from ``mark``: the positions of what waits would lead ahead of the new stream."""
@@ -89,13 +98,17 @@ class Buffer:
 
     def read(self, numbers: Iterable[int], limit: int, max_bytes: int) -> Reading:
         """The first events of these partitions; they stay until they are removed."""
-        found: list[Delivery] = []
+        ids: dict[int, list[int]] = {}
+        events: list[Logged] = []
         for number in numbers:
-            for row, key_hash, message, _, _, _ in islice(self._queues[number].values(), limit - len(found)):
-                max_bytes -= len(message.payload)
-                if max_bytes < 0 and found:
-                    return Reading(found, (), True)
-                found.append(_new(Delivery, (_new(WorkKey, (number, row, 0)), key_hash, 0, 0, message)))
+            if rows := [*islice(self._queues[number], limit - len(events))]:
+                ids[number] = rows
+                events += islice(self._queues[number].values(), len(rows))
+        found = Columns(ids, [one.key_hash or 0 for one in events], [one.message for one in events])
+        if self._bytes > max_bytes:
+            fit = within_bytes([len(one.payload) for one in found.messages], max_bytes)
+            if fit < len(found):
+                return Reading(found[:fit], (), True)
         # With a backlog elsewhere, too: the relay then takes the partitions in turn.
         return Reading(found, (), bool(found) and len(self) >= limit)
 
@@ -108,54 +121,56 @@ class Buffer:
         queues = [self._queues[number] for number in {(key_hash or 0) % len(self._queues) for key_hash in last}]
         return [one for queue in queues for one in queue.values() if one.id <= last.get(one.key_hash, 0)]
 
-    def confirm(self, keys: Sequence[WorkKey]) -> None:
-        """The broker has these."""
-        queues = self._queues
-        sent = {row: queues[number].pop(row) for number, row, _ in keys}
-        self._sent |= sent
-        self.confirmed += len(sent)
-        self._advance(set(sent))
+    def confirm(self, ids: Mapping[int, Sequence[int]]) -> None:
+        """The broker has these, by partition."""
+        for number, rows in ids.items():
+            queue = self._queues[number]
+            for row in rows:
+                del queue[row]
+            self._waiting.difference_update(rows)
+            self.confirmed += len(rows)
+        self._advance()
 
     def remove(self, events: Sequence[Logged]) -> None:
         """The tables have these now."""
-        for one in events:
-            self._queues[(one.key_hash or 0) % len(self._queues)].pop(one.id, None)
-        self._advance({one.id for one in events})
+        gone = {one.id for one in events if self._queue_of(one).pop(one.id, None)}
+        self._waiting -= gone
+        for piece in self._pieces:
+            for row in gone.intersection(piece.unrecorded):
+                del piece.unrecorded[row]
+        self._advance()
 
-    def take_sent(self, early: Iterable[int | None] | None = ()) -> list[tuple[int, str]]:
-        """Row id and event id of what was confirmed, once, ascending.
+    def take_sent(self, early: Iterable[int | None] | None = ()) -> list[Range]:
+        """What was confirmed, once.
 
         Of finished pieces only, whose ids have few gaps; and of the key hashes ``early``, None for all.
         """
-        if early is None:
-            self._finish([*self._sent])
-        elif wanted := set(early):
-            self._finish([one.id for one in self._sent.values() if one.key_hash in wanted])
+        wanted = None if early is None else set(early)
+        for piece in self._pieces if wanted != set() else ():
+            events = piece.unrecorded
+            sent = [row for row in events if row not in self._waiting]
+            self._finish([events.pop(row) for row in sent if wanted is None or events[row].key_hash in wanted])
         found, self._finished = self._finished, []
-        return sorted(found)
+        return joined(found)
 
     @property
     def has_sent(self) -> bool:
         """Whether finished pieces have something to be recorded."""
         return bool(self._finished)
 
-    def _advance(self, gone: set[int]) -> None:
-        for piece in self._pieces:
-            if not gone:
-                break
-            here = piece.left & gone
-            piece.left -= here
-            gone -= here
-        while self._pieces and not self._pieces[0].left:
+    def _queue_of(self, event: Logged) -> dict[int, Logged]:
+        return self._queues[(event.key_hash or 0) % len(self._queues)]
+
+    def _advance(self) -> None:
+        while self._pieces and self._waiting.isdisjoint(self._pieces[0].unrecorded):
             piece = self._pieces.popleft()
-            self._events -= len(piece.ids)
+            self._events -= piece.count
             self._bytes -= piece.size
-            self._finish(piece.ids)
+            self._finish(piece.unrecorded.values())
             self.mark = piece.mark or self.mark
 
-    def _finish(self, ids: list[int]) -> None:
-        pop = self._sent.pop
-        self._finished += [(row, one.message.event_id) for row in ids if (one := pop(row, None)) and one.in_table]
+    def _finish(self, sent: Iterable[Logged]) -> None:
+        self._finished += ranges_of({one.id: one.message.event_id for one in sent if one.in_table})
 
 
 def merged(table: Reading, memory: Reading, limit: int) -> Reading:

@@ -1,4 +1,8 @@
-"""The thread that reads the log. While nobody takes its events it reads no more, and the server waits."""
+"""The thread that reads the log. While nobody takes its events it reads no more, and the server waits.
+
+At a trickle it pauses behind the first event, and whoever comes for that reads what has followed: a wake-up for each
+would cost more than all the rest.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +12,11 @@ from typing import Final
 
 from .source import Logged, Piece, Stream
 
-AHEAD: Final = 4_000
+AHEAD: Final = 8_000
 AHEAD_BYTES: Final = 4 << 20
 _WAIT: Final = 0.1  # seconds until the thread looks whether it shall end
+_PAUSE: Final = 0.05  # seconds, at most
+_TRICKLE: Final = 50  # events
 
 
 class Feed:
@@ -26,7 +32,7 @@ class Feed:
         self._bytes = 0
         self._at = (position, 0)
         self._error: Exception | None = None
-        self._ending = False
+        self._ending = self._paused = False
         self._thread = threading.Thread(target=self._run, name="pillarbox-log", daemon=True)
         self._thread.start()
 
@@ -35,6 +41,9 @@ class Feed:
         with self._changed:
             if seconds and not self._events and self._error is None:
                 self._changed.wait(seconds)
+            if self._paused:
+                self._paused = False
+                self._read()
             if self._error is not None and not self._events:
                 raise self._error
             events, self._events, self._bytes = self._events, [], 0
@@ -50,21 +59,28 @@ class Feed:
 
     def _run(self) -> None:
         try:
-            while not self._ending:
-                if self._await_room():
-                    self._put(self.stream.take(_WAIT))
+            while not self._ending and self._error is None:
                 self.stream.confirm(self.stored)
+                if self._await_room() and self._read(_WAIT):
+                    self._announce()
         except Exception as error:  # noqa: BLE001 - raised again in the relay's own thread, by take()
             self._error = error
-            self._wake()
         finally:
             self.stream.close()
+            if self._error is not None:
+                self._wake()
 
     def _await_room(self) -> bool:
         with self._changed:
             return self._changed.wait_for(lambda: len(self._events) < AHEAD and self._bytes < AHEAD_BYTES, _WAIT)
 
-    def _put(self, piece: Piece) -> None:
+    def _read(self, seconds: float = 0.0) -> bool:
+        """True when there are events, where there were none."""
+        try:
+            piece = self.stream.take(seconds)
+        except Exception as error:  # noqa: BLE001 - raised again by take(), behind the events that came before it
+            self._error = error
+            return False
         size = size_of(piece.events)
         with self._changed:
             is_news = bool(piece.events) and not self._events
@@ -72,8 +88,15 @@ class Feed:
             self._bytes += size
             self._at = (piece.position, piece.offset)
             self._changed.notify_all()
-        if is_news:
-            self._wake()
+        return is_news
+
+    def _announce(self) -> None:
+        """For the length of a pause, the stream goes with the lock."""
+        self._wake()
+        with self._changed:
+            self._paused = 0 < len(self._events) < _TRICKLE
+            self._changed.wait_for(lambda: not self._paused, _PAUSE)
+            self._paused = False
 
 
 def size_of(events: list[Logged]) -> int:

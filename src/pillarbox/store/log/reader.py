@@ -17,7 +17,7 @@ from ...errors import DatabaseUnavailable, LogLost, PillarboxError
 from ...ports import Delivery, WorkKey
 from ..connections.failures import connect_error
 from ..prune.dialect import PruneDialect
-from ..prune.ranges import Range, ranges_of
+from ..prune.ranges import Range
 from ..relay.connection import Database
 from . import state
 from .admission import Admission
@@ -224,7 +224,7 @@ class LogReader:
 
     def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:
         """The server hears of a position only when it is committed, and that only with the ranges before it."""
-        self._unwritten += ranges_of(self.buffer.take_sent(early))
+        self._unwritten += self.buffer.take_sent(early)
 
         def write(connection: Connection) -> Mark:
             self.fence.lock(connection)

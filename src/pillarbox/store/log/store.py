@@ -15,6 +15,7 @@ from sqlalchemy import Connection, Engine
 
 from ...errors import DatabaseUnavailable, WrongSource
 from ...ports import HasWork, Lease, Members, Partition, Progress, Reading, Settled, Settlement, Span, WorkKey
+from ...ports.columns import ids_of
 from ..operator.in_log import in_log
 from ..prune.dialect import dialect_of
 from ..relay import ownership
@@ -205,20 +206,22 @@ class LogStore(DatabaseStore):
         return reader.buffer.read(numbers, limit, max_bytes)
 
     def _settle_both(self, reader: LogReader, settlement: Settlement) -> Settled:
-        buffer, keys = reader.buffer, [one.key for one in settlement.sent]
-        in_crash_loop = any(one.crashes > 1 for one in settlement.progress)  # each step has to outlive the relay
-        reader.hand_over(buffer.get([one.key for one in settlement.parked] + (keys if in_crash_loop else [])))
-        of_log = [*filter(buffer.has, keys)]
-        if of_log and len(of_log) == len(keys) and not (settlement.parked or settlement.holds):
+        buffer, moving = reader.buffer, [one.key for one in settlement.parked]
+        if any(one.crashes > 1 for one in settlement.progress):  # each step has to outlive the relay
+            moving += [one.key for one in settlement.sent]
+        reader.hand_over(buffer.get(moving))
+        of_log = ids_of(settlement.sent)
+        if of_log and buffer.has_all(of_log) and not (settlement.parked or settlement.holds):
             self._progress |= {one.lease.partition_no: one for one in settlement.progress}
             settled = Settled(0, 0)
         else:
             for one in settlement.progress:
                 self._progress.pop(one.lease.partition_no, None)
+            of_log = ids_of([one for one in settlement.sent if buffer.has(one.key)])
             of_table = [one for one in settlement.sent if not buffer.has(one.key)]
             settled = super().settle(replace(settlement, sent=of_table))
         buffer.confirm(of_log)
-        return settled._replace(sent=settled.sent + len(of_log))
+        return settled._replace(sent=settled.sent + sum(map(len, of_log.values())))
 
     def _write_progress(self, connection: Connection) -> None:
         """Once: it renews their leases, and one that the relay has given up has to end."""

@@ -9,7 +9,7 @@ time. With that row deleted, it counts for the events that were recorded before 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
@@ -33,20 +33,34 @@ class Range(NamedTuple):
     event_id: str
 
 
-def ranges_of(sent: Sequence[tuple[int, str]]) -> list[Range]:
-    """Pairs of row id and event id, ascending, as the fewest ranges.
+def ranges_of(sent: Mapping[int, str]) -> list[Range]:
+    """Event ids by their row ids, as the fewest ranges.
 
-    >>> ranges_of([(1, "a"), (2, "b"), (4, "d")])
+    >>> ranges_of({1: "a", 4: "d", 2: "b"})
     [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
     """
-    event_ids = dict(sent)
-    runs = [run for part in in_parts([*event_ids], LONGEST_RANGE) for run in runs_of(part)]
-    return [Range(first, last, event_ids[last]) for first, last in runs]
+    runs = [run for part in in_parts(sorted(sent), LONGEST_RANGE) for run in runs_of(part)]
+    return [Range(first, last, sent[last]) for first, last in runs]
+
+
+def joined(ranges: Iterable[Range]) -> list[Range]:
+    """Ascending; those that touch or overlap as one, as far as a range may be long. No two end at the same id.
+
+    >>> joined([Range(3, 4, "d"), Range(1, 2, "b"), Range(4, 4, "d"), Range(6, 6, "f")])
+    [Range(first=1, last=4, event_id='d'), Range(first=6, last=6, event_id='f')]
+    """
+    found: list[Range] = []
+    for one in sorted(ranges):
+        if not found or one.first > found[-1].last + 1 or one.last - found[-1].first >= LONGEST_RANGE:
+            found.append(one)
+        elif one.last > found[-1].last:
+            found[-1] = one._replace(first=found[-1].first)
+    return found
 
 
 def runs_of(ids: Sequence[int]) -> list[tuple[int, int]]:
     """Ascending ids as runs without a gap."""
-    return [(ids[0], ids[-1])] if ids and ids[-1] - ids[0] == len(ids) - 1 else stretches(ids, gap=2)
+    return stretches(ids, gap=2)
 
 
 def covered(connection: Connection, first: int, last: int) -> set[int]:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import struct
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from functools import lru_cache, partial
 from typing import Any, Final
 
 from ....errors import LogLost
 from ....event.message import Message
+from ..short_text import Names, short_text
 from ..source import COLUMNS, Logged
 
 BROKEN: Final = (IndexError, KeyError, ValueError, TypeError, AttributeError, struct.error)
@@ -20,12 +24,18 @@ _BLOBS: Final = (245, 252, 255)  # JSON, BLOB and TEXT, GEOMETRY
 _META: Final = dict.fromkeys((4, 5, *_TIMES, *_BLOBS), 1) | dict.fromkeys((_VARCHAR, _BIT, _DECIMAL, _STRING), 2)
 _TYPES: Final = bytes([8, 15, 15, 3, 15, 15, 15, 15, 15, 252, 252, 15, 252, 18, 8])  # of COLUMNS
 _OTHER: Final = len(COLUMNS)  # where the values of all other columns go
+_VERSION, _MORE, _PAYLOAD, _AT, _LANE = map(COLUMNS.index, ("schema_version", "more_destinations", *COLUMNS[-3:]))
+_USUAL_BYTES: Final = 1 << 16  # servers cut their rows events at 8 KiB, unless one row is larger
 
 _int4, _int8 = struct.Struct("<i").unpack, struct.Struct("<q").unpack
+_length, _row_id = struct.Struct("<I").unpack_from, struct.Struct("<q").unpack_from
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples
 
 Step = tuple[int, int]
 """A column: its place in COLUMNS, and its width in bytes; below 0, that of the length which comes first."""
+
+ReadRow = Callable[[bytes, str, int], tuple[Logged, int]]
+"""Gets rows, their beginning as Latin-1, and where one's values begin; gives the event and where it ends."""
 
 
 class Layout:
@@ -41,7 +51,7 @@ class Layout:
         for column, kind in enumerate(types):
             meta, at = data[at : at + _META.get(kind, 0)], at + _META.get(kind, 0)
             self._steps.append((places.index(column) if column in places else _OTHER, _width(kind, meta)))
-        self._plans: dict[bytes, list[Step]] = {}
+        self._plans: dict[bytes, dict[bytes, ReadRow]] = defaultdict(dict)
 
     def rows(self, data: bytes) -> list[Logged]:
         """The events of one rows event, from its number of columns on."""
@@ -51,22 +61,67 @@ class Layout:
         width = ((int.from_bytes(present, "little") & ~(-1 << count)).bit_count() + 7) // 8
         if count != len(self._steps) or not width:
             raise ValueError("columns")
-        found = []
-        while at < len(data):
+        found, text = [], data[:_USUAL_BYTES].decode("latin-1")
+        size, plans = len(data), self._plans[present]
+        while at < size:
             nulls = data[at : at + width]
-            values, at = _values(data, at + width, self._plans.get(present + nulls) or self._plan(present, nulls))
-            found.append(_event(values))
+            event, at = (plans.get(nulls) or self._plan(present, nulls))(data, text, at + width)
+            found.append(event)
         if at != len(data):
             raise ValueError("length")
         return found
 
-    def _plan(self, present: bytes, nulls: bytes) -> list[Step]:
+    def _plan(self, present: bytes, nulls: bytes) -> ReadRow:
         there = [step for column, step in enumerate(self._steps) if _bit(present, column)]
-        plan = self._plans[present + nulls] = [step for place, step in enumerate(there) if not _bit(nulls, place)]
-        return plan
+        plan = [step for place, step in enumerate(there) if not _bit(nulls, place)]
+        read = self._plans[present][nulls] = _usual_row(plan) or partial(_any_row, plan)
+        return read
 
 
-def _values(data: bytes, at: int, plan: list[Step]) -> tuple[list[Any], int]:
+def _usual_row(plan: list[Step]) -> ReadRow | None:
+    """For an event that is written alone, for one destination, in the table as we made it. See :mod:`..short_text`."""
+    head, tail = dict(plan[:-4]), plan[-4:]
+    if tail != [(_PAYLOAD, -4), (_AT, 8), (_OTHER, 8), (_LANE, 8)] or plan[:-4] != sorted(head.items()):
+        return None
+    if head.keys() & {_MORE, _OTHER} or not head.keys() >= {0, _VERSION}:
+        return None
+    places = [place for place in range(1, _PAYLOAD) if place != _MORE]
+    widths = [-head.get(place, 0) for place in places]
+    columns = [short_text(width) if width > 0 else "(.)\0\0\0" if width else "(){0}" for width in widths]
+    match, tail_at = re.compile("".join(columns), re.DOTALL).match, struct.Struct("<5sBBB8xq").unpack_from
+    in_id, _, _, _, in_of, in_key, _, in_routing, in_headers, _ = (slice(width, None) for width in widths)
+    _, names, _, kinds, _, _, destinations, _, _, contents = map(Names, widths)
+
+    def read(data: bytes, text: str, at: int) -> tuple[Logged, int]:
+        found = match(text, at + 8)
+        if found is None or not found[0].isascii():
+            return _any_row(plan, data, text, at)
+        start = found.end() + 4
+        end = start + _length(data, start - 4)[0]
+        whole, high, middle, low, lane = tail_at(data, end)
+        year, month, day, hour, minute, second = _second(whole)
+        event_id, name, version, kind, of, key, to, routing, headers, content = found.groups()
+        of, key = of and of[in_of], key and key[in_key]
+        message = (
+            event_id[in_id],
+            names[name],
+            ord(version),
+            kinds[kind],
+            of,
+            of if key == of else key,
+            datetime(year, month, day, hour, minute, second, high << 16 | middle << 8 | low, UTC),
+            headers and headers[in_headers],
+            contents[content],
+            data[start:end],
+            destinations[to],
+            routing and routing[in_routing],
+        )
+        return _new(Logged, (_row_id(data, at)[0], lane, _new(Message, message), None, 0, True)), end + 24
+
+    return read
+
+
+def _any_row(plan: list[Step], data: bytes, _text: str, at: int) -> tuple[Logged, int]:
     values: list[Any] = [None] * (_OTHER + 1)
     for place, width in plan:
         if width == -2:  # most of ours
@@ -78,7 +133,7 @@ def _values(data: bytes, at: int, plan: list[Step]) -> tuple[list[Any], int]:
             start = at - width
             at = start + int.from_bytes(data[at:start], "little")
         values[place] = data[start:at]
-    return values, at
+    return _event(values), at
 
 
 def _event(values: list[Any]) -> Logged:
@@ -103,11 +158,16 @@ def _event(values: list[Any]) -> Logged:
 
 
 def _moment(data: bytes) -> datetime:
-    """DATETIME(6): a sign bit, 17 bits of year * 13 + month, then 5, 5, 6, 6 and 24 bits."""
+    """DATETIME(6): five bytes of the second, three of its fraction."""
+    year, month, day, hour, minute, second = _second(data[:5])
+    return datetime(year, month, day, hour, minute, second, int.from_bytes(data[5:]), UTC)
+
+
+@lru_cache(maxsize=64)
+def _second(data: bytes) -> tuple[int, ...]:
+    """A sign bit, 17 bits of year * 13 + month, then 5, 5, 6 and 6 bits."""
     bits = int.from_bytes(data)
-    year, month = divmod((bits >> 46) - (1 << 17), 13)
-    clock = bits >> 24 & 0x3FFFFF
-    return datetime(year, month, clock >> 17, clock >> 12 & 31, clock >> 6 & 63, clock & 63, bits & 0xFFFFFF, UTC)
+    return *divmod((bits >> 22) - (1 << 17), 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63
 
 
 def _width(kind: int, meta: bytes) -> int:

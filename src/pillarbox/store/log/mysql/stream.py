@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import ssl
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -82,7 +83,7 @@ class MysqlStream:
 
     def take(self, seconds: float) -> Piece:
         """See Stream.take."""
-        self._receive(seconds, 1 << 19)
+        self._receive(seconds, 1 << 17)
         at, gtids, coming = self._decoder, self._position.gtids, self._coming
         if at.born:
             if coming is not None and as_number(at.file, at.boundary) >= as_number(coming.file, coming.offset):
@@ -124,19 +125,8 @@ class MysqlStream:
         self._driver._execute_command(command, body)
 
     def _receive(self, seconds: float, most: int) -> None:
-        socket, decoder = self._driver._sock, self._decoder
-        if socket.gettimeout() != seconds:
-            socket.settimeout(seconds)
-        try:
-            data = socket.recv(most)
-        except TimeoutError:
-            if time.monotonic() - self._heard_at > _SILENCE:
-                raise TimeoutError(f"the log has been silent for {_SILENCE:g} s") from None
-            return
-        if not data:
-            raise ConnectionError("the server has hung up")
-        self._heard_at = time.monotonic()
-        for packet in self._packets.feed(data):
+        decoder = self._decoder
+        for packet in self._packets.feed(self._arrived(seconds, most)):
             if packet[0]:
                 raise _refusal(packet)
             self._events += decoder.decode(packet[1:])
@@ -144,6 +134,25 @@ class MysqlStream:
                 if self._places() != decoder.places:
                     raise LogLost("ALTER TABLE has moved the columns of outbox_event.")
                 decoder.altered = False
+
+    def _arrived(self, seconds: float, most: int) -> bytes:
+        """TLS gives one record at a time."""
+        socket, data = self._driver._sock, bytearray()
+        try:
+            while len(data) < most:
+                if socket.gettimeout() != seconds:
+                    socket.settimeout(seconds)
+                if not (more := socket.recv(min(most - len(data), 1 << 16))):
+                    raise ConnectionError("the server has hung up")
+                data += more
+                self._heard_at, seconds = time.monotonic(), 0.0
+        except (TimeoutError, BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            if time.monotonic() - self._heard_at > _SILENCE:
+                raise TimeoutError(f"the log has been silent for {_SILENCE:g} s") from None
+        except OSError:
+            if not data:  # else its last words are read first, and the next call fails again
+                raise
+        return bytes(data)
 
 
 def _refusal(packet: bytes) -> Exception:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
 import struct
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Any, Final
 
 from ....errors import LogLost
 from ....event.message import Message
+from ..short_text import LONGEST, Names, short_text
 from ..source import COLUMNS, Logged
 
 _INSERT, _BEGIN, _COMMIT, _RELATION, _MESSAGE, _TRUNCATE = b"IBCRMT"
@@ -20,6 +23,9 @@ _EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 
 _u16, _u32, _u64 = (struct.Struct(f">{kind}").unpack_from for kind in "HIQ")
 _int4, _int8 = struct.Struct(">i").unpack, struct.Struct(">q").unpack
+_row_id, _end = struct.Struct(">q").unpack_from, struct.Struct(">5sq5sq").unpack_from
+_EIGHT: Final = b"b\0\0\0\x08"
+_HEAD: Final = 21 + 12 * (5 + LONGEST)
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples
 
 
@@ -39,11 +45,16 @@ class Decoder:
         self._table = table
         self._prefix = prefix
         self._count = 0
+        self._usual: bytes | tuple[()] = ()  # how a row begins, while our columns are all that there is
+        self._match = _usual_columns().match
+        self._names = Names()
         self._places: list[int] | None = None  # where our columns are, unless they are all that there is
 
     def decode(self, data: bytes) -> Logged | None:
         """The event in one message, if it has one. LogLost (PB-102) for what cannot be read; NoEvent."""
         try:
+            if data.startswith(self._usual):
+                return self._usual_insert(data) or self._insert(data)
             kind = data[0]
             if kind == _INSERT:
                 return self._insert(data) if _u32(data, 1)[0] == self._table else None
@@ -60,6 +71,37 @@ class Decoder:
         except _BROKEN as error:
             raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error
         return None
+
+    def _usual_insert(self, data: bytes) -> Logged | None:
+        """None unless it is written alone, for one destination, with :mod:`..short_text` only."""
+        head = self._match(data[:_HEAD].decode("latin-1"), 21)
+        if head is None or not head[0].isascii():
+            return None
+        start = head.end() + 4
+        end = start + _u32(data, start - 4)[0]
+        if len(data) - end != 26:
+            return None
+        before_at, at, before_lane, lane = _end(data, end)
+        if not before_at == before_lane == _EIGHT:
+            return None
+        event_id, name, version, kind, of, key, to, routing, headers, content = head.groups()
+        names, aggregate_id = self._names, of and of[1:]
+        message = (
+            event_id[1:],
+            names[name],
+            ord(version),
+            names[kind],
+            aggregate_id,
+            aggregate_id if key == of else key and key[1:],
+            _EPOCH + timedelta(0, 0, at),
+            headers and headers[1:],
+            names[content],
+            data[start:end],
+            names[to],
+            routing and routing[1:],
+        )
+        found: Logged = _new(Logged, (_row_id(data, 13)[0], lane, _new(Message, message), None, self.xid, True))
+        return found
 
     def _insert(self, data: bytes) -> Logged:
         values = _values(data, self._count)
@@ -97,6 +139,7 @@ class Decoder:
             raise LogLost(f"outbox_event has another layout in the log: {', '.join(wrong)} missing or of another type.")
         self._count = count
         self._places = None if tuple(types) == COLUMNS else [[*types].index(name) for name in COLUMNS]
+        self._usual = () if self._places else struct.pack(">cIcH5s", b"I", self._table, b"N", count, _EIGHT)
 
     def _message(self, data: bytes) -> Logged | None:
         """See :func:`pillarbox.store.insert.alone.body_of`. One outside a transaction is never ours."""
@@ -117,6 +160,14 @@ class Decoder:
             raise ValueError("length")
         fields[6], fields[9] = datetime.fromisoformat(fields[6]), payload
         return Logged(_u64(data, at)[0], int(lane), Message(*fields), more, self.xid, in_table=False)
+
+
+@cache
+def _usual_columns() -> re.Pattern[str]:
+    """From event_id up to the payload's length."""
+    text = f"b\0\0\0{short_text()}"
+    or_null = f"(?:n|{text})"
+    return re.compile(f"{text * 2}b\0\0\0\4\0\0\0(.){or_null * 3}{text}{or_null}n{or_null}{text}b", re.DOTALL)
 
 
 def _values(data: bytes, count: int) -> list[Any]:
