@@ -142,6 +142,8 @@ class Filler:
         self._connection.commit()
 
     def _numbers(self, first: int, last: int) -> str:
+        if first == last:
+            return f"(SELECT {first} AS n) AS g"
         match self._dialect:
             case "postgresql":
                 return f"generate_series({first}, {last}) AS g(n)"

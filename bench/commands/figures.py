@@ -154,8 +154,9 @@ def _sources(answers: Answers) -> Iterator[str]:
     yield "| --- | --- | --- | --- | --- | --- | --- | --- |"
     for one in answers.values():
         if one["bench"] == "sources":
+            shape = ", one replica" if one.get("replicas") == 1 else ""
             for side, found in one["median"].items():
-                yield f"| {_pair(one)} | {sources.SIDES[side]} | {' | '.join(sources.cells(found))} |"
+                yield f"| {_pair(one)}{shape} | {sources.SIDES[side]} | {' | '.join(sources.cells(found))} |"
 
 
 def _latencies(answers: Answers) -> Iterator[str]:
@@ -168,15 +169,16 @@ def _latencies(answers: Answers) -> Iterator[str]:
 
 
 def _writes(answers: Answers) -> Iterator[str]:
-    yield "| a transaction, p50 in µs | without | with | ratio |"
-    yield "| --- | --- | --- | --- |"
+    yield "| a transaction, p50 in µs | without | with | ratio | ratio of one bare INSERT |"
+    yield "| --- | --- | --- | --- | --- |"
     for one in answers.values():
         if one["bench"] in ("add", "write"):
             names = ("raw", "add") if one["bench"] == "add" else ("without", "with")
             before, after = (one["p50_microseconds"][name] for name in names)
             what = "two raw inserts, or `add`" if one["bench"] == "add" else "five statements"
             what += ", the event alone" if one.get("source") == "log" else ""
-            yield f"| {NAMES[one['database']]}, {what} | {before:,} | {after:,} | {one['ratio']:.2f} |"
+            bare = f"{one['p50_microseconds']['insert'] / before:.2f}" if "insert" in one["p50_microseconds"] else "-"
+            yield f"| {NAMES[one['database']]}, {what} | {before:,} | {after:,} | {one['ratio']:.2f} | {bare} |"
 
 
 def _pair(one: Summary) -> str:

@@ -37,7 +37,7 @@ SIDES: Final = {
 DEBEZIUM: Final = ("tuned", "untuned")
 POLLERS: Final = ("polling", "raw")
 COLUMNS: Final = ("events_per_second", "p50_ms", "p99_ms", "sender_cpu_us", "database_cpu_us", "broker_cpu_us")
-PER_TRANSACTION: Final = 1_000
+WRITERS: Final = 16  # enough to keep the rate where a commit takes 10 ms
 WARM_UP: Final = 0.5  # seconds of writing that do not count
 
 Figures = dict[str, float]
@@ -50,6 +50,7 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--broker", choices=servers.BROKERS, default="kafka")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium only with Kafka")
     parser.add_argument("--events", type=int, default=100_000, help="of the backlog")
+    parser.add_argument("--per-transaction", type=int, default=1_000, help="events, in the backlog")
     parser.add_argument("--rate", type=int, default=1_000, help="events per second behind it")
     parser.add_argument("--seconds", type=float, default=3, help="for so long")
     parser.add_argument("--partitions", type=int, default=TOPIC_PARTITIONS, help="of the Kafka topic")
@@ -74,7 +75,10 @@ def run(options: argparse.Namespace) -> dict[str, Any]:
             for side in (sides * 2)[number % len(sides) :][: len(sides)]:
                 rounds[side].append(turns.take(side))
                 tell(f"{time.strftime('%X')} round {number + 1}, {side}: {rounds[side][-1]}")
-    asked = {name: getattr(options, name) for name in ("events", "rate", "seconds", "rounds", "partitions", "replicas")}
+    asked = {
+        name: getattr(options, name)
+        for name in ("events", "rate", "seconds", "rounds", "partitions", "replicas", "per_transaction")
+    }
     return {"bench": "sources", **where, **asked, **summarise(rounds), "machine": machine.facts()}
 
 
@@ -92,7 +96,7 @@ class Turns:
         with fresh_database(options.database) as url, ExitStack() as stack:
             installed(url, "log" if side == "log" else "polling")
             pace = {"rate": options.rate, "seconds": options.seconds + WARM_UP, "alone": alone}
-            pace["direct"] = side == "direct"
+            pace |= {"direct": side == "direct", "writers": WRITERS}
             writers = Child("writers", broker.told(url) | pace)
             stack.callback(writers.kill)
             if side == "direct":
@@ -102,7 +106,7 @@ class Turns:
                 sender = stack.enter_context(debezium(self.connect, url, broker, tuned=side == "tuned"))
             else:
                 sender = stack.enter_context(own_process(side, url, broker))
-            how = {"alone": alone, "chunk": PER_TRANSACTION, "after": WARM_UP_EVENTS}
+            how = {"alone": alone, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
             bulk(url, Bulk(0, options.events, broker.destination, **how))
             writers.hear(60)
             return self._drain(sender, url) | self._follow(writers, url)

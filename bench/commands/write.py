@@ -1,7 +1,8 @@
 """What the outbox adds to a business transaction of five ordinary statements, written as an application writes it.
 
 The transaction reads a customer and a stock level, inserts an order and two of its lines in two statements, and takes
-the stock down. The same with ``outbox.add``; the two take turns on one connection, or on several at once.
+the stock down. The same with ``outbox.add``, and with one bare INSERT of a finished event row, which is the least that
+an outbox table can cost. They take turns on one connection, or on several at once.
 """
 
 from __future__ import annotations
@@ -33,9 +34,11 @@ from bench.servers import DATABASES, fresh_database, installed, server_of
 from pillarbox.event.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.store.connections.engines import sqlite_engine
+from pillarbox.store.connections.raw import styled
+from pillarbox.store.insert.rows import COLUMNS, MARKS
 
 CUSTOMERS = 1000
-KINDS = ("without", "with")
+KINDS = ("without", "with", "insert")
 shop = MetaData()
 customer = Table(
     "customer", shop, Column("id", Integer, primary_key=True, autoincrement=False), Column("name", String(100))
@@ -73,7 +76,7 @@ def add_parser(commands: Any) -> None:
 
 
 def run(options: argparse.Namespace) -> dict[str, Any]:
-    """Microseconds of both kinds, and how many times as long the one with outbox takes."""
+    """Microseconds of each kind, and how many times as long the one with outbox takes."""
     rounds = sorted((one_round(options) for _ in range(options.rounds)), key=_ratio)
     seconds = rounds[len(rounds) // 2]
     middle = {kind: median(found) * 1e6 for kind, found in seconds.items()}
@@ -131,6 +134,9 @@ def _work(
     payload = {"text": "x" * max(0, options.payload - 11)}
     turns = options.transactions * len(KINDS)
     own: dict[str, list[float]] = {kind: [] for kind in KINDS}
+    bare = styled(f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, ?)", engine.dialect.paramstyle)
+    at, body = "2026-01-01 00:00:00", b"x" * options.payload
+    row = ("order.created", 1, "order", "1", "1", at, None, "application/json", body, "orders", None, None, at)
     with engine.connect() as connection:
         for turn in range(turns):
             number = writer * turns + turn
@@ -142,6 +148,8 @@ def _work(
                     outbox.add(
                         connection, Event(payload, type="order.created", aggregate=("order", number)), to="orders"
                     )
+                elif kind == "insert":
+                    connection.exec_driver_sql(bare, (f"{number:036d}", *row))
             own[kind].append(time.perf_counter() - start)
     for kind, found in own.items():
         seconds[kind].extend(found[len(found) // 10 :])
@@ -169,5 +177,5 @@ def as_table(summary: dict[str, Any]) -> str:
     """For people."""
     head = f"five statements and a commit on {summary['database']}, {summary['writers']} writer(s)"
     p50, p99 = summary["p50_microseconds"], summary["p99_microseconds"]
-    lines = [f"{kind:8} outbox p50 {p50[kind]:>7,} us   p99 {p99[kind]:>7,} us" for kind in KINDS]
+    lines = [f"{kind:8} p50 {p50[kind]:>7,} us   p99 {p99[kind]:>7,} us" for kind in KINDS]
     return "\n".join([head, *lines, f"ratio {summary['ratio']:.2f}"])

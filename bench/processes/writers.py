@@ -34,10 +34,11 @@ Commits = list[tuple[str, int]]
 
 
 def main(told: Told) -> None:
-    """``told``: database, destination, rate (events per second in all), seconds; perhaps payload, alone, direct."""
-    per_writer = told["rate"] / WRITERS
+    """``told``: database, destination, rate (a second, in all), seconds; perhaps writers, payload, alone, direct."""
+    count = told.get("writers", WRITERS)
+    per_writer = told["rate"] / count
     payload, alone = told.get("payload", 300), told.get("alone", False)
-    writers = [Writer(told["database"], told["destination"], payload, alone=alone) for _ in range(WRITERS)]
+    writers = [Writer(told["database"], told["destination"], payload, alone=alone) for _ in range(count)]
     producer = _producer(told) if told.get("direct") else None
     for writer in writers:
         writer.producer = producer
