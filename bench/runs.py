@@ -108,6 +108,7 @@ SOURCES = (
     most("p50 to the consumer, log reader : tuned Debezium", 0.5, "ratio", "tuned", "p50_ms"),
     most("p99 to the consumer, log reader : tuned Debezium", 0.5, "ratio", "tuned", "p99_ms"),
 )
+ONE_REPLICA = "--partitions 1 --replicas 1 --sides log tuned direct --events 30000"
 WRITE_ALONE = (most("time of a transaction, with the event alone : without", 1.15, "ratio"),)
 FIVE = "--rounds 5 --transactions 400"
 MILLION = "--broker kafka --source log --pending 1000000 --seconds 600"
@@ -166,8 +167,10 @@ RUNS: tuple[Run, ...] = (
     Run("history-mysql", "history --database mysql", HISTORY),
     Run("sources-postgres-kafka", "sources --database postgres", SOURCES, long=True),
     Run("sources-mysql-kafka", "sources --database mysql", SOURCES, long=True),
-    Run("sources-postgres-rabbitmq", "sources --database postgres --broker rabbitmq --events 20000", long=True),
-    Run("sources-mysql-rabbitmq", "sources --database mysql --broker rabbitmq --events 20000", long=True),
+    Run("sources-postgres-one-replica", f"sources --database postgres {ONE_REPLICA}", SOURCES[2:], long=True),
+    Run("sources-mysql-one-replica", f"sources --database mysql {ONE_REPLICA}", SOURCES[2:], long=True),
+    Run("sources-postgres-rabbitmq", "sources --database postgres --broker rabbitmq --events 30000", long=True),
+    Run("sources-mysql-rabbitmq", "sources --database mysql --broker rabbitmq --events 30000", long=True),
     Run("memory-log-postgres", f"memory --database postgres {MILLION}", MEMORY, long=True),
     Run("memory-log-mysql", f"memory --database mysql {MILLION}", MEMORY, long=True),
     Run("memory-large", "memory --database postgres --pending 500 --payload 1048576", MEMORY, long=True),

@@ -97,9 +97,10 @@ def _machine(answers: Answers) -> str:
         return "Nothing was recorded yet."
     facts = next(iter(answers.values()))["machine"]
     packages = ", ".join(f"{name} {version}" for name, version in facts["packages"].items())
+    processors = " or ".join(sorted({one["machine"]["processor"] for one in answers.values()}))
     days = sorted({one["machine"]["at"][:10] for one in answers.values()})
     return (
-        f"Measured {' to '.join(dict.fromkeys((days[0], days[-1])))} on {facts['cores']} cores of {facts['processor']},"
+        f"Measured {' to '.join(dict.fromkeys((days[0], days[-1])))} on {facts['cores']} cores of {processors},"
         f" {facts['memory_gib']} GiB, Linux {facts['kernel']}, Python {facts['python']}, {packages}. Database, broker,"
         " product and raw loop share these cores."
     )

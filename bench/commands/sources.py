@@ -49,7 +49,7 @@ def add_parser(commands: Any) -> None:
     parser.add_argument("--database", choices=servers.DATABASES, default="postgres")
     parser.add_argument("--broker", choices=servers.BROKERS, default="kafka")
     parser.add_argument("--sides", nargs="+", choices=SIDES, default=[*SIDES], help="Debezium only with Kafka")
-    parser.add_argument("--events", type=int, default=100_000, help="of the backlog")
+    parser.add_argument("--events", type=int, default=200_000, help="of the backlog; untuned Debezium gets a quarter")
     parser.add_argument("--per-transaction", type=int, default=1_000, help="events, in the backlog")
     parser.add_argument("--rate", type=int, default=1_000, help="events per second behind it")
     parser.add_argument("--seconds", type=float, default=3, help="for so long")
@@ -107,12 +107,13 @@ class Turns:
             else:
                 sender = stack.enter_context(own_process(side, url, broker))
             how = {"alone": alone, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
-            bulk(url, Bulk(0, options.events, broker.destination, **how))
+            events = options.events // 4 if side == "untuned" else options.events
+            bulk(url, Bulk(0, events, broker.destination, **how))
             writers.hear(60)
-            return self._drain(sender, url) | self._follow(writers, url)
+            return self._drain(sender, url, events) | self._follow(writers, url)
 
-    def _drain(self, sender: Sender, url: str) -> Figures:
-        broker, events = self.broker, self.options.events
+    def _drain(self, sender: Sender, url: str, events: int) -> Figures:
+        broker = self.broker
         assert broker.arrived is not None
         at_topic = self.options.broker == "kafka"
         there, beginning = broker.arrived(), ends_now(broker) if at_topic else []
