@@ -1,48 +1,76 @@
-"""A relay as a process, for rounds that really kill: ``python -m tests.property.child`` with a task on its input."""
+"""A relay as a process, for rounds that really kill: a role for the lab's fork server."""
 
-import json
 import logging
 import os
 import signal
-import sys
 import threading
-import time
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+from pillarbox import faultpoints
+from pillarbox.lab.processes.child import LabConnection, Task
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.relay import Relay
+from pillarbox.relay import Relay, housekeeping, rebalancing, watermark
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log import reader
 from pillarbox.store.log.store import LogStore
 from tests.property.broker import DicePublisher, odds_of
 from tests.property.fate import Fate
 from tests.property.files import FileBroker
-from tests.property.hunt import quick_duties
+
+PACE = {
+    "LOOK_SECONDS": rebalancing,
+    "MARK_SECONDS": housekeeping,
+    "SETTLE_SECONDS": watermark,
+    "HEARTBEAT_SECONDS": reader,
+    "CHECKPOINT_SECONDS": reader,
+}
+"""Constants that are in a child what the test has made them."""
 
 
-def main() -> None:
+class AtWork(Fate):
+    """A kill from outside mostly hits a relay that waits. So the first of a round to have taken some steps of sending
+    kills itself: at a fault point, between two messages, or wherever it is a moment later."""
+
+    def __init__(self, name: str, broker: FileBroker, dice: Random) -> None:
+        super().__init__(name)
+        self._broker = broker
+        self._steps = dice.randint(1, 25)
+        self._delay = dice.choice((0, 0, dice.random() * 0.1))
+
+    def boundary(self, before: str = "a message") -> bool:
+        self._steps -= 1
+        if not self._steps:
+            with suppress(FileExistsError):
+                self._broker.path.with_suffix(".killed").touch(exist_ok=False)
+                if self._delay:
+                    threading.Timer(self._delay, self._kill, ["any moment"]).start()
+                else:
+                    self._kill(before)
+        return True
+
+    def _kill(self, where: str) -> None:
+        self._broker.count(f"sender killed at {where}")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def relay(task: Task, lab: LabConnection) -> None:
     """Run until SIGTERM."""
-    task = json.load(sys.stdin)
     logging.disable(logging.CRITICAL)
-    quick_duties()
-    random = Random(task["seed"])
+    for name, module in PACE.items():
+        setattr(module, name, task["pace"][name])
+    random, broker = Random(task["seed"]), FileBroker(Path(task["path"]))
     settings = RelaySettings(**{**task["settings"], "retry": RetryPolicy(**task["settings"]["retry"])})
-    store = LogStore(relay_engine(task["url"]), relay_id=task["name"], lease=settings.lease)
-    publisher = DicePublisher(FileBroker(Path(task["path"])), Fate(task["name"]), odds_of(random), random)
-    relay = Relay(store, publisher, settings, chance=random.random, database_log=store)
-    signal.signal(signal.SIGTERM, lambda *_: relay.stop())
-    threading.Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
-    Path(task["up"]).touch()
-    relay.run()
+    store = LogStore(relay_engine(task["url"]), relay_id=task["relay"], lease=settings.lease)
+    fate = AtWork(task["relay"], broker, random)
+    faultpoints.attach(fate.boundary)
+    publisher = DicePublisher(broker, fate, odds_of(random), random)
+    found = Relay(store, publisher, settings, chance=random.random, database_log=store)
+    signal.signal(signal.SIGTERM, lambda *_: found.stop())
+    lab.tell("up")
+    found.run()
 
 
-def _end_with(parent: int) -> None:
-    """Outlive nobody."""
-    while os.getppid() == parent:
-        time.sleep(1)
-    os._exit(1)
-
-
-if __name__ == "__main__":
-    main()
+ROLES = {"relay": relay}

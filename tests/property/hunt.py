@@ -5,7 +5,8 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from tempfile import TemporaryDirectory
@@ -14,7 +15,7 @@ from typing import cast
 from pillarbox.relay import housekeeping, rebalancing, watermark
 from tests.property.broker import Broker
 from tests.property.files import FileBroker
-from tests.property.processes import Child
+from tests.property.processes import Child, launcher_for
 from tests.property.rounds import Outcome, Round
 from tests.property.threads import Living
 from tests.property.worlds import MemoryWorld, SqlWorld, World
@@ -36,11 +37,12 @@ def play(worlds: Sequence[World], seeds: Sequence[int], folder: Path | None = No
             if folder is None:
                 return Round(world, seed, Broker(), Living).run()
             with closing(FileBroker(folder / f"round-{seed}.broker")) as broker:
-                return Round(world, seed, cast("Broker", broker), Child).run()
+                return Round(world, seed, cast("Broker", broker), partial(Child, launcher)).run()
         finally:
             free.put(world)
 
-    with ThreadPoolExecutor(len(worlds)) as pool:
+    forks = nullcontext() if folder is None else launcher_for(cast("SqlWorld", worlds[0]))
+    with forks as launcher, ThreadPoolExecutor(len(worlds)) as pool:
         return list(pool.map(one, seeds))
 
 

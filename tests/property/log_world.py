@@ -38,6 +38,7 @@ class LogWorld(SqlWorld):
     has not heard of the log yet."""
 
     lease = 2.0  # one relay claims all partitions, and has to keep them all
+    leisure = 5  # the log wakes its reader
 
     def __init__(self, url: str, moves: int) -> None:
         super().__init__(url)

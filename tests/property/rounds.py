@@ -44,10 +44,6 @@ class Alive(Protocol):
         """True unless it is dead, or has ended."""
         ...
 
-    def wait(self) -> None:
-        """Until it works."""
-        ...
-
     def kill(self, after: int) -> None:
         """SIGKILL."""
         ...
@@ -93,9 +89,9 @@ class Round:
             broker_deadline=world.lease / 2.5,
             batch=self._random.choice((1, 3, 10, 50)),
             retry=RetryPolicy(0.5, 0.5, 6, False) if patient else RetryPolicy(0.01, 0.05, self._random.choice((2, 6))),
-            poll_min=0.002,
-            poll_max=0.05,
-            due_interval=0.02,
+            poll_min=0.002 * world.leisure,
+            poll_max=0.05 * world.leisure,
+            due_interval=0.02 * world.leisure,
             probe_interval=0.05,
             linger=0.1,
             on_failure="skip" if self._skips else "hold",
@@ -107,14 +103,15 @@ class Round:
         self._tell(f"{self._settings}")
         for _ in range(dice.randint(1, 3)):
             self._join()
-        for one in self._living:  # that later ones come late, or never, is part of the play
-            one.wait()
         keys = dice.choice((1, 2, 3, 3, 6))
         writers = [Writer(self._world, Random(dice.random()), keys, self._tell) for _ in range(dice.randint(2, 3))]
         threads = [writer.start(dice.randint(3, 7)) for writer in writers]
         for _ in range(dice.randint(1, 4)):
             time.sleep(dice.random() * 0.25)
             self._fault(dice.choice(KINDS + getattr(self._world, "more_faults", ())))
+        if isinstance(self._world, LogWorld) and dice.random() < 0.5:  # for the reader that takes over, too
+            time.sleep(self._settings.lease)
+            threads.append(writers[0].start(3))
         for thread in threads:
             thread.join(60)
         self._faults["late commit"] += sum(writer.late for writer in writers)
@@ -190,7 +187,7 @@ class Round:
                 return [f"not done after {DEADLINE} s: {one}" for one in left]
             if not any(one.works for one in self._all):
                 self._join()  # the last one died late
-            time.sleep(0.1)
+            time.sleep(0.1 * self._world.leisure)
         return []
 
     def _judge(self, found: list[str], withdrawn: set[str]) -> Outcome:

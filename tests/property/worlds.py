@@ -66,9 +66,13 @@ class Writing(Protocol):
 
 
 class World(Protocol):
-    """What a round needs of its place. ``lease``: seconds, short, but not shorter than a busy server needs."""
+    """What a round needs of its place. ``lease``: seconds, short, but not shorter than a busy server needs.
+
+    ``leisure`` stretches the pauses between two looks for work.
+    """
 
     lease: float
+    leisure: int
 
     def empty(self) -> None:
         """As before the first round."""
@@ -103,6 +107,7 @@ class MemoryWorld:
     """An outbox in memory."""
 
     lease = 0.5
+    leisure = 1
 
     def __init__(self) -> None:
         self.empty()
@@ -167,6 +172,7 @@ class SqlWorld:
     """A database of its own, used for one round after the other."""
 
     lease = 1.0
+    leisure = 1
 
     def __init__(self, url: str) -> None:
         if url.startswith("mysql"):

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import faultpoints
+from pillarbox.relay import rebalancing
 from pillarbox.store.log import reader
 from tests.property.hunt import play
 from tests.property.log_world import LogWorld, kill_init
@@ -21,6 +22,7 @@ on_each_server = pytest.mark.parametrize("database_name", DATABASES, indirect=Tr
 @pytest.fixture
 def worlds(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Worlds]:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 2.0)
+    monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.5)
     with ExitStack() as stack:
 
         def make(count: int, moves: int) -> list[LogWorld]:
@@ -43,8 +45,12 @@ def test_some_rounds_with_kills_and_moves(worlds: Worlds) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @on_each_server
-def test_500_rounds(worlds: Worlds) -> None:
-    report(play(worlds(8, 0), seeds(30_000, 500)))
+def test_500_rounds_with_processes_that_are_killed_and_stopped(worlds: Worlds, tmp_path: Path) -> None:
+    """All servers side by side (``-n 5``) take about half an hour of one core."""
+    outcomes = play(worlds(2, 0), seeds(30_000, 500), tmp_path)
+
+    report(outcomes)
+    assert sum(one.faults["process killed"] > 0 for one in outcomes) >= 0.9 * len(outcomes)
 
 
 @pytest.mark.long
@@ -57,5 +63,5 @@ def test_60_rounds_of_moving(worlds: Worlds) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 @on_each_server
-def test_10_rounds_with_processes_that_are_killed_and_stopped(worlds: Worlds, tmp_path: Path) -> None:
-    report(play(worlds(2, 3), seeds(50_000, 10), tmp_path))
+def test_20_rounds_of_moving_with_processes(worlds: Worlds, tmp_path: Path) -> None:
+    report(play(worlds(2, 10), seeds(50_000, 20), tmp_path))
