@@ -91,7 +91,7 @@ def add_all(
         if due is not None and due <= datetime.now(UTC):
             rows = guards.due_or_later(OverCursor(cursor), django.vendor, rows)
         with django.wrap_database_errors:  # the mode is asked past Django's cursor, as the tables are
-            mode = tables.writer.write(OverCursor(cursor), rows, added.mode, OverCursor(cursor.cursor))
+            mode = tables.writer_of("").write(OverCursor(cursor), rows, added.mode, OverCursor(cursor.cursor))
     django.on_commit(replace(added, mode=mode))
     written.send(django.alias, rows=rows)
     faultpoints.reach("outbox.before-commit")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from sqlalchemy import Connection, text
@@ -27,9 +28,10 @@ from ..store.insert.insert import Executor, OverCore, Row, is_past
 from ..store.insert.writer import Writer
 from ..store.tables import modes
 from ..store.tables.naming import Naming
-from .transaction_notes import Ledger, ledger_of
+from .transaction_notes import TENANT, Ledger, ledger_of
 
 _PACKET_TOO_LARGE = 1153
+_TENANTS = 10_000
 
 
 class Limits(NamedTuple):
@@ -61,12 +63,13 @@ class TableFacts(NamedTuple):
 
     ``naming`` is that of the outbox that writes.
     ``narrow_text``: the connection speaks MySQL's three-byte utf8, which may silently turn an emoji into ``????``.
+    ``writer_of`` a tenant, "" for none: each has a mode of its own.
     """
 
     partitions: int
     narrow_text: bool
     naming: Naming
-    writer: Writer
+    writer_of: Callable[[str], Writer]
 
 
 def read_tables(connection: Connection, naming: Naming) -> TableFacts:
@@ -80,9 +83,17 @@ def read_tables(connection: Connection, naming: Naming) -> TableFacts:
             f"The outbox uses the hash {found.hash_name!r} in mode {found.mode!r}; this release writes "
             f"{HASH_NAME!r} in the modes {', '.join(sorted(modes.KNOWN))}."
         )
-    return TableFacts(
-        found.partitions, _has_narrow_text(connection), naming, Writer(connection.dialect.name, found.mode)
-    )
+    dialect, first = connection.dialect.name, _tenant(connection, naming)
+
+    @lru_cache(_TENANTS)
+    def writer_of(tenant: str) -> Writer:
+        return Writer(dialect, found.mode if tenant == first else modes.LOG)  # which it does not believe unasked
+
+    return TableFacts(found.partitions, _has_narrow_text(connection), naming, writer_of)
+
+
+def _tenant(connection: Connection, naming: Naming) -> str:
+    return "" if naming.schema else connection.info.get(TENANT, "")
 
 
 def _has_narrow_text(connection: Connection) -> bool:
@@ -107,10 +118,11 @@ def write(
     size = size_of(rows)
     limits.check(len(ledger.events) + len(rows), ledger.size + size)
     execute, begun = OverCore(connection, tables.naming), driver.in_transaction(connection)
+    tenant = _tenant(connection, tables.naming)
     try:
         if perhaps_past:
             rows = due_or_later(execute, connection.dialect.name, rows)
-        mode = tables.writer.write(execute, rows, ledger.mode_of(tables.naming))
+        mode = tables.writer_of(tenant).write(execute, rows, ledger.mode_of(tables.naming, tenant))
     except BaseException as error:
         lost = bool(begun) and not connection.invalidated and not driver.in_transaction(connection)
         ledger.torn = ledger.torn or lost or _is_broken(connection, execute)
@@ -118,7 +130,7 @@ def write(
         if explained is None:
             raise
         raise explained from error
-    ledger.record([row.message.event_id for row in rows], size, tables.naming, mode)
+    ledger.record([row.message.event_id for row in rows], size, tables.naming, mode, tenant)
 
 
 def due_or_later(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:

@@ -17,6 +17,9 @@ from ..store.tables.naming import PLAIN, Naming
 _LEDGER: Final = "pillarbox.ledger"
 _PROCESS: Final = "pillarbox.process"
 
+TENANT: Final = "pillarbox.tenant"
+"""In ``Connection.info``: the database that MySQL's USE has put in place of the URL's."""
+
 
 class _Savepoint(NamedTuple):
     events: int
@@ -37,12 +40,13 @@ class Ledger:
     ``loose_savepoint``: on SQLite a SAVEPOINT was set before any BEGIN, and its release commits.
     ``namings`` says for each event in which outbox it is. ``wakes`` are called after the commit; on ``channels``
     PostgreSQL tells listeners with it.
+    ``alone``, by tenant and table prefix: from which event on they have no ready rows, and in which mode.
     """
 
     watched_from_begin: bool = True
     events: list[str] = field(default_factory=list)
     namings: list[Naming] = field(default_factory=list)
-    alone: dict[str, tuple[int, str]] = field(default_factory=dict)  # by table prefix: from which event on, and how
+    alone: dict[tuple[str, str], tuple[int, str]] = field(default_factory=dict)
     size: int = 0
     torn: bool = False
     ended_by: str | None = None
@@ -58,16 +62,18 @@ class Ledger:
         """There are events, and nothing says yet that their transaction cannot commit."""
         return bool(self.events) and self.ended_by is None and not self.torn
 
-    def record(self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN, mode: str = modes.POLLING) -> None:
+    def record(
+        self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN, mode: str = modes.POLLING, tenant: str = ""
+    ) -> None:
         if mode in modes.ALONE:
-            self.alone.setdefault(naming.front, (len(self.events), mode))
+            self.alone.setdefault((tenant, naming.front), (len(self.events), mode))
         self.events.extend(event_ids)
         self.namings.extend([naming] * len(event_ids))
         self.size += size
 
-    def mode_of(self, naming: Naming) -> str:
+    def mode_of(self, naming: Naming, tenant: str = "") -> str:
         """How this transaction has written to that outbox so far."""
-        return self.alone.get(naming.front, (0, modes.POLLING))[1]
+        return self.alone.get((tenant, naming.front), (0, modes.POLLING))[1]
 
     def savepoint(self) -> None:
         self._savepoints.append(_Savepoint(len(self.events), self.size, self.torn))
@@ -80,7 +86,7 @@ class Ledger:
         """One that was set before this ledger began encloses all that is in it."""
         kept, self.size, self.torn = self._savepoints.pop() if self._savepoints else _Savepoint(0, 0, False)
         del self.events[kept:], self.namings[kept:]
-        self.alone = {front: first for front, first in self.alone.items() if first[0] < kept}
+        self.alone = {place: first for place, first in self.alone.items() if first[0] < kept}
 
     def refusal(self) -> PillarboxError | None:
         """Why the transaction must not go on, or None."""

@@ -7,6 +7,7 @@ state is in ``Connection.info``, so they hold nothing of an Outbox.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -21,11 +22,12 @@ from ..store.connections.drivers import DRIVERS, driver_of
 from ..store.connections.endings import undid_transaction
 from ..store.connections.failures import Fault, fault_of
 from ..store.connections.wakeup import notify
-from .transaction_notes import Ledger, close_ledger, find, open_ledger, own
+from .transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
 
 log = logging.getLogger("pillarbox.outbox")
 
 _COMMITTED: Final = "pillarbox.committed"
+_USE: Final = re.compile(r"""\s*use\b\s*[`"]?([^`";\s]+)""", re.I)
 
 
 def watch(engine: Engine) -> None:
@@ -134,6 +136,8 @@ def _release_savepoint(connection: Connection, _name: str, _context: None) -> No
 
 def _statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
     """MySQL: DDL and other statements commit implicitly; the flag in the answer tells, whatever the statement was."""
+    if used := _USE.match(statement):
+        connection.info[TENANT] = "" if used[1] == connection.engine.url.database else used[1]
     ledger = find(connection)
     if ledger is None or not ledger.is_open or _has_transaction(connection):
         return

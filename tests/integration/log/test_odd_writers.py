@@ -9,6 +9,7 @@ from pillarbox.store.insert.alone import PREFIX
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.tables import modes
 from tests.integration.log.world import World, until, world_at
+from tests.servers import fresh_database
 
 
 def test_a_tenant_that_polls_gets_ready_rows_whatever_the_source_of_another(
@@ -29,6 +30,22 @@ def test_a_tenant_that_polls_gets_ready_rows_whatever_the_source_of_another(
 
             assert world.count("outbox_ready") == 0
             assert (world.drain(), acme.drain()) == ([1, 3, 6, 8], [2, 4, 5, 7, 9, 10])
+
+
+def test_tenants_that_are_chosen_with_use_each_have_their_own_source(
+    mysql_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(modes, "TRUSTED_FOR", 600.0)
+    with world_at(mysql_url) as world, fresh_database(mysql_url) as url, world_at(url, log=False) as acme:
+        world.outbox = Outbox(bind=world.app)
+        for tenants in ([world], [acme], [acme, world, acme, world]):
+            with world.app.begin() as connection:
+                for tenant in tenants:
+                    connection.exec_driver_sql(f"USE `{tenant.app.url.database}`")
+                    world.add(on=connection)
+
+        assert world.count("outbox_ready") == 0
+        assert (world.drain(), acme.drain()) == ([1, 4, 6], [2, 3, 5])
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
