@@ -3,9 +3,12 @@
 from collections.abc import Iterator
 
 import pytest
+from sqlalchemy import Engine, create_engine, exc
 
+from pillarbox import relay_for
 from pillarbox.errors import LogUnfit
 from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.mysql.login import by_pymysql
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.tables.view import WITHOUT_ROWS
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
@@ -121,14 +124,35 @@ def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: 
     check_loss_is_said_and_cured(world, "another layout")
 
 
+def test_mysqlclients_password_and_ssl_mode_are_those_of_the_reader_too(world: World, mysqldb: object) -> None:
+    def engine(**more: str) -> Engine:
+        url = world.url.replace("+pymysql", "+mysqldb").replace(":pillarbox@", "@")
+        return create_engine(url, connect_args={"passwd": "pillarbox", **more})
+
+    world.add()
+
+    relay_for(engine(), world.broker).run(until_empty=True)
+
+    assert world.arrived == [1]
+    with by_pymysql(engine(ssl_mode="REQUIRED")).connect() as connection:
+        assert connection.exec_driver_sql("SHOW STATUS LIKE 'Ssl_cipher'").one()[1]
+    with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
+        by_pymysql(engine(ssl_mode="VERIFY_IDENTITY")).connect()
+
+
 def test_what_init_asks_of_the_administrator_is_all_that_it_takes(mysql_url: str) -> None:
     with world_at(mysql_url, log=False) as world:
-        world.sql("SET GLOBAL binlog_format = 'MIXED'")
-        try:
-            with pytest.raises(LogUnfit, match=r"binlog_format is MIXED.*SET GLOBAL binlog_format = 'ROW'"):
-                use_log(world.engine)
-        finally:
-            world.sql("SET GLOBAL binlog_format = 'ROW'")
+        for name, value, right in (
+            ("binlog_format", "MIXED", "ROW"),
+            ("binlog_format", "STATEMENT", "ROW"),
+            ("binlog_transaction_compression", "ON", "OFF"),
+        ):
+            world.sql(f"SET GLOBAL {name} = '{value}'")
+            try:
+                with pytest.raises(LogUnfit, match=f"{name} is {value}.*SET .* {name} = '?{right}"):
+                    use_log(world.engine)
+            finally:
+                world.sql(f"SET GLOBAL {name} = '{right}'")
         world.sql("CREATE USER humble IDENTIFIED BY 'pillarbox'", f"GRANT ALL ON {world.app.url.database}.* TO humble")
         world.url = world.url.replace("//pillarbox", "//humble")
         for _ in ("to look at the log", "to read it"):

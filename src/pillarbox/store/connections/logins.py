@@ -68,7 +68,7 @@ def log_in_like(ours: Engine, theirs: Engine | AsyncEngine, own: Mapping[str, An
 
     @event.listens_for(ours, "do_connect")
     def do_connect(_dialect: object, record: ConnectionPoolEntry, _arguments: Any, parameters: dict[str, Any]) -> Any:
-        found = _ask(engine, record)
+        found = login_beyond_url(engine, record)
         if not isinstance(found, Mapping):  # a connection
             _settle(found, ours.dialect.driver, record, own)
             return found
@@ -88,7 +88,7 @@ def _arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | None:
     return (list(positional), dict(known["cparams"])) if "cparams" in known else None
 
 
-def _ask(engine: Engine, record: ConnectionPoolEntry) -> Any:
+def login_beyond_url(engine: Engine, record: ConnectionPoolEntry) -> Any:
     """What the engine's arguments and listeners add to its URL or change of it; or the connection that they made."""
     known = _arguments(engine)
     if known is None:

@@ -11,13 +11,13 @@ from pymysql import err
 from sqlalchemy import Connection, exc
 
 from ....errors import DatabaseBusy, InitBusy, LogUnfit
-from ...connections.engines import relay_engine
 from ...connections.failures import Fault, fault_of
 from ...connections.raw import fetch, in_parts
 from ...connections.transactions import Transactions
 from ...tables.naming import naming_of
 from ..source import COLUMNS, Logged, Retained
 from .binlog import Decoder
+from .login import by_pymysql
 from .position import Position, as_number, current, is_mariadb
 from .stream import MysqlStream
 
@@ -74,9 +74,8 @@ class MysqlSource:
         engine = connection.engine
         database = fetch(connection, "SELECT DATABASE()")[0][0]
         decoder = Decoder(database, naming_of(engine).name("outbox_event"), _places(connection))
-        url = engine.url.set(drivername="mysql+pymysql")
         with _rights(connection):
-            with (engine if engine.driver == "pymysql" else relay_engine(url)).connect() as own:
+            with by_pymysql(engine).connect() as own:
                 server, driver = current(own).server, own.connection.driver_connection
                 own.rollback()
                 own.detach()
