@@ -61,6 +61,41 @@ def test_a_kill_at_each_fault_point_loses_nothing(world: World, tmp_path: Path) 
     assert world.states() == {"SENT": world.added}
 
 
+@pytest.mark.long
+def test_a_large_transaction_that_a_crash_of_the_server_cuts_short_sends_nothing(
+    world: World, database_name: str, request: pytest.FixtureRequest
+) -> None:
+    server = request.getfixturevalue(database_name)
+    with world.relay(lease=5, broker_deadline=2).started(), world.app.connect() as connection:
+        world.add(9_000, on=connection)
+        world.add(1, "another")
+        until(lambda: world.arrived)
+        server.kill()
+        connection.invalidate()
+        server.start()
+        world.add()
+
+        until(lambda: world.states() == {"SENT": 2})
+    assert set(world.arrived) == {9_001, 9_002}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_init_that_is_killed_after_any_step_loses_nothing(world: World) -> None:
+    with world.relay().started():
+        for source in ("polling", "log"):
+            for step in range(1, 20):
+                world.add(2)
+                fault = ["-m", "pillarbox.lab.faults", "--kill-at", f"source.after-step:{step}"]
+                init = ["-m", "pillarbox", "init", "--source", source, "--database", world.url]
+                if (status := subprocess.call([sys.executable, *fault, *init], timeout=100)) != -signal.SIGKILL:
+                    break
+            assert (status, step > 2) == (0, True)
+
+        until(lambda: world.states() == {"SENT": world.added})
+    world.check_all_arrived_in_order()
+
+
 def test_a_frozen_reader_is_replaced_and_records_nothing_when_it_wakes(world: World, tmp_path: Path) -> None:
     world.add(10)
     with child(world, tmp_path / "sent", "relay.after-claim", "SIGSTOP") as frozen:

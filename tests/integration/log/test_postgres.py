@@ -16,7 +16,7 @@ from pillarbox.store.log.postgres import source
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.tables import view
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
-from tests.own_postgres import OwnPostgres, own_postgres
+from tests.own_postgres import VERSION, OwnPostgres, own_postgres
 
 NEXT_SEGMENT = ("SELECT pg_logical_emit_message(true, 'other', '')", "SELECT pg_switch_wal()")
 
@@ -34,15 +34,25 @@ def configure(world: World, name: str, value: str) -> None:
 
 
 def test_a_slot_that_is_dropped_or_read_by_another_and_a_publication_that_is_changed(world: World) -> None:
+    less = "TABLE outbox_event (id, event_id)" if VERSION >= 15 else "(publish = 'truncate')"
     for harm, words in {
         f"SELECT pg_drop_replication_slot('{world.slot}')": "does not exist",
         f"SELECT pg_replication_slot_advance('{world.slot}', pg_current_wal_lsn())": "somebody else read it",
-        f"ALTER PUBLICATION {world.slot} SET TABLE outbox_event (id, event_id)": "leaves out inserts or columns",
+        f"ALTER PUBLICATION {world.slot} SET {less}": "leaves out inserts or columns",
     }.items():
         world.add(2)
         world.sql(harm)
         check_loss_is_said_and_cured(world, words)
     assert len(world.arrived) == world.added
+
+
+def test_a_column_of_another_type_is_named(world: World) -> None:
+    world.sql(f"ALTER PUBLICATION {world.slot} SET TABLE outbox_event", view.DROP)
+    for kind in ("bigint", "int"):
+        world.sql(f"ALTER TABLE outbox_event ALTER schema_version TYPE {kind}")
+        world.add()
+
+    check_loss_is_said_and_cured(world, "schema_version missing or of another type")
 
 
 def test_a_slot_near_the_servers_limit_is_a_warning_before_it_is_a_loss(world: World) -> None:
@@ -143,7 +153,8 @@ def test_what_init_asks_of_the_administrator_is_all_that_it_takes(postgres_url: 
     with world_at(postgres_url, log=False) as world:
         world.sql("CREATE ROLE humble LOGIN", "GRANT ALL ON ALL TABLES IN SCHEMA public TO humble")
         world.url = world.url.replace("pillarbox@", "humble@")
-        world.sql("REVOKE EXECUTE ON FUNCTION pg_logical_emit_message(boolean, text, text) FROM PUBLIC")
+        arguments = "boolean, text, text" + ", boolean" * (VERSION >= 17)
+        world.sql(f"REVOKE EXECUTE ON FUNCTION pg_logical_emit_message({arguments}) FROM PUBLIC")
         for lacking in ("no REPLICATION right; humble may not mark", "may not create the publication"):
             with pytest.raises(LogUnfit, match=lacking) as refusal:
                 use_log(relay_engine(world.url))

@@ -76,7 +76,9 @@ def _lines(now: Status) -> Iterator[str]:
     for finding in now.findings:
         head, *rest = map(printable, _finding(finding, now.facts))
         yield from (_coloured(head, _COLOURS[finding.severity]), *rest, "")
-    if not now.findings:
+    if now.facts.mode == "cdc":
+        yield "Debezium sends this outbox. Whether it works, `pillarbox cdc check` tells.\n"
+    elif not now.findings:
         relays = sum(one.seen_until > now.facts.now for one in now.facts.relays)
         yield _coloured(f"All is well: {counted(relays, 'relay')}, nothing is late.", "green") + "\n"
     for state, count in now.counts.items():

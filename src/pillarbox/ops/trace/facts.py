@@ -13,10 +13,12 @@ from ...errors import SourceMissing
 from ...ports.browsing import Browser
 from ...store.connections import clock
 from ...store.connections.engines import check_schema
+from ...store.log.state import mode_of
 from ...store.operator import events, marks, one_event
 from ...store.operator.deliveries import DeliveryState, deliveries_of, keeps_events
 from ...store.operator.events import EventRow, Query
 from ...store.operator.inspect import ReplayRecord
+from ...store.tables import modes
 from ..places import NO_INBOX, NO_TABLE, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
 
 NEAR: Final = 20_000
@@ -39,6 +41,7 @@ class InOutbox:
     attempts: tuple[one_event.Attempt, ...] | None
     replays: tuple[ReplayRecord, ...]
     neighbours: tuple[DeliveryState, ...]
+    by_debezium: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +112,7 @@ def _in_outbox(connection: Connection, name: str, event_id: str) -> Facts:
         None if attempts is None else tuple(attempts),
         tuple(one_event.replays(connection, event.id)),
         () if event.key is None else tuple(deliveries_of(connection, _around(connection, event))),
+        by_debezium=mode_of(connection) == modes.CDC,
     )
     return Facts(event_id, found)
 

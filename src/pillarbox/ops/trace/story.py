@@ -89,6 +89,9 @@ def _without_event(facts: Facts, applied: str) -> Verdict:
 
 def _troubles(facts: Facts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
+    if facts.outbox and facts.outbox.by_debezium and deliveries[0].state == "PENDING":
+        said = "Committed. Debezium may have sent it: receipts are written later."
+        yield Verdict("pending", said, "pillarbox cdc settle")
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "BURIED"):
         yield from (_unsent(one) for one in deliveries if one.state == state)
     for one, presence in facts.at_broker:

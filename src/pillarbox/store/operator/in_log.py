@@ -61,4 +61,7 @@ def sent_in_ranges(connection: Connection) -> int:
     oldest = "SELECT first_id FROM outbox_range ORDER BY last_id LIMIT 1"
     sql = f"SELECT SUM(last_id - first_id + 1), MIN(first_id), MAX(last_id), ({oldest}) FROM ({newest}) g"
     ((events, first, last, very_first),) = fetch(connection, sql)
-    return int(events) * int(last - very_first + 1) // int(last - first + 1) if events else 0
+    if not events:
+        return 0
+    lowest = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or 0  # a partition may have gone mid-range
+    return max(0, int(events) * int(last - very_first + 1) // int(last - first + 1) - max(0, int(lowest - very_first)))
