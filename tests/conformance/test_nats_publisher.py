@@ -1,12 +1,16 @@
 """The publisher's contract on NATS JetStream."""
 
+import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
 
 import pytest
 
 from pillarbox.event.destination import Destination, Topic
-from pillarbox.ports import Publisher
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Publisher
 from pillarbox.publish.registry import make_publisher
 from pillarbox.testing.conformance.publisher import PublisherConformance
 from pillarbox.testing.conformance.publisher_world import Arrived
@@ -48,4 +52,14 @@ class NatsBroker:
         under_test.streams.close()
 
 
-class TestNats(NatsBroker, PublisherConformance): ...
+class TestNats(NatsBroker, PublisherConformance):
+    def test_a_batch_that_is_confirmed_is_not_kept_until_its_deadline(self, under_test: Nats) -> None:
+        to, now = under_test.new_destination().name, datetime.now(UTC)
+        messages = [Message(f"e{n}", "t", 1, None, None, "k", now, None, "c", b"1", to, None) for n in range(3)]
+        before = sys.getrefcount(messages[0])
+
+        with closing(under_test.publisher()) as publisher:
+            assert all(isinstance(publisher.publish([one])[0], Confirmed) for one in messages)
+            after = sys.getrefcount(messages[0])
+
+        assert after == before

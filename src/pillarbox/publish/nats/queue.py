@@ -7,6 +7,7 @@ messages stand behind those of the same key.
 
 from __future__ import annotations
 
+from asyncio import TimerHandle
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
@@ -19,12 +20,19 @@ from ..batch import NO_TIME, AwaitedBatch, BlockedKeys, DestinationKey, withheld
 class NatsBatch(AwaitedBatch):
     """One call. ``under_way``: its messages that are sent and not answered; ``blocked``: the keys that it holds up."""
 
-    __slots__ = ("blocked", "under_way")
+    __slots__ = ("blocked", "timers", "under_way")
 
     def __init__(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> None:
         super().__init__(messages, unordered)
         self.under_way: set[int] = set()
         self.blocked = BlockedKeys()
+        self.timers: list[TimerHandle] = []
+
+    def end(self) -> None:
+        """Its timers would keep all payloads in memory until the deadline."""
+        for timer in self.timers:
+            timer.cancel()
+        self.done.set()
 
 
 class QueuedMessage(NamedTuple):
@@ -142,4 +150,4 @@ class SendQueue:
 
     def _end(self) -> None:
         while self.batches and not self.batches[0].left:
-            self.batches.popleft().done.set()
+            self.batches.popleft().end()

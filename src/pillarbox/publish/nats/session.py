@@ -66,8 +66,10 @@ class Session:
     def begin(self, batch: NatsBatch) -> None:
         """Send the messages of a batch."""
         loop = asyncio.get_running_loop()
-        loop.call_later(self._deadline * 0.7, self._late, batch)
-        loop.call_later(self._deadline, self._expire, batch)
+        batch.timers = [
+            loop.call_later(self._deadline * 0.7, self._late, batch),
+            loop.call_later(self._deadline, self._expire, batch),
+        ]
         self._queue.begin(batch)
         if self._sender is None or self._sender.done():
             self._sender = self._spawn(self._send_all())
