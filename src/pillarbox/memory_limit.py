@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gc
 import sys
+import threading
+import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -43,11 +45,33 @@ def give_back_large_blocks() -> None:
             mallopt(_M_MMAP_THRESHOLD, 1 << 20)
 
 
-def collect_less_often() -> None:
+@contextmanager
+def collecting_less_often() -> Iterator[None]:
     """In a relay process of our own. What is loaded by now stays for good, and batches are freed without the collector,
     which would walk over each event again and again."""
     gc.freeze()
     gc.set_threshold(50_000)
+    ended = threading.Event()
+    thread = threading.Thread(target=_collect_by_the_clock, args=(ended,), name="pillarbox-gc", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(1.0)
+
+
+def _collect_by_the_clock(ended: threading.Event) -> None:
+    """The collector counts objects, and each lost connection leaves a few, in cycles, with megabytes of buffers.
+
+    Every second unless the process is idle, in a two-hundredth of its time at most.
+    """
+    took = 0.0
+    while not ended.wait(max(1.0, 200 * took)):
+        began = time.thread_time()
+        if gc.get_count()[0] > 100:
+            gc.collect()
+        took = time.thread_time() - began
 
 
 def _of_process() -> Iterator[int]:

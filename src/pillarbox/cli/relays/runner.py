@@ -12,7 +12,7 @@ from typing import Any
 
 from ...errors import PillarboxError
 from ...masking import mask_whole_url
-from ...memory_limit import collect_less_often, give_back_large_blocks
+from ...memory_limit import collecting_less_often, give_back_large_blocks
 from ...observe.backlog import BacklogCache
 from ...observe.metrics import NO_COUNTERS
 from ...observe.snapshot import Snapshot, not_running
@@ -98,13 +98,12 @@ class RelayRunner:
             place = mask_whole_url(database_url(config)) + prefix
             log.info("relay %s: %s to %s", name, place, mask_whole_url(broker_url(config)))
             give_back_large_blocks()
-            collect_less_often()
             waking = (
                 listening(database_of(config), relay.nudge, table_prefix=config.table_prefix)
                 if config.relay.listen
                 else nullcontext()
             )
-            with waking, nullcontext() if until_empty else pruning(config, self._pruned):
+            with collecting_less_often(), waking, nullcontext() if until_empty else pruning(config, self._pruned):
                 relay.run(until_empty=until_empty, patience=patience)
 
     @contextmanager
