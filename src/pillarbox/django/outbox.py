@@ -176,6 +176,9 @@ class OverCursor:
 
     def counted(self, sql: str, parameters: Sequence[object]) -> int:
         self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        if self._cursor.rowcount < 0:  # in psycopg's pipeline mode, where a nested block waits for the answers
+            with self._cursor.connection.pipeline():
+                pass
         return int(self._cursor.rowcount)
 
     def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
