@@ -73,7 +73,7 @@ class Reader:
         self._drain_from = 0
         self._drained_last = False
 
-    def next_batch(self, limit: int, budget: int, now: float, *, by_log: bool = False) -> Batch | None:
+    def next_batch(self, limit: int, budget: int, now: float, *, large: bool = False) -> Batch | None:
         """At most ``limit`` events and ``budget`` bytes of payload (but at least one event); None: nothing to do."""
         crash_loop.wake(self._owned, now)
         drain_first, self._drained_last = not self._drained_last, False
@@ -83,16 +83,16 @@ class Reader:
         # Partitions that had drained for long are looked at by the first, and may drain again.
         return (
             self._after_crash(limit, budget, now)
-            or self._fresh(limit, budget, by_log)
+            or self._fresh(limit, budget, large)
             or self._drain(limit, budget, now)
         )
 
     # Fresh events -------------------------------------------------------------------------------------------------
 
-    def _fresh(self, limit: int, budget: int, by_log: bool) -> Batch | None:
+    def _fresh(self, limit: int, budget: int, large: bool) -> Batch | None:
         free = self._owned.free(lambda one: not one.after_crash)
         half = -(-len(self._owned) // 2)
-        if by_log:  # memory has about two batches, spread over all partitions
+        if large:  # from the log: memory has about two such batches, spread over all partitions
             reads = next_reads(free, self._start, limit, backlog=self.backlog, spans=half)
         else:
             spread_over = half if self._one_in_flight else 1

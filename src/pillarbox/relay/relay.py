@@ -241,9 +241,10 @@ class Relay(Lifecycle):
         by_log = self._log is not None and self._log.is_read()
         if by_log and not self._reader.backlog and 0 < self._sender.unanswered_for < _ONE_AT_A_TIME:
             return False
-        limit = 1 if permit == "probe" else min(self._allowed, self.settings.batch_of("log" if by_log else "polling"))
+        large = by_log and self._sender.is_quick  # else it would look like an outage, and hold up a stop
+        limit = 1 if permit == "probe" else min(self._allowed, self.settings.batch_of("log" if large else "polling"))
         budget = self.settings.max_bytes - self._sender.bytes_under_way
-        batch = self._reader.next_batch(limit, budget, now, by_log=by_log) if budget > 0 else None
+        batch = self._reader.next_batch(limit, budget, now, large=large) if budget > 0 else None
         return batch is not None and self._hand_over(batch)
 
     def _hand_over(self, batch: Batch) -> bool:

@@ -28,6 +28,9 @@ _LOOK_EVERY: Final = 0.002
 
 _LONG: Final = 1.0
 
+_QUICK: Final = 4_000
+"""Events a second. A batch of less than a quarter of that tells nothing, unless it takes long."""
+
 
 class Finished(NamedTuple):
     """A batch with one outcome for each event that it sends."""
@@ -57,6 +60,7 @@ class Sender:
         self._heard_at = 0.0
         self.under_way = 0
         self.bytes_under_way = 0
+        self.is_quick = False  # the broker has shown that a large batch would take it two seconds at most
 
     def start(self) -> None:
         """Begin."""
@@ -146,12 +150,17 @@ class Sender:
             outcomes = [Unavailable(error.message)] * len(batch.send)
         if outcomes is not None:
             self._begun.popleft()
+            self._note_pace(len(outcomes), (time.time_ns() - began) / 1e9)
             if tracing.is_on():
                 self._spans.record(messages_of(batch.send), outcomes, began)
             self._heard_at = time.monotonic()
             with self._news:
                 self._finished.append(Finished(batch, outcomes))
                 self._news.notify_all()
+
+    def _note_pace(self, events: int, seconds: float) -> None:
+        if events >= _QUICK / 4 or seconds > _LONG:
+            self.is_quick = events >= _QUICK * seconds
 
     @cached_property
     def _spans(self) -> SendSpans:

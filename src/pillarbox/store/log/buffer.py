@@ -40,11 +40,12 @@ class _Piece:
 
 
 class Buffer:
-    """``mark``: everything before it is sent, or in the tables."""
+    """``mark``: everything before it is sent, or in the tables. ``share``: of its limits, in little memory."""
 
-    def __init__(self, partitions: int, mark: Mark) -> None:
+    def __init__(self, partitions: int, mark: Mark, share: float = 1.0) -> None:
         self.mark = mark
         self.confirmed = 0
+        self._max_events, self._max_bytes = EVENTS * share, BYTES * share
         self._waiting: set[int] = set()
         self._queues: list[dict[int, Logged]] = [{} for _ in range(partitions)]
         self._pieces: deque[_Piece] = deque()
@@ -57,7 +58,7 @@ class Buffer:
     @property
     def is_full(self) -> bool:
         """True when no more should be added."""
-        return self._events >= EVENTS or self._bytes >= BYTES
+        return self._events >= self._max_events or self._bytes >= self._max_bytes
 
     def has(self, key: WorkKey) -> bool:
         """Whether this delivery waits here."""

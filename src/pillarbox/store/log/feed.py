@@ -20,13 +20,17 @@ _TRICKLE: Final = 50  # events
 
 
 class Feed:
-    """Reads ``stream`` from ``position`` on, and calls ``wake`` when there are events, or an error."""
+    """Reads ``stream`` from ``position`` on, and calls ``wake`` when there are events, or an error.
 
-    def __init__(self, stream: Stream, position: str, wake: Callable[[], None]) -> None:
+    ``share``: of its limits, in little memory.
+    """
+
+    def __init__(self, stream: Stream, position: str, wake: Callable[[], None], share: float = 1.0) -> None:
         self.stream = stream
         self.stored = position
         """The position that the server is told."""
         self._wake = wake
+        self._most = (AHEAD * share, AHEAD_BYTES * share)
         self._changed = threading.Condition()
         self._events: list[Logged] = []
         self._bytes = 0
@@ -71,8 +75,9 @@ class Feed:
                 self._wake()
 
     def _await_room(self) -> bool:
+        events, size = self._most
         with self._changed:
-            return self._changed.wait_for(lambda: len(self._events) < AHEAD and self._bytes < AHEAD_BYTES, _WAIT)
+            return self._changed.wait_for(lambda: len(self._events) < events and self._bytes < size, _WAIT)
 
     def _read(self, seconds: float = 0.0) -> bool:
         """True when there are events, where there were none."""

@@ -14,6 +14,7 @@ from typing import Final
 from sqlalchemy import Connection, Engine
 
 from ...errors import DatabaseUnavailable, LogLost, PillarboxError
+from ...memory_limit import within_memory
 from ...ports import Delivery, WorkKey
 from ..connections.failures import connect_error
 from ..prune.dialect import PruneDialect
@@ -22,7 +23,7 @@ from ..relay.connection import Database
 from . import state
 from .admission import Admission
 from .audit import Audit, Auditor
-from .buffer import Buffer, Mark
+from .buffer import BYTES, Buffer, Mark
 from .feed import Feed
 from .source import Logged, Piece
 from .sources import source_of
@@ -63,7 +64,8 @@ class LogReader:
         self.fence = fence
         self._partitions = len(fence.leases)
         self._checkpoint = Mark(stored.read_to, stored.seen_id)
-        self.buffer = Buffer(self._partitions, self._checkpoint)
+        self._share = within_memory(BYTES) / BYTES
+        self.buffer = Buffer(self._partitions, self._checkpoint, self._share)
         self.unread = set(range(self._partitions))
         self.seen_id = stored.seen_id
         self.newest: Delivery | None = None  # the last that was admitted: with it gone, the database has lost commits
@@ -164,7 +166,7 @@ class LogReader:
             raise
         except Exception as error:  # its driver may be another than the engine's
             raise connect_error(error, self._engine.url) from error
-        return Feed(stream, position, self._wake), admission
+        return Feed(stream, position, self._wake, self._share), admission
 
     def _take(self, feed: Feed, seconds: float) -> Piece:
         try:
