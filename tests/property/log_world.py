@@ -35,7 +35,8 @@ def kill_init(point: str) -> None:
 
 class LogWorld(SqlWorld):
     """``moves``: how many of a round's kinds of faults are moves. A fifth of the transactions is of an application that
-    has not heard of the log yet."""
+    has not heard of the log yet. That and second destinations lead a key through the tables, so every other round is
+    without both."""
 
     lease = 2.0  # one relay claims all partitions, and has to keep them all
     leisure = 5  # the log wakes its reader
@@ -47,10 +48,12 @@ class LogWorld(SqlWorld):
         self._writer = Writer(self.engine.dialect.name, modes.LOG)
         self._dice = Random(1)
         self._by_log = True
+        self._plain = False
         use_log(self._init)
 
     def empty(self) -> None:
         super().empty()
+        self._plain = not self._plain
         with self.engine.begin() as connection:
             connection.exec_driver_sql("DELETE FROM outbox_range")
             connection.exec_driver_sql("DELETE FROM outbox_note")
@@ -58,7 +61,8 @@ class LogWorld(SqlWorld):
     @contextmanager
     def writing(self) -> Iterator[Writing]:
         with self._writers.begin() as connection:
-            yield _SqlWriting(connection) if self._dice.random() < 0.2 else _Following(connection, self._writer)
+            is_old = not self._plain and self._dice.random() < 0.2
+            yield _SqlWriting(connection) if is_old else _Following(connection, self._writer, plain=self._plain)
 
     def store(self, relay_id: str, lease: float) -> LogStore:
         self._relay_engines.append(relay_engine(self.url, pool_size=4))
@@ -95,11 +99,12 @@ class LogWorld(SqlWorld):
 
 
 class _Following(_SqlWriting):
-    def __init__(self, connection: Connection, writer: Writer) -> None:
+    def __init__(self, connection: Connection, writer: Writer, *, plain: bool) -> None:
         super().__init__(connection)
         self._writer = writer
+        self._plain = plain
         self._mode = modes.POLLING
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination]) -> None:
-        rows = [row_of(one, more, ordered=one.event_type != UNORDERED) for one in messages]
+        rows = [row_of(one, () if self._plain else more, ordered=one.event_type != UNORDERED) for one in messages]
         self._mode = self._writer.write(OverCore(self._connection), rows, self._mode)

@@ -46,7 +46,7 @@ def test_some_rounds_with_kills_and_moves(worlds: Worlds) -> None:
 @pytest.mark.timeout(3_600)
 @on_each_server
 def test_500_rounds_with_processes_that_are_killed_and_stopped(worlds: Worlds, tmp_path: Path) -> None:
-    """All servers side by side (``-n 5``) take about half an hour of one core."""
+    """All servers side by side (``-n 5``) take 30 to 45 minutes of one core."""
     outcomes = play(worlds(2, 0), seeds(30_000, 500), tmp_path)
 
     report(outcomes)
