@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from bench.job import Job, Stopwatch
 from pillarbox.event.message import Message
-from pillarbox.memory_limit import collect_less_often
+from pillarbox.memory_limit import collecting_less_often
 from pillarbox.ports import Confirmed, Outcome, PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
 from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay, RelaySettings
@@ -24,8 +24,8 @@ def run(job: Job, watch: Stopwatch) -> None:
     settings = RelaySettings(batch=job.batch)
     publisher = watched(open_publisher(job.broker, settings.broker_deadline), measure=partial(watch.measure, "publish"))
     relay = make_relay(job.database, publisher, settings, watch=watch)
-    collect_less_often()  # as `pillarbox relay` does
-    relay.run(until_empty=True)
+    with collecting_less_often():  # as `pillarbox relay` does
+        relay.run(until_empty=True)
     if relay.stats.sent != relay.stats.claimed:
         raise RuntimeError(f"not every event was sent: {relay.stats.as_dict()}")
 

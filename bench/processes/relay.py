@@ -5,6 +5,7 @@ Asked anything, it says how much it has sent, its memory, and when each event wa
 
 from __future__ import annotations
 
+import gc
 import logging
 import threading
 import time
@@ -19,7 +20,7 @@ from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, follow
 from pillarbox.event.message import Message
-from pillarbox.memory_limit import collect_less_often
+from pillarbox.memory_limit import collecting_less_often
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.relay import RelaySettings
 from pillarbox.store.connections.engines import relay_engine
@@ -39,7 +40,8 @@ def main(told: Told) -> None:
         relay_engine(told["database"])
         say("waiting")
         next(questions())
-    (raw if told.get("side") == "raw" else product)(told)
+    with collecting_less_often():
+        (raw if told.get("side") == "raw" else product)(told)
 
 
 def product(told: Told) -> None:
@@ -48,7 +50,7 @@ def product(told: Told) -> None:
     confirmed = Confirmations(noted=told.get("note", False))
     publisher = watched(open_publisher(told["broker"], settings.broker_deadline), see=confirmed.see)
     relay = make_relay(told["database"], publisher, settings, relay_id=told.get("relay_id", RELAY_ID))
-    collect_less_often()
+    gc.freeze()
     thread = threading.Thread(target=relay.run, daemon=True)
     thread.start()
     say("ready")
@@ -65,7 +67,6 @@ def raw(told: Told) -> None:
     batch = told.get("batch", 2000)
     confirmed = Confirmations(noted=told.get("note", False))
     if told.get("backlog"):
-        collect_less_often()
         with closing(NotingBroker(open_broker(told["broker"], told["destination"], batch), confirmed)) as draining:
             drain(open_database(told["database"]), draining, batch, Stopwatch())
     database = open_database(told["database"], ahead=False)
@@ -73,7 +74,7 @@ def raw(told: Told) -> None:
     noting = NotingBroker(broker, confirmed)
     stop = threading.Event()
     sent: list[int] = []
-    collect_less_often()
+    gc.freeze()
     thread = threading.Thread(target=lambda: sent.append(follow(database, noting, batch, told["poll"], stop)))
     thread.start()
     say("ready")

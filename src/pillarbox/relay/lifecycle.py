@@ -7,7 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, Self
 
 from ..clock import Clock, SystemClock
@@ -38,6 +38,21 @@ HURRY: Final = 0.4
 _SETTLED: Final = 60.0  # seconds after which a new start counts as a success
 
 
+class _WakeUp:
+    """Ends one wait. Not a threading.Event: setting that in a signal handler can deadlock with the wait."""
+
+    def __init__(self) -> None:
+        self._asleep = threading.Lock()
+        self._asleep.acquire()
+
+    def set(self) -> None:
+        with suppress(RuntimeError):  # it is set already
+            self._asleep.release()
+
+    def wait(self, seconds: float) -> None:
+        self._asleep.acquire(timeout=max(0.0, seconds))
+
+
 class Lifecycle:
     """Base of the relay. ``run()`` blocks until ``stop()``; ``started()`` runs it on a thread of its own."""
 
@@ -47,7 +62,7 @@ class Lifecycle:
         self._publisher = publisher
         self._clock = clock or SystemClock()
         self._breaker = Breaker(settings.probe_interval)
-        self._wake = threading.Event()
+        self._wake = _WakeUp()
         self._stopping = False
         self._patience: float | None = None
         self._is_drain = False
@@ -199,9 +214,8 @@ class Lifecycle:
 
     def _rest(self, seconds: float) -> None:
         self._pulse.rest(seconds)
-        self._wake.wait(seconds)
         if not self._stopping:
-            self._wake.clear()
+            self._wake.wait(seconds)
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:

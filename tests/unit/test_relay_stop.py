@@ -1,0 +1,34 @@
+"""A signal handler runs between any two lines of the thread that it stops."""
+
+import itertools
+import sys
+import threading
+from typing import Any
+
+import pytest
+
+from pillarbox.publish.memory import MemoryPublisher
+from pillarbox.relay import Relay
+from pillarbox.store.memory.store import MemoryOutbox, MemoryStore
+
+
+@pytest.mark.parametrize("line", range(0, 40, 4))
+def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
+    relay = Relay(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
+    lines = itertools.count()
+
+    def interrupt(*_: object) -> Any:
+        if next(lines) >= line:
+            relay.stop()
+        return interrupt
+
+    def pause() -> None:
+        sys.settrace(interrupt)
+        relay._rest(0.01)
+        sys.settrace(None)
+
+    thread = threading.Thread(target=pause, daemon=True)
+    thread.start()
+    thread.join(5)
+
+    assert not thread.is_alive()
