@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.config import RelayConfig
+from pillarbox.relay import RelaySettings
 
 TEXT = (Path(__file__).parents[2] / "docs" / "cli.md").read_text(encoding="utf-8")
 SECTIONS = dict(re.findall(r"^## `(pillarbox[^`]*)`\n(.*?)(?=^## |\Z)", TEXT, re.MULTILINE | re.DOTALL))
@@ -54,12 +55,14 @@ def test_the_help_shows_every_text_as_it_is_written(name: str) -> None:
 
 
 def test_the_help_of_relay_names_the_defaults_of_its_settings() -> None:
-    settings = {"batch", "lease", "broker_deadline", "stop_deadline", "processes", "on_failure"}
+    settings = {"lease", "broker_deadline", "stop_deadline", "processes", "on_failure"}
     helps = {parameter.name.removeprefix("relay__"): parameter.help for parameter in COMMANDS["pillarbox relay"].params}
     for name in settings:
         default = getattr(RelayConfig(), name)
         shown = f"{default:g}" if isinstance(default, float) else str(default)
         assert re.search(rf"\bdefault {shown}\b|\b{shown}\b.*\(default\)", helps[name]), name
+    usual = RelaySettings(batch=RelayConfig().batch)
+    assert f"default {usual.batch_of('polling')}; {usual.batch_of('log')} from the log" in helps["batch"]
 
 
 def test_no_section_describes_a_command_or_option_that_is_gone() -> None:
