@@ -1,12 +1,15 @@
 """The embedded log on a real file: groups, processes, kills, and files that cannot be used."""
 
+import itertools
 import os
 import signal
 import sqlite3
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -66,6 +69,25 @@ def test_a_key_keeps_its_partition_and_order_and_keyless_records_spread(path: Pa
             assert len({record.partition for record in same}) == 1
             assert [int(record.body) for record in same] == sorted(int(record.body) for record in same)
         assert {record.partition for record in log.records("free")} == {0, 1, 2, 3}
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_a_new_log_may_be_made_by_another_process_while_this_one_looks_at_it(
+    path: Path, step: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = itertools.count()
+
+    class Overtaken(sqlite3.Connection):
+        def execute(self, *arguments: Any) -> sqlite3.Cursor:
+            if not self.in_transaction and next(steps) == step:
+                with EmbeddedLog(path) as other:
+                    fill(other, 1)
+            return super().execute(*arguments)
+
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=Overtaken))
+    with EmbeddedLog(path) as log:
+        fill(log, 1)
+        assert len(log.records("t")) == 2
 
 
 def test_offsets_have_no_gaps_with_several_writers(path: Path) -> None:

@@ -130,9 +130,9 @@ class LogFile:
         connection.execute("PRAGMA synchronous = FULL")
 
     def _is_ours(self, connection: sqlite3.Connection) -> bool:
-        (application,) = connection.execute("PRAGMA application_id").fetchone()
-        (version,) = connection.execute("PRAGMA user_version").fetchone()
-        (tables,) = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
+        # In one statement: between two, another process may make the log.
+        sql = "SELECT *, (SELECT count(*) FROM sqlite_master) FROM pragma_application_id, pragma_user_version"
+        application, version, tables = connection.execute(sql).fetchone()
         if application == APPLICATION_ID and version == FORMAT:
             return True
         if application == APPLICATION_ID:
