@@ -36,17 +36,15 @@ class Admission:
 
     def admit(self, connection: Connection, events: Sequence[Logged]) -> list[Logged]:
         """Those to send. When it returns, all of ``events`` are committed for everybody or gone. Raises Deposed."""
-        ids, key_hashes, _, _, _, in_table = zip(*events, strict=True)
-        wanted = rows = list(events)
-        if None in key_hashes:
-            wanted = [one for one in events if one.key_hash is not None]
-        ascending = sorted(set(ids))
+        rows, wanted = events, [one for one in events if one.key_hash is not None]
+        ids = {one.id for one in events}
+        ascending = sorted(ids)
         old = ascending[: bisect(ascending, self._old_to)]
-        unwanted = self._known.intersection(ids) if self._known else set()
+        unwanted = self._known & ids
         if old and len(left := untouched(connection, self._dialect, old, len(self._fence.leases))) < len(old):
             unwanted |= set(old).difference(left)
-        if not all(in_table):
-            self._source.await_commits(connection, [one for one in events if not one.in_table])
+        if messages := [one for one in events if not one.in_table]:
+            self._source.await_commits(connection, messages)
             rows = [one for one in events if one.in_table]
             ascending = sorted({one.id for one in rows})
         if not self._all_there(connection, rows, ascending):

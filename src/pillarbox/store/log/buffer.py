@@ -73,8 +73,8 @@ class Buffer:
         finished = (range(first, last + 1) for first, last, _ in self._finished)
         return set[int]().union(*finished, *(piece.unrecorded for piece in self._pieces))
 
-    def add(self, events: list[Logged], mark: Mark) -> None:
-        """The next piece of the log: events with a key hash and one destination."""
+    def add(self, events: list[Logged], mark: Mark, size: int = 0) -> None:
+        """The next piece of the log: events with a key hash and one destination. ``size``: their bytes, if known."""
         if not events and self._pieces:
             self._pieces[-1].mark = mark
             return
@@ -87,7 +87,7 @@ class Buffer:
         for row, one in new.items():
             queues[(one.key_hash or 0) % partitions][row] = one
         self._waiting.update(new)
-        self._pieces.append(_Piece(new, len(new), size_of(events), mark))
+        self._pieces.append(_Piece(new, len(new), size or size_of(events), mark))
         self._events += len(new)
         self._bytes += self._pieces[-1].size
         self._advance()
@@ -150,7 +150,7 @@ class Buffer:
         for piece in self._pieces if wanted != set() else ():
             events = piece.unrecorded
             sent = [row for row in events if row not in self._waiting]
-            self._finish([events.pop(row) for row in sent if wanted is None or events[row].key_hash in wanted])
+            self._finish({row: events.pop(row) for row in sent if wanted is None or events[row].key_hash in wanted})
         found, self._finished = self._finished, []
         return joined(found)
 
@@ -167,11 +167,12 @@ class Buffer:
             piece = self._pieces.popleft()
             self._events -= piece.count
             self._bytes -= piece.size
-            self._finish(piece.unrecorded.values())
+            self._finish(piece.unrecorded)
             self.mark = piece.mark or self.mark
 
-    def _finish(self, sent: Iterable[Logged]) -> None:
-        self._finished += ranges_of({one.id: one.message.event_id for one in sent if one.in_table})
+    def _finish(self, sent: Mapping[int, Logged]) -> None:
+        ids = [row for row, one in sent.items() if one.in_table]
+        self._finished += ranges_of(ids, lambda row: sent[row].message.event_id)
 
 
 def merged(table: Reading, memory: Reading, limit: int) -> Reading:

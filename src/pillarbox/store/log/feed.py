@@ -50,9 +50,10 @@ class Feed:
                 self._read()
             if self._error is not None and not self._events:
                 raise self._error
-            events, self._events, self._bytes = self._events, [], 0
+            piece = Piece(self._events, *self._at, self._bytes)
+            self._events, self._bytes = [], 0
             self._changed.notify_all()
-            return Piece(events, *self._at)
+            return piece
 
     def close(self) -> None:
         """End the thread, which hangs up."""

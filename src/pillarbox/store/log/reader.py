@@ -192,7 +192,9 @@ class LogReader:
                 self.newest = Delivery(WorkKey(0, events[-1].id, 0), 0, 0, 0, events[-1].message)
             events = self._without_table_bound(events)
             self.seen_id = max(self.seen_id, max([one.id for one in piece.events]))
-        self.buffer.add(events, Mark(piece.position, self.seen_id))
+        self.buffer.add(
+            events, Mark(piece.position, self.seen_id), piece.size if len(events) == len(piece.events) else 0
+        )
         if self._audit is not None and piece.offset >= self._audit.end:
             self._end_audit(self._audit)
 

@@ -38,12 +38,13 @@ class Piece(NamedTuple):
     """Events in the order of their commits, and where the stream stands behind them.
 
     A stream that begins at ``position`` leaves out no later event; within a large transaction it is that one's start.
-    ``offset`` is how far the log was read, as :meth:`Source.end` counts.
+    ``offset`` is how far the log was read, as :meth:`Source.end` counts. ``size``: bytes of the events, if known.
     """
 
     events: list[Logged]
     position: str
     offset: int
+    size: int = 0
 
 
 class Retained(NamedTuple):

@@ -9,7 +9,7 @@ time. With that row deleted, it counts for the events that were recorded before 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
@@ -33,14 +33,14 @@ class Range(NamedTuple):
     event_id: str
 
 
-def ranges_of(sent: Mapping[int, str]) -> list[Range]:
-    """Event ids by their row ids, as the fewest ranges.
+def ranges_of(ids: Iterable[int], event_id: Callable[[int], str]) -> list[Range]:
+    """Row ids as the fewest ranges.
 
-    >>> ranges_of({1: "a", 4: "d", 2: "b"})
+    >>> ranges_of([1, 4, 2], {2: "b", 4: "d"}.get)
     [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
     """
-    runs = [run for part in in_parts(sorted(sent), LONGEST_RANGE) for run in runs_of(part)]
-    return [Range(first, last, sent[last]) for first, last in runs]
+    runs = [run for part in in_parts(sorted(ids), LONGEST_RANGE) for run in runs_of(part)]
+    return [Range(first, last, event_id(last)) for first, last in runs]
 
 
 def joined(ranges: Iterable[Range]) -> list[Range]:

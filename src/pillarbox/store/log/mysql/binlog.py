@@ -94,6 +94,8 @@ class Decoder:
     def _statement(self, data: bytes) -> None:
         length, variables = _query(data, _BODY)
         at = _BODY + 13 + variables
+        if len(data) - at - length < len(self._names[1]):  # BEGIN: too short to name our table
+            return
         found = _STATEMENT.match(data, at + length + 1, len(data) - self._tail)
         if found is None or (found[2] or data[at : at + length], found[3]) != self._names:
             return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import struct
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -25,6 +24,7 @@ _META: Final = dict.fromkeys((4, 5, *_TIMES, *_BLOBS), 1) | dict.fromkeys((_VARC
 _TYPES: Final = bytes([8, 15, 15, 3, 15, 15, 15, 15, 15, 252, 252, 15, 252, 18, 8])  # of COLUMNS
 _OTHER: Final = len(COLUMNS)  # where the values of all other columns go
 _VERSION, _MORE, _PAYLOAD, _AT, _LANE = map(COLUMNS.index, ("schema_version", "more_destinations", *COLUMNS[-3:]))
+_A_SECOND: Final = (1_000_000).to_bytes(3)
 _USUAL_BYTES: Final = 1 << 16  # servers cut their rows events at 8 KiB, unless one row is larger
 
 _int4, _int8 = struct.Struct("<i").unpack, struct.Struct("<q").unpack
@@ -34,8 +34,9 @@ _new: Any = tuple.__new__  # quicker than the constructors of named tuples
 Step = tuple[int, int]
 """A column: its place in COLUMNS, and its width in bytes; below 0, that of the length which comes first."""
 
-ReadRow = Callable[[bytes, str, int], tuple[Logged, int]]
-"""Gets rows, their beginning as Latin-1, and where one's values begin; gives the event and where it ends."""
+ReadRows = Callable[[bytes, str, int, list[Logged]], int]
+"""Gets rows, their beginning as Latin-1, and where one's values begin. Adds its event to the list, and maybe more that
+have the same NULLs; gives where the last one ends."""
 
 
 class Layout:
@@ -51,77 +52,85 @@ class Layout:
         for column, kind in enumerate(types):
             meta, at = data[at : at + _META.get(kind, 0)], at + _META.get(kind, 0)
             self._steps.append((places.index(column) if column in places else _OTHER, _width(kind, meta)))
-        self._plans: dict[bytes, dict[bytes, ReadRow]] = defaultdict(dict)
+        self._head: bytes | tuple[()] = ()  # of the last rows event: the number of columns, and which are present
+        self._present: list[Step] = []
+        self._plans: dict[bytes, ReadRows] = {}  # by the bits that say which of those are NULL
 
     def rows(self, data: bytes) -> list[Logged]:
         """The events of one rows event, from its number of columns on."""
-        count, start = _packed(data, 0)
-        at = start + (count + 7) // 8
-        present = data[start:at]  # all of them, unless binlog_row_image is MINIMAL
-        width = ((int.from_bytes(present, "little") & ~(-1 << count)).bit_count() + 7) // 8
-        if count != len(self._steps) or not width:
-            raise ValueError("columns")
-        found, text = [], data[:_USUAL_BYTES].decode("latin-1")
-        size, plans = len(data), self._plans[present]
-        while at < size:
+        if not data.startswith(self._head):
+            self._read_head(data)
+        found: list[Logged] = []
+        text, at, width = data[:_USUAL_BYTES].decode("latin-1"), len(self._head), (len(self._present) + 7) // 8
+        while at < len(data):
             nulls = data[at : at + width]
-            event, at = (plans.get(nulls) or self._plan(present, nulls))(data, text, at + width)
-            found.append(event)
+            at = (self._plans.get(nulls) or self._plan(nulls))(data, text, at + width, found)
         if at != len(data):
             raise ValueError("length")
         return found
 
-    def _plan(self, present: bytes, nulls: bytes) -> ReadRow:
-        there = [step for column, step in enumerate(self._steps) if _bit(present, column)]
-        plan = [step for place, step in enumerate(there) if not _bit(nulls, place)]
-        read = self._plans[present][nulls] = _usual_row(plan) or partial(_any_row, plan)
+    def _read_head(self, data: bytes) -> None:
+        """All columns are present, unless binlog_row_image is MINIMAL."""
+        count, start = _packed(data, 0)
+        head = data[: start + (count + 7) // 8]
+        present = [step for column, step in enumerate(self._steps) if _bit(head[start:], column)]
+        if count != len(self._steps) or not present:
+            raise ValueError("columns")
+        self._head, self._present, self._plans = head, present, {}
+
+    def _plan(self, nulls: bytes) -> ReadRows:
+        plan = tuple(step for place, step in enumerate(self._present) if not _bit(nulls, place))
+        read = self._plans[nulls] = _usual_rows(plan, nulls) or partial(_any_row, plan)
         return read
 
 
-def _usual_row(plan: list[Step]) -> ReadRow | None:
-    """For an event that is written alone, for one destination, in the table as we made it. See :mod:`..short_text`."""
+@lru_cache(maxsize=64)
+def _usual_rows(plan: tuple[Step, ...], nulls: bytes) -> ReadRows | None:
+    """For events that are written alone, for one destination, in the table as we made it. See :mod:`..short_text`."""
     head, tail = dict(plan[:-4]), plan[-4:]
-    if tail != [(_PAYLOAD, -4), (_AT, 8), (_OTHER, 8), (_LANE, 8)] or plan[:-4] != sorted(head.items()):
+    if tail != ((_PAYLOAD, -4), (_AT, 8), (_OTHER, 8), (_LANE, 8)) or [*plan[:-4]] != sorted(head.items()):
         return None
     if head.keys() & {_MORE, _OTHER} or not head.keys() >= {0, _VERSION}:
         return None
     places = [place for place in range(1, _PAYLOAD) if place != _MORE]
     widths = [-head.get(place, 0) for place in places]
     columns = [short_text(width) if width > 0 else "(.)\0\0\0" if width else "(){0}" for width in widths]
-    match, tail_at = re.compile("".join(columns), re.DOTALL).match, struct.Struct("<5sBBB8xq").unpack_from
+    match, tail_at = re.compile("".join(columns), re.DOTALL).match, struct.Struct("<5s3s8xq").unpack_from
     in_id, _, _, _, in_of, in_key, _, in_routing, in_headers, _ = (slice(width, None) for width in widths)
     _, names, _, kinds, _, _, destinations, _, _, contents = map(Names, widths)
+    to_next = 24 + len(nulls)
 
-    def read(data: bytes, text: str, at: int) -> tuple[Logged, int]:
-        found = match(text, at + 8)
-        if found is None or not found[0].isascii():
-            return _any_row(plan, data, text, at)
-        start = found.end() + 4
-        end = start + _length(data, start - 4)[0]
-        whole, high, middle, low, lane = tail_at(data, end)
-        year, month, day, hour, minute, second = _second(whole)
-        event_id, name, version, kind, of, key, to, routing, headers, content = found.groups()
-        of, key = of and of[in_of], key and key[in_key]
-        message = (
-            event_id[in_id],
-            names[name],
-            ord(version),
-            kinds[kind],
-            of,
-            of if key == of else key,
-            datetime(year, month, day, hour, minute, second, high << 16 | middle << 8 | low, UTC),
-            headers and headers[in_headers],
-            contents[content],
-            data[start:end],
-            destinations[to],
-            routing and routing[in_routing],
-        )
-        return _new(Logged, (_row_id(data, at)[0], lane, _new(Message, message), None, 0, True)), end + 24
+    def read(data: bytes, text: str, at: int, events: list[Logged]) -> int:
+        while (found := match(text, at + 8)) and found[0].isascii():
+            start = found.end() + 4
+            end = start + _length(data, start - 4)[0]
+            second, fraction, lane = tail_at(data, end)
+            event_id, name, version, kind, of, key, to, routing, headers, content = found.groups()
+            aggregate_id = of and of[in_of]
+            message = (
+                event_id[in_id],
+                names[name],
+                ord(version),
+                kinds[kind],
+                aggregate_id,
+                aggregate_id if key == of else key and key[in_key],
+                _moment(second, fraction),
+                headers and headers[in_headers],
+                contents[content],
+                data[start:end],
+                destinations[to],
+                routing and routing[in_routing],
+            )
+            events.append(_new(Logged, (_row_id(data, at)[0], lane, _new(Message, message), None, 0, True)))
+            at = end + to_next
+            if data[end + 24 : at] != nulls:
+                return at - len(nulls)
+        return _any_row(plan, data, text, at, events)
 
     return read
 
 
-def _any_row(plan: list[Step], data: bytes, _text: str, at: int) -> tuple[Logged, int]:
+def _any_row(plan: Sequence[Step], data: bytes, _text: str, at: int, events: list[Logged]) -> int:
     values: list[Any] = [None] * (_OTHER + 1)
     for place, width in plan:
         if width == -2:  # most of ours
@@ -133,7 +142,8 @@ def _any_row(plan: list[Step], data: bytes, _text: str, at: int) -> tuple[Logged
             start = at - width
             at = start + int.from_bytes(data[at:start], "little")
         values[place] = data[start:at]
-    return _event(values), at
+    events.append(_event(values))
+    return at
 
 
 def _event(values: list[Any]) -> Logged:
@@ -145,7 +155,7 @@ def _event(values: list[Any]) -> Logged:
         None if kind is None else kind.decode(),
         None if of is None else of.decode(),
         None if key is None else key.decode(),
-        _moment(at),
+        _moment(at[:5], at[5:]),
         None if headers is None else headers.decode(),
         content.decode(),
         bytes(payload),
@@ -157,17 +167,19 @@ def _event(values: list[Any]) -> Logged:
     return found
 
 
-def _moment(data: bytes) -> datetime:
-    """DATETIME(6): five bytes of the second, three of its fraction."""
-    year, month, day, hour, minute, second = _second(data[:5])
-    return datetime(year, month, day, hour, minute, second, int.from_bytes(data[5:]), UTC)
+def _moment(second: bytes, fraction: bytes) -> datetime:
+    """DATETIME(6). Its fraction is written as in a pickled datetime, which is read in a third of the time."""
+    if len(fraction) != 3 or fraction >= _A_SECOND:
+        raise ValueError("fraction")
+    return datetime(_pickled(second) + fraction, UTC)  # type: ignore[call-arg, arg-type]  # noqa: DTZ001
 
 
 @lru_cache(maxsize=64)
-def _second(data: bytes) -> tuple[int, ...]:
-    """A sign bit, 17 bits of year * 13 + month, then 5, 5, 6 and 6 bits."""
-    bits = int.from_bytes(data)
-    return *divmod((bits >> 22) - (1 << 17), 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63
+def _pickled(second: bytes) -> bytes:
+    """From a sign bit, 17 bits of year * 13 + month, then 5, 5, 6 and 6 bits. ValueError unless that is a moment."""
+    bits = int.from_bytes(second)
+    fields = *divmod((bits >> 22) - (1 << 17), 13), bits >> 17 & 31, bits >> 12 & 31, bits >> 6 & 63, bits & 63
+    return struct.pack(">H5B", *datetime(*fields, tzinfo=UTC).timetuple()[:6])
 
 
 def _width(kind: int, meta: bytes) -> int:

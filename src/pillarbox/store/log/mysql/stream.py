@@ -6,7 +6,7 @@ import secrets
 import ssl
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from pymysql import err
@@ -26,6 +26,7 @@ _SESSION: Final = (
     " @master_heartbeat_period = 1000000000, @source_heartbeat_period = 1000000000, @mariadb_slave_capability = 4,"
     " net_write_timeout = 600 /*M!100101 , max_statement_time = 0 */"
 )
+_length = struct.Struct("<I").unpack_from  # three bytes of it; the fourth counts packets
 
 
 class Packets:
@@ -35,22 +36,23 @@ class Packets:
         self._rest = bytearray()
         self._parts: list[bytes] = []
 
-    def feed(self, more: bytes) -> Iterator[bytes]:
+    def feed(self, more: bytes) -> list[bytes]:
         """Those that are whole now."""
         self._rest += more
         if len(self._rest) < 4 + int.from_bytes(self._rest[:3], "little"):
-            return
-        data, at = bytes(self._rest), 0
-        while (end := at + 4 + int.from_bytes(data[at : at + 3], "little")) <= len(data):
-            packet, at = data[at + 4 : end], end
-            if len(packet) == _FULL:
+            return []
+        data, size, at, found = bytes(self._rest), len(self._rest), 0, []
+        while (start := at + 4) <= size and (end := start + (_length(data, at)[0] & _FULL)) <= size:
+            packet, at = data[start:end], end
+            if end - start == _FULL:
                 self._parts.append(packet)
             elif self._parts:
-                packet, self._parts = b"".join([*self._parts, packet]), []
-                yield packet
+                found.append(b"".join([*self._parts, packet]))
+                self._parts = []
             else:
-                yield packet
+                found.append(packet)
         del self._rest[:at]
+        return found
 
 
 class MysqlStream:
