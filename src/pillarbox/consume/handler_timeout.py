@@ -38,7 +38,7 @@ class Interrupt(Protocol):
     """How a running handler is stopped: by an exception in its thread, or by cancelling its task."""
 
     def fire(self) -> None:
-        """Ask for it, from any thread; called once at most, and only while the handler runs."""
+        """Ask for it, from any thread; only while the handler runs, and again if it goes on for long."""
         ...
 
     def retract(self) -> None:
@@ -81,11 +81,14 @@ class RunningHandler:
         self._lock = threading.Lock()
         self._running = True
 
-    def end(self, error: BaseException) -> None:
-        """Interrupt the handler if it still runs; ``error`` is what the call ends with."""
+    def end(self, error: BaseException, *, again: bool = False) -> None:
+        """Interrupt the handler if it still runs; the first ``error`` is what the call ends with.
+
+        ``again``: even if that was done before. Python drops an exception that is raised in a finalizer.
+        """
         with self._lock:
-            if self._running and self.fired is None:
-                self.fired = error
+            if self._running and (again or self.fired is None):
+                self.fired = self.fired or error
                 self.interrupt.fire()
 
     def over(self) -> BaseException | None:
@@ -162,10 +165,10 @@ class HandlerWatchdog:
         _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, says, call.interrupt.stack())
         if first:
             self._count()
-            try:
-                call.end(HandlerTimedOut(f"The handler {call.name} took longer than {self.seconds:g} s."))
-            except Exception:  # noqa: BLE001 - the watch goes on, whatever a driver says to being cancelled
-                _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
+        try:
+            call.end(HandlerTimedOut(f"The handler {call.name} took longer than {self.seconds:g} s."), again=not first)
+        except Exception:  # noqa: BLE001 - the watch goes on, whatever a driver says to being cancelled
+            _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
 
 
 def _set_exception(thread: int, kind: type[BaseException] | None) -> None:

@@ -110,3 +110,30 @@ def test_a_handler_that_swallows_its_interruption_has_failed_all_the_same(world:
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
     assert (world.notes(), consumer.stats.timeouts) == (["second"], 1)
+
+
+def test_an_interruption_that_python_drops_in_a_finalizer_is_repeated(
+    world: ConsumerWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pillarbox.consume.handler_timeout.AGAIN_SECONDS", 0.5)
+    dropped: list[str] = []
+    monkeypatch.setattr("sys.unraisablehook", lambda one: dropped.append(one.exc_type.__name__))
+    consumer, until = world.consumer(handler_timeout=0.3), time.monotonic() + 20
+
+    def hang(*_: object) -> None:
+        while time.monotonic() < until:
+            time.sleep(0.001)
+
+    class Slow:
+        __del__ = hang
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        if "HandlerInterrupted" not in dropped:
+            Slow()
+            hang()
+
+    world.send(world.message())
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.acknowledged == 1, 15)
+    assert "HandlerInterrupted" in dropped
