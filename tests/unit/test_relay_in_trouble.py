@@ -305,7 +305,9 @@ def test_what_was_confirmed_before_a_publisher_broke_is_recorded_before_the_rela
         sender.take(1)
 
 
-def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash() -> None:
+def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     outbox, calls = MemoryOutbox(), Calls()
     outbox.add([message(number, f"k{number}") for number in range(100)])
     relay_on(outbox, MemoryPublisher(), calls, "before").run(until_empty=True)
@@ -317,6 +319,7 @@ def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
         outbox.add([message(1_000, "k0")])
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
         assert not any(one.after_crash for one in relay._owned)
+    assert caplog.text.count("an owner died") == 1
 
 
 def test_dead_events_without_a_key_hold_nothing_and_go_again_when_they_are_replayed() -> None:

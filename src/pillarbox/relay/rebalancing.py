@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import Final
 
 from ..errors import RelayIdTaken
@@ -94,18 +95,18 @@ class Rebalancing:
         taken = self._store.acquire(numbers)
         if taken:
             log.info("takes partitions %s", ", ".join(str(one.lease.partition_no) for one in taken))
+        crashes: dict[int, int] = {}
         for partition in taken:
             owned = self._owned.add(partition, now)
             owned.quiet_until = self._alive_since + crash_loop.quiet_for(owned.crashes, self._lease)
             self._stats.acquired += 1
             if owned.after_crash:
-                self._stats.crashes_seen += 1
-                log.warning(
-                    "partition %d: an owner died with events up to row %d perhaps on their way, %d in a row",
-                    owned.number,
-                    owned.careful_to,
-                    owned.crashes,
-                )
+                crashes[owned.number] = owned.crashes
+                log.debug("partition %d: rows up to %d may have been on their way", owned.number, owned.careful_to)
+        if crashes:
+            self._stats.crashes_seen += len(crashes)
+            text = "partitions %s: an owner died with events perhaps on their way, %d in a row at most"
+            log.warning(text, ", ".join(map(str, crashes)), max(crashes.values()))
         self._owned_changed()
 
     def release_leaving(self) -> None:
@@ -127,21 +128,20 @@ class Rebalancing:
 
     def forget_lost(self) -> None:
         """What the heartbeat found to be another relay's."""
-        for lease in self._heartbeat.take_lost():
-            self.lose(lease)
+        self.lose(self._heartbeat.take_lost())
 
-    def lose(self, lease: Lease) -> None:
-        """This partition is another relay's."""
-        self._drop(lease, "belongs to another relay now")
+    def lose(self, leases: Iterable[Lease]) -> None:
+        """These partitions are another relay's."""
+        self._drop(leases, "belong to another relay now")
 
-    def forget(self, lease: Lease) -> None:
-        """It is not known what was recorded of this partition last: it has to be acquired anew, with its holds."""
-        self._drop(lease, "is in an unknown state and acquired anew when its lease has ended")
+    def forget(self, leases: Iterable[Lease]) -> None:
+        """It is not known what was recorded of these partitions last: they are acquired anew, with their holds."""
+        self._drop(leases, "are in an unknown state, and acquired anew when their leases have ended")
 
-    def _drop(self, lease: Lease, why: str) -> None:
-        if self._owned.lose(lease) is not None:
-            self._stats.partitions_lost += 1
-            log.warning("partition %d (token %d) %s", lease.partition_no, lease.token, why)
+    def _drop(self, leases: Iterable[Lease], why: str) -> None:
+        if gone := [lease.partition_no for lease in leases if self._owned.lose(lease) is not None]:
+            self._stats.partitions_lost += len(gone)
+            log.warning("partitions %s %s", ", ".join(map(str, sorted(gone))), why)
             self._owned_changed()
             self._look_at = self._idle_look_at = 0.0
 

@@ -292,9 +292,10 @@ class Relay(Lifecycle):
                 owned.handed_to = highest + HANDED_AHEAD
                 progress.append(owned.progress())
         if progress:
-            for lease in self._store.settle(Settlement(progress)).lost:
+            lost = self._store.settle(Settlement(progress)).lost
+            for lease in lost:
                 batch.drop(lease.partition_no)
-                self._rebalancing.lose(lease)
+            self._rebalancing.lose(lost)
 
     def _charge(self, owned: OwnedPartition, batch: Batch) -> None:
         for delivery in batch.send:

@@ -71,7 +71,7 @@ class Settler:
         self._stats.unrecorded += outcomes
         for one in batch.owned.values():
             one.busy = False
-            self._rebalancing.forget(one.lease)
+        self._rebalancing.forget([one.lease for one in batch.owned.values()])
 
     def _record(self, settlement: Settlement) -> Settled:
         lease, monotonic, rest, stopping = self._patience
@@ -111,7 +111,7 @@ class Settler:
         now = self._patience.monotonic()
         for lease in settled.lost:
             self._count_lost(lease, settlement)
-            self._rebalancing.lose(lease)
+        self._rebalancing.lose(settled.lost)
         lost = {lease.partition_no for lease in settled.lost}
         for one in batch.owned.values():
             one.busy = False
