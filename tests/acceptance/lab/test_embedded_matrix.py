@@ -117,13 +117,15 @@ print(json.dumps([run.complete, [str(one.key) for one in run.cells if one.ran]])
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_ctrl_c_keeps_what_was_finished_and_leaves_nothing_behind(number: signal.Signals, tmp_path: Path) -> None:
-    (tmp_path / "tmp").mkdir()
+def test_ctrl_c_keeps_what_was_finished_and_leaves_nothing_behind(
+    number: signal.Signals, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    folder = tmp_path_factory.mktemp("t")  # a socket's path has to be short
     lab = subprocess.Popen(
         [sys.executable, "-c", SCRIPT],
         stdout=subprocess.PIPE,
         text=True,
-        env={**os.environ, "TMPDIR": str(tmp_path / "tmp"), "XDG_STATE_HOME": str(tmp_path / "state")},
+        env={**os.environ, "TMPDIR": str(folder), "XDG_STATE_HOME": str(tmp_path / "state")},
     )
     assert lab.stdout is not None
     assert lab.stdout.readline() == "cell\n"
@@ -134,5 +136,5 @@ def test_ctrl_c_keeps_what_was_finished_and_leaves_nothing_behind(number: signal
     assert not complete
     assert "W2-S2" in keys
     assert "W3r-S5" not in keys
-    assert list((tmp_path / "tmp").iterdir()) == []
+    assert list(folder.iterdir()) == []
     assert [path for path in (tmp_path / "state").rglob("*") if path.is_file()] == []

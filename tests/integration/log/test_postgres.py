@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -9,12 +10,13 @@ from sqlalchemy import create_engine, make_url
 
 from pillarbox import relay_for
 from pillarbox.errors import LogUnfit
-from pillarbox.ops.status import Monitor
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.facts import drop_slot_over
 from pillarbox.store.log.postgres import source
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.tables import view
+from tests.acceptance.processes import Cli
+from tests.acceptance.test_relay_endpoints import ANYWHERE, metric
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
 from tests.own_postgres import VERSION, OwnPostgres, own_postgres
 
@@ -55,12 +57,13 @@ def test_a_column_of_another_type_is_named(world: World) -> None:
     check_loss_is_said_and_cured(world, "schema_version missing or of another type")
 
 
-def test_a_slot_near_the_servers_limit_is_a_warning_before_it_is_a_loss(world: World) -> None:
+def test_a_slot_near_the_servers_limit_is_a_warning_before_it_is_a_loss(world: World, tmp_path: Path) -> None:
     configure(world, "max_slot_wal_keep_size", "32MB")
     world.add(2)
     world.sql(*NEXT_SEGMENT * 2)
     assert "max_slot_wal_keep_size leaves" in findings(world)["log-retention"]
-    assert Monitor(world.engine).backlog().log.behind > 16 << 20
+    with Cli(tmp_path).started("watch", *ANYWHERE, "--database", world.url) as watch:
+        watch.until(lambda: metric(watch, "pillarbox_outbox_log_retained_bytes") > 16 << 20)
 
     world.sql(*NEXT_SEGMENT * 2, "CHECKPOINT")
 
