@@ -22,6 +22,13 @@ from tests.kafka_connect import delete_topics_of
 WARM_UP_EVENTS: Final = 2
 """A connector's first event may come from its snapshot; the second one shows that it reads the log."""
 
+_BATCHING: Final = {"producer.override.linger.ms": "50", "producer.override.batch.size": "1000000"}
+DEBEZIUM: Final = {
+    "tuned": Choices(tuned=True, overrides=NO_LOCK),
+    "batching": Choices(tuned=True, overrides=NO_LOCK | _BATCHING),  # for backlogs, at the price of latency
+    "untuned": Choices(tuned=False, overrides=NO_LOCK),
+}
+
 
 class Sender(NamedTuple):
     """``confirmed_rate``: events a second between its first confirmation and its last, where it can tell."""
@@ -40,13 +47,13 @@ def own_process(side: str, url: str, broker: Broker) -> Iterator[Sender]:
 
 
 @contextmanager
-def debezium(connect: str, url: str, broker: Broker, *, tuned: bool) -> Iterator[Sender]:
+def debezium(connect: str, url: str, broker: Broker, *, side: str) -> Iterator[Sender]:
     """As `pillarbox cdc register` makes it, stopped at the end of the log."""
     assert broker.arrived is not None
     engine = relay_engine(url)
     capture = Capture(engine, Connect(connect))
     try:
-        capture.register(broker.url, Choices(tuned=tuned, overrides=NO_LOCK))
+        capture.register(broker.url, DEBEZIUM[side])
         for row in event_rows(range(1, WARM_UP_EVENTS + 1), broker.destination, payload_of(300), 1):
             before = broker.arrived()
             with engine.begin() as connection:

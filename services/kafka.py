@@ -25,7 +25,7 @@ FIRST_PORT = 40  # of the controller; broker N is N above it
 # A client comes back to the address that a broker advertises, so a proxy in front of it must be what it advertises.
 # The listener LAB says "broker N is at LAB_ADVERTISED + N", where nobody listens until the fault lab's proxies do.
 LAB_ADVERTISED, LAB_REAL = 50, 53
-# The quick compiler alone: it starts in two thirds of the time, and nobody measures these brokers.
+# The quick compiler alone: it starts in two thirds of the time. In benchmarks, all sides get these brokers.
 JVM = [
     "-XX:TieredStopAtLevel=1",
     "-XX:+UseSerialGC",

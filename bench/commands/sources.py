@@ -19,7 +19,7 @@ from bench import cpu, machine
 from bench.bulk import Bulk, bulk
 from bench.commands.latency import spread
 from bench.processes.child import Child, started
-from bench.senders import WARM_UP_EVENTS, Sender, debezium, own_process, wait_for_count
+from bench.senders import DEBEZIUM, WARM_UP_EVENTS, Sender, debezium, own_process, wait_for_count
 from bench.servers import TOPIC_PARTITIONS, Broker, fresh_broker, fresh_database, installed, servers_of, tell
 from bench.topic_rate import ends_now, passage
 from services.connect import VERSIONS
@@ -31,10 +31,10 @@ SIDES: Final = {
     "polling": "polling relay",
     "raw": "raw polling loop",
     "tuned": "Debezium, tuned",
+    "batching": "Debezium, batching",
     "untuned": "Debezium, untuned",
     "direct": "no outbox",
 }
-DEBEZIUM: Final = ("tuned", "untuned")
 POLLERS: Final = ("polling", "raw")
 COLUMNS: Final = ("events_per_second", "p50_ms", "p99_ms", "sender_cpu_us", "database_cpu_us", "broker_cpu_us")
 WRITERS: Final = 16  # enough to keep the rate where a commit takes 10 ms
@@ -103,7 +103,7 @@ class Turns:
                 writers.hear(60)
                 return self._follow(writers, url)
             if side in DEBEZIUM:
-                sender = stack.enter_context(debezium(self.connect, url, broker, tuned=side == "tuned"))
+                sender = stack.enter_context(debezium(self.connect, url, broker, side=side))
             else:
                 sender = stack.enter_context(own_process(side, url, broker))
             how = {"alone": alone, "chunk": options.per_transaction, "after": WARM_UP_EVENTS}
@@ -163,4 +163,4 @@ def cells(found: Figures) -> list[str]:
 def as_table(summary: dict[str, Any]) -> str:
     """For people."""
     rows = [["", *COLUMNS], *([SIDES[side], *cells(found)] for side, found in summary["median"].items())]
-    return "\n".join("".join(f"{cell:>18}" for cell in row) for row in rows)
+    return "\n".join("".join(f"{cell:>19}" for cell in row) for row in rows)
