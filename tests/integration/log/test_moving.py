@@ -1,10 +1,16 @@
 """From polling to the log and back, and what operators see. The rounds with kills are in test_order.py."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
 import pytest
 from sqlalchemy import event
 
+from pillarbox import faultpoints
 from pillarbox.errors import InitBusy
 from pillarbox.ops.status import Monitor
+from pillarbox.store.log.facts import drop_slot_over
 from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.migrations.install import downgrade
 from pillarbox.store.tables import modes
@@ -59,6 +65,36 @@ def test_a_writer_that_slept_through_the_way_back_gives_its_event_a_ready_row(
     assert world.drain(source="polling") == [1, 2]
 
 
+@pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
+@pytest.mark.parametrize("steps", [3, 6, 99])
+def test_a_transaction_whose_first_event_was_taken_back_unseen_loses_no_later_one(world: World, steps: int) -> None:
+    """The way back has got so many steps further when the next event is added."""
+    passed, there, added = count(1), threading.Event(), threading.Event()
+
+    def pause(point: str) -> None:
+        if point == "source.after-step" and next(passed) == steps:
+            there.set()
+            added.wait(30)
+
+    world.add()
+    with world.app.connect() as connection, ThreadPoolExecutor(1) as pool:
+        connection.exec_driver_sql("SAVEPOINT own")
+        world.add(on=connection)
+        connection.exec_driver_sql("ROLLBACK TO SAVEPOINT own")
+        before = faultpoints.attach(pause)
+        try:
+            moving = pool.submit(use_polling, world.engine)
+            until(lambda: there.is_set() or moving.done())
+            world.add(on=connection)
+            connection.commit()
+        finally:
+            added.set()
+            faultpoints.attach(before)
+        moving.result()
+
+    assert world.drain(source="polling") == [1, 3]
+
+
 def test_ids_that_begin_again_are_not_taken_for_sent(world: World) -> None:
     world.add(3)
     world.drain()
@@ -80,3 +116,16 @@ def test_status_counts_what_waits_in_the_log_and_calls_only_orphans_orphans(worl
     assert [(one.name, one.waiting) for one in status.facts.backlog.destinations] == [("audit", 2)]
     world.sql("UPDATE outbox_event SET log_lane = NULL WHERE id = 5")
     assert Monitor(world.engine).status().facts.orphans[:3] == (1, 5, 5)
+
+
+def test_back_with_a_table_its_promises_hold_again_once_the_last_message_is_sent(postgres_url: str) -> None:
+    with world_at(postgres_url, log=False) as world:
+        use_log(world.engine, table=False)
+        world.add(2)
+        with pytest.raises(InitBusy, match="without a row"):
+            use_log(world.engine, deadline=0.1)
+        with world.relay().started():
+            use_log(world.engine)
+        assert world.arrived == [1, 2]
+
+        assert "was dropped" in drop_slot_over(world.engine, 0)

@@ -22,6 +22,7 @@ ASK_EVERY: Final = 60.0
 """Seconds between two looks at the mode while it is polling."""
 
 _MODE: Final = "SELECT mode FROM outbox_meta WHERE one = 1"
+_MODE_LOCKED: Final = f"{_MODE} LOCK IN SHARE MODE"  # sees past the snapshot
 _AGE: Final = (
     "CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
     " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END"
@@ -49,7 +50,7 @@ class Writer:
             insert_with(execute, self._dialect, rows, before)
             return before
         if before in modes.ALONE:
-            self._go_on(execute, rows, before)
+            self._go_on(execute, rows, before, ask or execute)
             return before
         mode = self._mode(ask or execute)
         if mode not in modes.ALONE or not self._begin(execute, rows, mode):
@@ -73,11 +74,16 @@ class Writer:
         is_so = f"({_MODE}) = '{mode}' AND {_AGE} < {modes.TRUSTED_FOR}"
         return emit(execute, rows, is_so) if mode == modes.MESSAGE else write_alone(execute, self._dialect, rows, is_so)
 
-    def _go_on(self, execute: Executor, rows: Sequence[Row], mode: str) -> None:
+    def _go_on(self, execute: Executor, rows: Sequence[Row], mode: str, ask: Executor) -> None:
         if mode == modes.MESSAGE and emit(execute, rows, f"({_MODE}) = '{mode}'"):
             return
         if not write_alone(execute, self._dialect, rows, f"({_MODE}) <> '{modes.POLLING}'"):
             insert_with(execute, self._dialect, rows)
+        elif self._dialect != "postgresql" and self._mode(ask) not in modes.ALONE:
+            # The way back waits for the earlier rows, unless a savepoint has taken them back; then for this lock.
+            found = ask.returned(_MODE_LOCKED, ())
+            if not found or found[0][0] == modes.POLLING:
+                make_ready(execute, rows)
 
     def _mode(self, execute: Executor) -> str:
         mode, until = self._known
@@ -96,5 +102,5 @@ class Writer:
             return (found[0][0], float(found[0][1])) if found else (modes.POLLING, 0.0)
         found = execute.returned(_MODE, ())
         if found and found[0][0] in modes.ALONE:
-            found = execute.returned(f"{_MODE} LOCK IN SHARE MODE", ())  # sees past the snapshot
+            found = execute.returned(_MODE_LOCKED, ())
         return found[0][0] if found else modes.POLLING, 0.0

@@ -95,7 +95,7 @@ class _Switch:
         if not (lost := self._read(retained).lost):
             if before != mode:
                 self._step(lambda connection: _set_mode(connection, mode))
-            return ["Relays read the log."]
+            return [*self._end_messages(mode, stored), "Relays read the log."]
         self._step(_halt)
         position = self._new_position(stored)
         queued, highest = self._close_gap()
@@ -106,14 +106,13 @@ class _Switch:
     def to_polling(self) -> list[str]:
         before, stored = self._write(self._claim)
         queued, said = 0, []
-        if before in (*modes.BY_LOG, modes.CDC):
+        if before != modes.POLLING:
             self._step(lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE one = 1"))
-            time.sleep(modes.TRUSTED_FOR * 1.1)
-            self._await_writers()
+            self._await_permissions()
             said = self._await_messages() if stored.messages else []
             self._step(_halt)
-            queued, _ = self._close_gap()
-        self._step(lambda connection: _set_mode(connection, modes.POLLING))
+            queued, highest = self._close_gap()
+            queued += self._step(partial(self._begin_polling, after=highest))
         self._read(lambda connection: self._source.remove(connection, stored.slot))
         self._step(_forget)
         return [*said, f"Queued {queued:,} unsent events from the table; relays poll from now on."]
@@ -187,6 +186,20 @@ class _Switch:
     def _await_writers(self) -> None:
         self._read(lambda connection: self._source.await_writers(connection, self._deadline))
 
+    def _await_permissions(self) -> None:
+        """Until nobody writes by the mode before."""
+        time.sleep(modes.TRUSTED_FOR * 1.1)
+        self._await_writers()
+
+    def _end_messages(self, mode: str, stored: state.State) -> list[str]:
+        """Back with a table, all that is promised for one holds again once the last message is through."""
+        if mode != modes.LOG or not stored.messages:
+            return []
+        self._await_permissions()
+        if not (lost := self._await_messages()):
+            self._step(_without_messages)
+        return lost
+
     def _await_messages(self) -> list[str]:
         """What is in no table, only a relay can bring out of the log."""
         from .postgres.stream import lsn
@@ -215,6 +228,15 @@ class _Switch:
             queued += count
         self._step(lambda connection: drop_stale(connection, after, 2**63 - 1))
         return queued, highest
+
+    def _begin_polling(self, connection: Connection, after: int) -> int:
+        """With what writers have added alone who held the mode meanwhile: see :mod:`..insert.writer`."""
+        _set_mode(connection, modes.POLLING)
+        queued, highest = 0, state.highest_id(connection)
+        while after < highest:
+            count, after = self._queue_page(connection, after, highest)
+            queued += count
+        return queued
 
     def _queue_page(self, connection: Connection, after: int, highest: int) -> tuple[int, int]:
         partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0]
@@ -247,6 +269,11 @@ def _end_leases(connection: Connection) -> None:
 
 def _forget(connection: Connection) -> None:
     connection.exec_driver_sql("DELETE FROM outbox_log")
+
+
+def _without_messages(connection: Connection) -> None:
+    connection.exec_driver_sql("UPDATE outbox_log SET messages = 0 WHERE one = 1")
+    _end_leases(connection)
 
 
 def _halt(connection: Connection) -> None:
