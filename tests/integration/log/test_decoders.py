@@ -1,6 +1,7 @@
 """The decoders against what real servers write: any event comes out as it went in, and no wrong length gives one."""
 
 import copy
+import json
 import struct
 import uuid
 import zlib
@@ -18,6 +19,7 @@ from pillarbox.event.message import Message
 from pillarbox.store.insert.insert import Row, insert, row_of
 from pillarbox.store.log import state
 from pillarbox.store.log.mysql.stream import Packets
+from pillarbox.store.log.postgres.pgoutput import NoEvent
 from pillarbox.store.log.source import Logged
 from pillarbox.store.log.sources import source_of
 from tests.integration.log.world import World
@@ -41,7 +43,10 @@ fuzzed = settings(deadline=None, database=None, derandomize=True, suppress_healt
 
 
 class Tap:
-    """Writes rows and reads them from the log; ``last`` are the bytes that had the last event."""
+    """Writes rows and reads them from the log; ``last`` are the bytes that had the last event.
+
+    ``kinds`` has the last message of each kind, with the decoder as it was before.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -51,8 +56,11 @@ class Tap:
         self.decode = self.stream._decoder.decode
         self.stream._decoder.decode = self._noting
         self.last = b""
+        self.kinds: dict[int, tuple[Any, bytes]] = {}
+        self._kind_at = 0 if world.url.startswith("postgresql") else 4
 
     def _noting(self, data: bytes) -> Any:
+        self.kinds[data[self._kind_at]] = (copy.copy(self.stream._decoder), data)
         if found := self.decode(data):
             self.last, self._then = data, copy.copy(self.stream._decoder)
         return found
@@ -77,6 +85,10 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
     @given(events, st.sampled_from(["log", "message"] if is_postgres else ["log"]))
     def round_trip(drawn: Any, mode: str) -> None:
         rows = [row_of(Message(str(uuid.uuid4()), *values), more) for values, more in drawn]
+        if mode == "message":  # whose headers are looked into
+            own = [one.message.headers and json.dumps({"h": one.message.headers}) for one in rows]
+            each = zip(rows, own, strict=True)
+            rows = [one._replace(message=one.message._replace(headers=its or None)) for one, its in each]
         found = [(one.message, one.more_destinations, one.key_hash) for one in tap.through(rows, mode)]
         assert found == [(one.message, one.more_destinations, one.key_hash) for one in rows]
 
@@ -112,12 +124,18 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
         with pytest.raises(LogLost):
             tap.again(sealed(data))
 
-    @settings(fuzzed, max_examples=100)
-    @given(st.integers(0, len(whole)), st.binary(max_size=8), st.integers(0, 8))
-    def no_other_error(at: int, put: bytes, cut: int) -> None:
-        with suppress(LogLost):
-            tap.again(sealed(whole[:at] + put + whole[at + cut :]))
+    @settings(fuzzed, max_examples=400)
+    @given(st.sampled_from(sorted(tap.kinds)), st.integers(0, 400), st.binary(max_size=8), st.integers(0, 8))
+    def no_other_error(kind: int, at: int, put: bytes, cut: int) -> None:
+        """Nor from the row behind it: a layout may be what was damaged."""
+        before, data = tap.kinds[kind]
+        decoder, data = copy.copy(before), data if is_postgres else data[:-4]
+        at %= len(data)
+        with suppress(LogLost, NoEvent):
+            for one in (data[:at] + put + data[at + cut :], whole):
+                type(decoder).decode(decoder, sealed(one))
 
+    assert len(tap.kinds) >= 5
     no_other_error()
 
 

@@ -1,15 +1,34 @@
 """Writers that serve several outboxes, write an event twice, or write nonsense."""
 
 import uuid
+from datetime import UTC, datetime
 
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.store.insert.alone import PREFIX
+from pillarbox.event.message import Message
+from pillarbox.store.insert.alone import PREFIX, body_of
+from pillarbox.store.insert.rows import row_of
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.tables import modes
 from tests.integration.log.world import World, until, world_at
 from tests.servers import fresh_database
+
+ROW = row_of(Message("e", "t", 1, None, None, "k", datetime(2026, 1, 1, tzinfo=UTC), None, "ct", b"9", "orders", None))
+WRONG = {"headers": 5, "key": "\0", "event_type": "t" * 256, "schema_version": 2**31, "destination": None}
+NO_EVENTS = [
+    b"nonsense",
+    (2**63).to_bytes(8) + body_of(ROW),
+    *(
+        (99).to_bytes(8) + body_of(row)
+        for row in (
+            *(ROW._replace(message=ROW.message._replace(**{name: value})) for name, value in WRONG.items()),
+            ROW._replace(message=ROW.message._replace(headers="[]")),
+            ROW._replace(more_destinations="{"),
+            ROW._replace(key_hash=2**64),
+        )
+    ),
+]
 
 
 def test_a_tenant_that_polls_gets_ready_rows_whatever_the_source_of_another(
@@ -86,8 +105,17 @@ def test_without_a_table_a_message_that_is_no_event_costs_none_behind_it(
 ) -> None:
     with world_at(postgres_url, log=False) as world:
         use_log(world.engine, table=False)
-        world.sql(f"SELECT pg_logical_emit_message(true, {PREFIX}, 'nonsense')")
+        for body in NO_EVENTS:
+            world.sql(f"SELECT pg_logical_emit_message(true, {PREFIX}, decode('{body.hex()}', 'hex'))")
         world.add(2)
 
         assert world.drain() == [1, 2]
-        assert "is no event, and is passed over" in caplog.text
+        assert caplog.text.count("is no event, and is passed over") == len(NO_EVENTS)
+
+
+def test_an_unsent_event_whose_row_was_deleted_is_named(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.add(4)
+    world.sql("DELETE FROM outbox_event WHERE id IN (2, 3)")
+
+    assert world.drain() == [1, 4]
+    assert "2 events of rows 2 to 3" in caplog.text

@@ -7,6 +7,7 @@ Counting the rows by their ids, in one statement for all that was read, rules th
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect
 from collections.abc import Sequence
 from typing import Final
@@ -18,6 +19,8 @@ from ..prune.dialect import IDS_PER_STATEMENT, PruneDialect
 from ..prune.ranges import runs_of, untouched
 from .source import Logged, Source
 from .state import Fence, highest_id
+
+log = logging.getLogger("pillarbox.store")
 
 _MOST_RUNS: Final = 20
 
@@ -51,8 +54,9 @@ class Admission:
             unseen = self._missing(connection, rows)
             self._source.await_commits(connection, unseen)
             gone = {(one.id, one.message.event_id) for one in self._missing(connection, unseen)}
-            wanted = [one for one in wanted if (one.id, one.message.event_id) not in gone]
             self._fence.check(connection)
+            _tell_of([one for one in wanted if (one.id, one.message.event_id) in gone and one.id not in unwanted])
+            wanted = [one for one in wanted if (one.id, one.message.event_id) not in gone]
         return [one for one in wanted if one.id not in unwanted] if unwanted else wanted
 
     def _all_there(self, connection: Connection, rows: Sequence[Logged], ids: Sequence[int]) -> bool:
@@ -77,3 +81,9 @@ class Admission:
         parts = in_parts([one.id for one in events], IDS_PER_STATEMENT)
         there = {row for part in parts for row in fetch(connection, sql + self._dialect.among(part))}
         return [one for one in events if (one.id, one.message.event_id) not in there]
+
+
+def _tell_of(gone: Sequence[Logged]) -> None:
+    if ids := [one.id for one in gone]:
+        text = "%d events of rows %d to %d (first: %s) are passed over: the table lacks them (deleted, or rolled back)"
+        log.warning(text, len(ids), min(ids), max(ids), gone[0].message.event_id)

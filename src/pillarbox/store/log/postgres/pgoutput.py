@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import re
 import struct
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Any, Final
+from typing import Annotated, Any, Final
+
+import msgspec
 
 from ....errors import LogLost
-from ....event.message import Message
+from ....event.message import Message, unpacked
 from ..short_text import LONGEST, Names, short_text
 from ..source import COLUMNS, Logged
 
@@ -27,6 +28,18 @@ _row_id, _end = struct.Struct(">q").unpack_from, struct.Struct(">5sq5sq").unpack
 _EIGHT: Final = b"b\0\0\0\x08"
 _HEAD: Final = 21 + 12 * (5 + LONGEST)
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples
+
+# Anybody may emit a message. One that could not become a row, or a record, would stop the stream each time it is read.
+_Id = Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{1,36}\Z")]
+_Name = Annotated[str, msgspec.Meta(pattern=r"\A[^\0]{0,255}\Z")]
+_Version = Annotated[int, msgspec.Meta(ge=1, le=2**31 - 1)]
+_Lane = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_Moment = Annotated[datetime, msgspec.Meta(tz=True)]
+_Maybe = _Name | None
+_Json = str | None
+_Head = tuple[_Id, _Name, _Version, _Maybe, _Maybe, _Maybe, _Moment, _Json, _Name, int, _Name, _Maybe, _Json, _Lane]
+_head: Any = msgspec.json.Decoder(_Head).decode
+_destinations = msgspec.json.Decoder(Annotated[list[tuple[_Name, _Maybe]], msgspec.Meta(min_length=1)]).decode
 
 
 class NoEvent(Exception):
@@ -150,16 +163,21 @@ class Decoder:
             raise ValueError("length")
         try:
             return self._emitted(data, end + 5)
-        except _BROKEN as error:
+        except (*_BROKEN, msgspec.DecodeError) as error:
             raise NoEvent(f"a logical message of transaction {self.xid} is no event") from error
 
     def _emitted(self, data: bytes, at: int) -> Logged:
         head, _, payload = data[at + 8 :].partition(b"\n")
-        *fields, more, lane = json.loads(head)
-        if fields[9] != len(payload):
-            raise ValueError("length")
-        fields[6], fields[9] = datetime.fromisoformat(fields[6]), payload
-        return Logged(_u64(data, at)[0], int(lane), Message(*fields), more, self.xid, in_table=False)
+        (row,), (*fields, more, lane) = _u64(data, at), _head(head)
+        if fields[9] != len(payload) or not 0 < row < 2**62:
+            raise ValueError("length or id")
+        fields[6], fields[9] = fields[6].astimezone(UTC), payload
+        message = Message(*fields)
+        if message.headers is not None:
+            unpacked(message.headers)
+        if more is not None:
+            _destinations(more)
+        return Logged(row, lane, message, more, self.xid, in_table=False)
 
 
 @cache
