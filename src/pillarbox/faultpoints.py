@@ -16,6 +16,9 @@ POINTS: Final = (
     "relay.after-claim",  # the claim is committed, nothing was sent
     "relay.after-confirm",  # the broker confirmed, nothing is settled
     "relay.after-settle",  # settled and committed
+    "log.before-checkpoint",  # the broker confirmed events from the log, neither ranges nor position are stored
+    "log.after-checkpoint",  # these are committed, the server does not know yet
+    "log.after-hand-over",  # events from the log have ready rows, and are still in memory
     "source.after-step",  # one step of `init --source` is committed
     "prune.handed-over",  # the archive function returned, nothing is removed
     "prune.within",  # events deleted, their receipts not yet, nothing committed

@@ -97,8 +97,9 @@ def test_a_soak_goes_through_restarts_of_its_database_and_its_broker(name: str, 
 
 @pytest.mark.long
 @pytest.mark.timeout(1500)
+@pytest.mark.parametrize("source", ["polling", "log"])
 @pytest.mark.parametrize("name", PAIRS)
-def test_a_thousand_kills_in_ten_minutes(name: str, tmp_path: Path) -> None:
+def test_a_thousand_kills_in_ten_minutes(name: str, source: str, tmp_path: Path) -> None:
     with PAIRS[name]() as pair:
         commands = tuple(one.command for one in pair.commands)
         result = run_soak(
@@ -109,6 +110,7 @@ def test_a_thousand_kills_in_ten_minutes(name: str, tmp_path: Path) -> None:
                 broker=pair.broker,
                 disturb=commands,
                 drain=300,
+                source=source,
                 out=tmp_path,
             )
         )

@@ -1,7 +1,7 @@
 """``python -m tests.integration.log.child DATABASE FILE [POINT SIGNAL]``: a relay that appends what it sends to a file.
 
 It ends when all is sent, and prints its peak memory in KiB. At the second time that it reaches the fault point it sends
-itself the signal. An event of the key ``poison`` kills it.
+itself the signal (at the first, where there may be no second). An event of the key ``poison`` kills it.
 """
 
 import os
@@ -32,7 +32,7 @@ def main(database: str, _file: str, point: str = "", name: str = "") -> None:
     times = count(1)
 
     def strike(reached: str) -> None:
-        if reached == point and next(times) == 2:
+        if reached == point and next(times) == (1 if point == "log.after-hand-over" else 2):
             os.kill(os.getpid(), signal.Signals[name])
 
     faultpoints.attach(strike)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox.faultpoints import POINTS
 from tests.integration.log.world import World, until
 
 MANY = (
@@ -50,19 +51,19 @@ def check_all_arrived_in_order(file: Path, count: int) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_kill_at_each_fault_point_loses_nothing(world: World, tmp_path: Path) -> None:
-    for point in ("relay.after-claim", "relay.after-confirm", "relay.after-settle"):
+    for point in [one for one in POINTS if one.startswith(("relay.", "log."))]:
         for key in "abab":
             world.add(4, key)
-        assert run(world, tmp_path / "sent", point, "SIGKILL") == -signal.SIGKILL
+        world.add(1, "c", to=["orders", "audit"])
+        assert run(world, tmp_path / "sent", point, "SIGKILL") == -signal.SIGKILL, point
+        assert run(world, tmp_path / "sent") == 0
 
-    assert run(world, tmp_path / "sent") == 0
-
-    check_all_arrived_in_order(tmp_path / "sent", world.added)
-    assert world.states() == {"SENT": world.added}
+        check_all_arrived_in_order(tmp_path / "sent", world.added)
+        assert world.states().keys() == {"SENT"}
 
 
 @pytest.mark.long
-def test_a_large_transaction_that_a_crash_of_the_server_cuts_short_sends_nothing(
+def test_a_reader_goes_on_after_a_crash_of_the_server_that_cuts_a_large_transaction_short(
     world: World, database_name: str, request: pytest.FixtureRequest
 ) -> None:
     server = request.getfixturevalue(database_name)

@@ -9,10 +9,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from operator import itemgetter
 from typing import Final
 
 from sqlalchemy import Connection, Engine
 
+from ... import faultpoints
 from ...errors import DatabaseUnavailable, LogLost, PillarboxError
 from ...memory_limit import within_memory
 from ...ports import Delivery, WorkKey
@@ -25,9 +27,10 @@ from .admission import Admission
 from .audit import Audit, Auditor
 from .buffer import BYTES, Buffer, Mark
 from .feed import Feed
+from .last_message import LastMessage
 from .source import Logged, Piece
 from .sources import source_of
-from .state import Fence
+from .state import Deposed, Fence
 
 log = logging.getLogger("pillarbox.store")
 
@@ -54,6 +57,7 @@ class LogReader:
         fence: Fence,
         wake: Callable[[], None],
         beside: Callable[[Connection], None],
+        last_message: LastMessage,
         *,
         by_table: bool,
     ) -> None:
@@ -68,10 +72,12 @@ class LogReader:
         self.buffer = Buffer(self._partitions, self._checkpoint, self._share)
         self.unread = set(range(self._partitions))
         self.seen_id = stored.seen_id
-        self.newest: Delivery | None = None  # the last that was admitted: with it gone, the database has lost commits
+        self.newest: Delivery | None = None  # of those admitted last: with it gone, the database has lost commits
         self._engine, self._database, self._dialect = engine, database, dialect
         self._wake, self._beside, self._by_table = wake, beside, by_table
         self._stored, self._lost = stored, stored.lost
+        self._last_message, self._has_messages = last_message, False
+        last_message.begin(stored)
         self._source = source_of(engine)
         self._auditor = Auditor(self._source, dialect, self._partitions, stored.first_id, stored.seen_id)
         self._open: tuple[Feed, Admission] | None = None
@@ -112,6 +118,7 @@ class LogReader:
         moving = [*{one.id: one for one in (*self.buffer.up_to(last), *events)}.values()]
         self.unread.update((key_hash or 0) % self._partitions for key_hash in last)
         self._checkpoint_with(lambda connection: state.queue(connection, moving, self._partitions), last)
+        faultpoints.reach("log.after-hand-over")
         self.buffer.remove(moving)
 
     def checkpoint(self) -> None:
@@ -146,6 +153,7 @@ class LogReader:
         if self._lost:
             self._database.read(self.fence.check)
             raise LogLost(self._lost)
+        self._distrust_messages()
         self._database.read(self._source.check)
         pool = self._engine.pool
         self.checkpoint()
@@ -154,6 +162,12 @@ class LogReader:
         self._open, self._pool = self._database.read(self._start), pool
         log.info("reads the log from %s", self._checkpoint.position)
         return self._open
+
+    def _distrust_messages(self) -> None:
+        """This may be another server, which lacks some and has drawn their ids again. No row can tell, so the turn
+        ends with all that is in memory, and the next one reads what this server has."""
+        if self._has_messages:
+            raise Deposed
 
     def _start(self, connection: Connection) -> tuple[Feed, Admission]:
         slot, position = self._stored.slot, self._checkpoint.position
@@ -188,8 +202,7 @@ class LogReader:
                 self.unread.update(range(self._partitions))
             if self._audit is not None and self._audit.expected:
                 self._audit.expected.difference_update([one.id for one in piece.events])
-            if events and events[-1].in_table:
-                self.newest = Delivery(WorkKey(0, events[-1].id, 0), 0, 0, 0, events[-1].message)
+            self._note_newest(piece.events, events)
             events = self._without_table_bound(events)
             self.seen_id = max(self.seen_id, max([one.id for one in piece.events]))
         self.buffer.add(
@@ -197,6 +210,15 @@ class LogReader:
         )
         if self._audit is not None and piece.offset >= self._audit.end:
             self._end_audit(self._audit)
+
+    def _note_newest(self, read: list[Logged], admitted: list[Logged]) -> None:
+        if self._stored.messages:
+            self._last_message.note(read)
+            self._has_messages = self._has_messages or not all(one.in_table for one in read)
+            admitted = [one for one in admitted if one.in_table]
+        if admitted:
+            newest = max(admitted, key=itemgetter(0))
+            self.newest = Delivery(WorkKey(0, newest.id, 0), 0, 0, 0, newest.message)
 
     def _without_table_bound(self, events: list[Logged]) -> list[Logged]:
         """A range cannot say that one of several destinations has an event."""
@@ -224,6 +246,9 @@ class LogReader:
         if missed := self._database.read(lambda connection: self._auditor.missed(connection, audit)):
             self.unread.update(range(self._partitions))
             self._checkpoint_with(lambda connection: self._auditor.mend(connection, missed, self.fence.owner), ())
+        if self._last_message.is_awaited:
+            self._database.write(lambda connection: self._last_message.report(connection, self.fence.owner))
+            self._last_message.forget()
         self._audit, self._passed, self.seen_id = None, audit, max(self.seen_id, audit.highest)
 
     def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:
@@ -237,11 +262,14 @@ class LogReader:
             if more is not None:
                 more(connection)
             if self._pool is not self._engine.pool:  # after a failover, other events may lie before our position
+                self._distrust_messages()
                 return state.stored_mark(connection)
             state.store_mark(connection, self.buffer.mark)
             return self.buffer.mark
 
+        faultpoints.reach("log.before-checkpoint")
         mark = self._database.write(write)
+        faultpoints.reach("log.after-checkpoint")
         self._unwritten, self._checkpoint, self._checkpoint_at = [], mark, time.monotonic()
         if self._open is not None:
             self._open[0].stored = mark.position
