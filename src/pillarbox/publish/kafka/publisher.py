@@ -63,6 +63,7 @@ class KafkaPublisher:
             self._check_process()
             self._closed = False
             self._client.connect(min(5.0, self._deadline / 2))
+            self._client.producer("gapless")  # it takes half a second to get its id: no event is to wait for that
             self._topics.notice = Watch(self._client.new_admin).notice
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
