@@ -1,5 +1,6 @@
 """What holds with polling holds with the log."""
 
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -17,6 +18,7 @@ from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.replay import replay
 from tests.integration.log.world import World, until, world_at
+from tests.nats_server import Streams
 from tests.servers import DATABASES
 
 
@@ -167,6 +169,17 @@ def test_the_other_drivers_will_do(world: World, mysqldb: object) -> None:
     relay_for(url, world.broker).run(until_empty=True)
 
     assert world.arrived == [1, 2]
+
+
+def test_nats_gets_them_in_order(world: World, nats_url: str) -> None:
+    """Kafka has them in tests/integration/cdc, RabbitMQ in the lab and the soak."""
+    with closing(Streams(nats_url)) as streams:
+        world.add(50, to=(name := streams.make()))
+
+        relay_for(world.url, nats_url).run(until_empty=True)
+
+        assert [int(one.body) for one in streams.messages(name)] == [*range(1, 51)]
+    assert (world.states(), world.count("outbox_receipt")) == ({"SENT": 50}, 0)
 
 
 def test_without_a_table_only_what_fails_becomes_a_row(postgres_url: str) -> None:
