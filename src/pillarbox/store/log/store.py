@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
@@ -53,7 +54,7 @@ class LogStore(DatabaseStore):
         self._claimed: dict[int, Partition] = {}  # since the last reader, while the log is the source
         self._log: LogReader | None = None
         self._progress: dict[int, Progress] = {}  # of batches that were settled in memory
-        self._after_crash = False
+        self._after_crash = self._stands_aside = False
         self._last_message = LastMessage()
 
     # ports.Log ------------------------------------------------------------------------------------------------------
@@ -82,7 +83,8 @@ class LogStore(DatabaseStore):
         mine = [one.owner == self.relay_id for one in found.partitions]
         if not any(mine):
             self._resign()
-            self._by_log = self._database.read(self._is_by_log)
+            if self._look_at_mode():
+                return self.members()
         if not self._by_log:
             return found
         leads = mine[0] or all(one.free or is_mine for one, is_mine in zip(found.partitions, mine, strict=True))
@@ -166,6 +168,20 @@ class LogStore(DatabaseStore):
         taken = super()._claim(connection, wanted)
         self._by_log = self._is_by_log(connection)
         return taken
+
+    def _look_at_mode(self) -> bool:
+        """A relay that refuses the source is to have no share: nobody would send it. True: it is a member again."""
+        try:
+            self._by_log = self._database.read(self._is_by_log)
+        except WrongSource:
+            self._stands_aside = True
+            self._database.write(partial(self._registration.want_share, wanted=False))
+            raise
+        if not self._stands_aside:
+            return False
+        self._database.write(partial(self._registration.want_share, wanted=True))
+        self._stands_aside = False
+        return True
 
     def _is_by_log(self, connection: Connection) -> bool:
         mode = mode_of(connection)

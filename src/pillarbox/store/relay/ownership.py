@@ -37,6 +37,7 @@ class Registration:
         """Register in the open transaction, and forget those that ended long ago."""
         add_missing_partitions(connection)
         self.renew(connection, seconds)
+        self.want_share(connection, wanted=True)
         # Looked for first: a DELETE that searches would wait for the rows of relays that are frozen while they renew.
         old = f"SELECT relay_id FROM outbox_relay WHERE seen_until < {after(connection, str(-FORGOTTEN_AFTER))}"
         if forgotten := [{"relay": relay_id} for relay_id in connection.scalars(text(old))]:
@@ -59,6 +60,11 @@ class Registration:
         """The same in one statement that needs no transaction; False when there is no row."""
         sql = f"UPDATE outbox_relay SET seen_until = {after(connection, f'{seconds:f}')} WHERE relay_id = :relay"
         return connection.execute(text(sql), {"relay": self.relay_id}).rowcount == 1
+
+    def want_share(self, connection: Connection, *, wanted: bool) -> None:
+        """Others leave partitions only to a relay that wants some."""
+        sql = "UPDATE outbox_relay SET lease = :kind WHERE relay_id = :relay AND lease <> :kind"
+        connection.execute(text(sql), {"relay": self.relay_id, "kind": "partition" if wanted else "none"})
 
     def leave(self, connection: Connection) -> None:
         """Delete the row."""

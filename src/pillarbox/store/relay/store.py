@@ -283,13 +283,15 @@ class DatabaseStore:
         if not lost:
             return
         owners = database.read(lambda connection: ownership.owners(connection, [one.partition_no for one in lost]))
-        for lease in lost:
-            owner, token = owners.get(lease.partition_no, ("", 0))
+        if free := sorted(one.partition_no for one in lost if not owners.get(one.partition_no, ("", 0))[0]):
+            log.warning("partitions %s are nobody's, as after `pillarbox init`", ", ".join(map(str, free)))
+        for lease in (one for one in lost if one.partition_no not in free):
+            owner, token = owners[lease.partition_no]
             log.warning(
                 "partition %d was lost: it was ours under token %d and is %s's under token %d; %s",
                 lease.partition_no,
                 lease.token,
-                owner or "nobody",
+                owner,
                 token,
                 therefore,
             )

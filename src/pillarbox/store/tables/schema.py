@@ -199,7 +199,7 @@ outbox_relay = Table(
     outbox_metadata,
     Column("relay_id", _bytewise(_ascii(64)), primary_key=True),
     Column("seen_until", _moment, nullable=False),
-    Column("lease", _ascii(9), nullable=False),  # partition; relays of the second schema read it
+    Column("lease", _ascii(9), nullable=False),  # partition, or none for a relay that wants no share
     Column("version", _ascii(32), nullable=False),
     Column("host", _text(255), nullable=False),
     Column("started_at", _moment, nullable=False),
