@@ -129,3 +129,27 @@ def test_back_with_a_table_its_promises_hold_again_once_the_last_message_is_sent
         assert world.arrived == [1, 2]
 
         assert "was dropped" in drop_slot_over(world.engine, 0)
+
+
+def test_back_with_a_table_after_a_lost_slot_no_message_is_waited_for(postgres_url: str) -> None:
+    with world_at(postgres_url, log=False) as world:
+        use_log(world.engine, table=False)
+        world.sql(f"SELECT pg_drop_replication_slot('{world.slot}')")
+        use_log(world.engine)
+        world.add()
+
+        use_polling(world.engine, deadline=5)
+
+        assert world.drain() == [1]
+
+
+def test_a_relay_that_refuses_the_source_leaves_all_partitions_to_the_others_until_it_is_back(world: World) -> None:
+    only_log, only_polling = world.relay(source="log"), world.relay(source="polling", lease=3, broker_deadline=1)
+    with only_log.started(), only_polling.started():
+        until(lambda: only_log.stats.partitions == 16 and "PB-103" in str(only_polling.health().details))
+
+        use_polling(world.engine)
+
+        for key in "abcdefghijklmnop":
+            world.add(1, key)
+        until(lambda: only_polling.stats.sent == 16 and only_polling.stats.partitions == 16)

@@ -203,3 +203,16 @@ def test_without_a_table_a_lost_connection_is_no_failover(world: World) -> None:
         until(lambda: 4 in world.arrived)
         assert not findings(world).keys() & {"went-back", "crash-loop"}
     world.check_all_arrived_in_order()
+
+
+def test_without_a_table_a_database_that_cannot_store_every_text_is_refused(postgres: OwnPostgres) -> None:
+    admin = World(postgres.url)
+    admin.sql("CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'")
+    try:
+        with world_at(str(make_url(postgres.url).set(database="latin")), log=False) as world:
+            with pytest.raises(LogUnfit, match="LATIN1"):
+                use_log(world.engine, table=False)
+            assert world.count("outbox_log") == 0
+    finally:
+        admin.sql("DROP DATABASE latin WITH (FORCE)")
+        admin.app.dispose()

@@ -34,6 +34,7 @@ T = TypeVar("T")
 _PAGE: Final = 10_000
 _PAUSE: Final = 1.0  # seconds for those who queued behind a lock that was waited for in vain
 _MESSAGES_LOST: Final = "Events without a row that were not sent by then cannot be brought back."
+_HOW: Final = {modes.LOG: "Events are rows of outbox_event.", modes.MESSAGE: "Events are in the log and in no table."}
 
 
 def use_log(engine: Engine, *, table: bool = True, deadline: float = 60.0) -> list[str]:
@@ -85,23 +86,31 @@ class _Switch:
 
     def to_log(self, mode: str) -> list[str]:
         self._read(self._source.check)
+        if mode == modes.MESSAGE:
+            self._read(_check_encoding)
         before, stored = self._write(self._claim)
         if before == modes.CDC:
             raise WrongSource("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
+        said = [_HOW[mode]] if modes.MESSAGE in (before, mode) else []
         if before not in modes.BY_LOG:
             position = self._first_position(stored)
             self._step(lambda c: _begin(c, mode, Mark(position, state.highest_id(c))))
-            return ["Relays read the log from now on; running applications follow within a minute."]
+            return ["Relays read the log from now on; running applications follow within a minute.", *said]
         if not (lost := self._read(retained).lost):
             if before != mode:
                 self._step(lambda connection: _set_mode(connection, mode))
-            return [*self._end_messages(mode, stored), "Relays read the log."]
+            return [*self._end_messages(mode, stored), "Relays read the log.", *said]
+        if ends_messages := stored.messages and mode == modes.LOG:  # so that none is behind the new position
+            self._step(lambda connection: _set_mode(connection, mode))
+            self._await_permissions()
         self._step(_halt)
         position = self._new_position(stored)
         queued, highest = self._close_gap()
         self._step(lambda connection: _begin(connection, mode, Mark(position, highest)))
+        if ends_messages:
+            self._step(_without_messages)
         done = f"Queued {queued:,} unsent events from the table; relays read the log again."
-        return [lost, done, *([_MESSAGES_LOST] if stored.messages else [])]
+        return [lost, done, *([_MESSAGES_LOST] if stored.messages else []), *said]
 
     def to_polling(self) -> list[str]:
         before, stored = self._write(self._claim)
@@ -246,6 +255,12 @@ class _Switch:
         ids = waiting(connection, self._dialect, first, last, partitions)
         state.queue_rows(connection, ids, partitions)
         return len(ids), last
+
+
+def _check_encoding(connection: Connection) -> None:
+    """A message takes any text; one that has to become a row and cannot would stop the stream."""
+    if (encoding := fetch(connection, "SHOW server_encoding")[0][0]) != "UTF8":
+        raise LogUnfit(f"--no-table takes a database in UTF8, this one is in {encoding}.", fix="Leave --no-table out.")
 
 
 def _first_id(connection: Connection) -> int:
