@@ -70,7 +70,7 @@ class Connect:
     def call(self, method: str, path: str, body: object = None) -> Any:
         """The answer's JSON; None if there is nothing at ``path`` to get. Waits for a rebalance to end."""
         deadline = time.monotonic() + DEADLINE
-        while (answer := self._request(method, path, body))[0] == HTTPStatus.CONFLICT and time.monotonic() < deadline:
+        while _is_rebalancing(*(answer := self._request(method, path, body))) and time.monotonic() < deadline:
             time.sleep(_PAUSE)
         code, text = answer
         if code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
@@ -99,6 +99,11 @@ class Connect:
                 return refusal.code, refusal.read()
         except (OSError, HTTPException) as error:
             raise ConnectUnavailable(f"{self.shown} does not answer: {getattr(error, 'reason', error)}.") from error
+
+
+def _is_rebalancing(code: int, text: bytes) -> bool:
+    """Any connector that comes or goes causes one. For some requests Connect reports it as an internal error."""
+    return code == HTTPStatus.CONFLICT or (code == HTTPStatus.INTERNAL_SERVER_ERROR and b"a rebalance is" in text)
 
 
 @dataclass(frozen=True, slots=True)
