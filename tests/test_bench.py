@@ -164,11 +164,12 @@ QUICK = {
     "publish": "--messages 300 --batch 100 --rounds 1",
     "steady": "--broker null --minutes 0.05 --rate 50",
 }
+SLOW = dict.fromkeys(("relays", "latency"), pytest.mark.long)
 
 
 class TestEachCommand:
     @pytest.mark.usefixtures("postgres_url", "kafka_url", "rabbitmq_url")
-    @pytest.mark.parametrize("command", QUICK)
+    @pytest.mark.parametrize("command", [pytest.param(one, marks=SLOW.get(one, ())) for one in QUICK])
     def test_it_runs_and_says_on_what_machine(self, command: str, capsys: pytest.CaptureFixture[str]) -> None:
         assert main([command, *QUICK[command].split(), "--json"]) == 0
 
