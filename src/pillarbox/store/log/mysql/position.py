@@ -47,15 +47,22 @@ def is_mariadb(connection: Connection) -> bool:
     return bool(getattr(connection.dialect, "is_mariadb", False))
 
 
+def binlog_status(connection: Connection) -> tuple[str, int, str, str]:
+    """Return the current file, its size, binlog-do-db and binlog-ignore-db. All are empty if the binary log is off."""
+    renamed = not is_mariadb(connection) and (connection.dialect.server_version_info or ()) >= (8, 2)
+    rows = fetch(connection, "SHOW BINARY LOG STATUS" if renamed else "SHOW MASTER STATUS")
+    file, size, included, ignored, *_ = rows[0] if rows else ("", 0, "", "")
+    return file, size, included or "", ignored or ""
+
+
 def current(connection: Connection) -> Position:
     """The end of the log. GTIDs are asked for first: so none of them is behind the offset."""
     if is_mariadb(connection):
-        facts, status = "@@server_id, @@gtid_binlog_pos", "MASTER"
+        facts = "@@server_id, @@gtid_binlog_pos"
     else:
         facts = "@@server_uuid, IF(@@gtid_mode = 'ON', @@global.gtid_executed, '')"
-        status = "BINARY LOG" if (connection.dialect.server_version_info or ()) >= (8, 2) else "MASTER"
     ((server, gtids),) = fetch(connection, f"SELECT {facts}")
-    file, offset, *_ = (fetch(connection, f"SHOW {status} STATUS") or [("", 0)])[0]
+    file, offset, *_ = binlog_status(connection)
     return Position(str(server), file, 0, offset, gtids.replace("\n", ""))
 
 

@@ -17,6 +17,7 @@ from ...connections.transactions import Transactions
 from ...tables.naming import naming_of
 from ..source import COLUMNS, Logged, Retained
 from .binlog import Decoder
+from .filters import check_database_is_logged
 from .login import by_pymysql
 from .position import Position, as_number, current, is_mariadb
 from .stream import MysqlStream
@@ -41,7 +42,7 @@ class MysqlSource:
             raise LogUnfit.lacking(needs)
         _places(connection)
         with _rights(connection):
-            current(connection)
+            check_database_is_logged(connection)
 
     def slot_name(self, connection: Connection) -> str:
         """None."""
