@@ -95,9 +95,7 @@ class Capture:
             self.connector.delete()
             said.append(f"Removed the connector {self.name}.")
         self._drop_slot()
-        return said + (
-            [] if self._tables.read(state.mode_of) in (modes.LOG, modes.MESSAGE) else use_polling(self._engine)
-        )
+        return said + ([] if self._tables.read(state.mode_of) == modes.LOG else use_polling(self._engine))
 
     def _await_offset(self, end: int, seconds: float) -> None:
         """Connect stores an offset only behind Kafka's acknowledgements. One beyond the log is another server's."""

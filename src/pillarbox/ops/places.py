@@ -87,4 +87,3 @@ def not_browsable(broker: Broker | None) -> Gap:
 
 
 NO_INBOX = Gap("inbox", "no consumer is known; give their databases (--inbox URL)")
-NO_TABLE = "it keeps only events that had to wait (--no-table); of the others it knows nothing"

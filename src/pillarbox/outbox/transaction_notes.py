@@ -107,8 +107,7 @@ class Ledger:
         found: list[str] = []
         for naming in dict.fromkeys(self.namings):
             own = [one for one, its in zip(self.events, self.namings, strict=True) if its is naming]
-            there = standing(OverCore(connection, naming), own)  # raises in a transaction that PostgreSQL has given up
-            found += own if self.mode_of(naming) == modes.MESSAGE else there
+            found += standing(OverCore(connection, naming), own)  # raises in an aborted PostgreSQL transaction
         return found
 
     def _what_stands(self) -> str:

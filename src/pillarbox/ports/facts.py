@@ -168,14 +168,13 @@ class LogFacts(NamedTuple):
     """The database's log as a source. ``age``: seconds since ``position`` was stored; ``lost``: why it is of no use.
 
     ``behind``: bytes that the server has to keep; ``room``: how many more it will, ``expires``: for how many seconds.
-    ``failover``: why one may lose the position. ``messages``: some events may be in no table.
+    ``failover``: why one may lose the position.
     ``withheld``: why the server hands out nothing new.
     """
 
     slot: str
     position: str
     age: float
-    messages: bool = False
     lost: str = ""
     behind: int = 0
     room: int | None = None

@@ -10,8 +10,7 @@ from pillarbox.ops.find import Query, find
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.trace import trace
 from pillarbox.places import open_places
-from pillarbox.store.log.switching import use_log
-from tests.integration.log.world import World, world_at
+from tests.integration.log.world import World
 
 
 def test_what_waits_in_the_log_is_no_orphan_and_a_loss_within_a_range_is_sent_again(
@@ -35,16 +34,3 @@ def test_what_waits_in_the_log_is_no_orphan_and_a_loss_within_a_range_is_sent_ag
         assert world.states() == {"SENT": 4, "RETRY": 1}
         relay_for(world.url, broker).run(until_empty=True)
         assert reconcile(places, Scope()).found == {"lost": 2}
-
-
-def test_without_a_table_nothing_is_called_a_ghost(postgres_url: str, tmp_path: Path) -> None:
-    broker = f"embedded:///{tmp_path / 'log.db'}"
-    with world_at(postgres_url, log=False) as world:
-        use_log(world.engine, table=False)
-        world.add(2)
-        relay_for(world.url, broker).run(until_empty=True)
-    with open_places({"outbox": Config(database=postgres_url, broker=broker)}, deadline=60) as places:
-        report = reconcile(places, Scope(topics=("orders",)))
-        assert trace(places, "0" * 32).verdict.name == "unknown"
-    assert (report.read, report.found) == ({"broker": 2}, {})
-    assert any("--no-table" in gap.reason for gap in report.gaps)

@@ -24,16 +24,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 def with_drivers(postgres: list[str], mysql: list[str]) -> pytest.MarkDecorator:
-    cases = [("postgres", one, table) for one in postgres for table in (True, False)]
-    cases += [("mysql", one, True) for one in mysql]
-    return pytest.mark.parametrize(("database_name", "driver", "table"), cases, indirect=["database_name"])
+    cases = [("postgres", one) for one in postgres] + [("mysql", one) for one in mysql]
+    return pytest.mark.parametrize(("database_name", "driver"), cases, indirect=["database_name"])
 
 
 @with_drivers(["psycopg", "psycopg2"], ["pymysql", "mysqldb"])
-def test_django_adds_and_relays(database_url: str, driver: str, table: bool, tmp_path: Path, mysqldb: object) -> None:
+def test_django_adds_and_relays(database_url: str, driver: str, tmp_path: Path, mysqldb: object) -> None:
     project = Project(tmp_path, database_url, driver, RELAY={"source": "log"})
     project.migrate()
-    init = ["pillarbox", "init", "--source", "log", *["--no-table"] * (not table)]
+    init = ["pillarbox", "init", "--source", "log"]
     if driver == "psycopg2":
         assert "pip install" in project.manage(*init, status=3)
         project.driver = "psycopg"
@@ -41,7 +40,7 @@ def test_django_adds_and_relays(database_url: str, driver: str, table: bool, tmp
     project.driver = driver
     project.killed_at("outbox.before-commit:3", *PLACE_THREE)
     project.killed_at("outbox.after-commit:3", *PLACE_THREE)
-    assert (count(database_url, "outbox_event"), count(database_url, "outbox_ready")) == (5 * table, 0)
+    assert (count(database_url, "outbox_event"), count(database_url, "outbox_ready")) == (5, 0)
 
     project.driver = driver.removesuffix("2")
     project.manage("pillarbox", "relay", "--until-empty")
@@ -52,7 +51,7 @@ def test_django_adds_and_relays(database_url: str, driver: str, table: bool, tmp
 
 
 @with_drivers(["asyncpg", "psycopg_async"], ["aiomysql", "asyncmy"])
-def test_an_async_engine_adds_and_relays(world: World, driver: str, table: bool) -> None:
+def test_an_async_engine_adds_and_relays(world: World, driver: str) -> None:
     url = make_url(world.url)
     engine = create_async_engine(url.set(drivername=f"{url.get_backend_name()}+{driver}"))
     events = [Event(b"%d" % n, type="t", content_type="text/plain", key="k") for n in range(1, 7)]
@@ -65,7 +64,7 @@ def test_an_async_engine_adds_and_relays(world: World, driver: str, table: bool)
                     await outbox.add_all(session, part, "orders")
         await engine.dispose()
 
-    use_log(world.engine, table=table)
+    use_log(world.engine)
     asyncio.run(add())
     relay_for(engine, world.broker).run(until_empty=True)
 

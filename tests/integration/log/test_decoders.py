@@ -1,7 +1,6 @@
 """The decoders against what real servers write: any event comes out as it went in, and no wrong length gives one."""
 
 import copy
-import json
 import struct
 import uuid
 import zlib
@@ -19,7 +18,6 @@ from pillarbox.event.message import Message
 from pillarbox.store.insert.insert import Row, insert, row_of
 from pillarbox.store.log import state
 from pillarbox.store.log.mysql.stream import Packets
-from pillarbox.store.log.postgres.pgoutput import NoEvent
 from pillarbox.store.log.source import Logged
 from pillarbox.store.log.sources import source_of
 from tests.integration.log.world import World
@@ -52,7 +50,7 @@ class Tap:
         self._world = world
         with world.engine.connect() as connection:
             stored = state.load(connection)
-            self.stream: Any = source_of(world.engine).open(connection, stored.slot, stored.read_to, messages=True)
+            self.stream: Any = source_of(world.engine).open(connection, stored.slot, stored.read_to)
         self.decode = self.stream._decoder.decode
         self.stream._decoder.decode = self._noting
         self.last = b""
@@ -68,9 +66,9 @@ class Tap:
     def again(self, data: bytes) -> Any:
         return type(self._then).decode(copy.copy(self._then), data)
 
-    def through(self, rows: list[Row], mode: str) -> list[Logged]:
+    def through(self, rows: list[Row]) -> list[Logged]:
         with self._world.engine.begin() as connection:
-            insert(connection, rows, mode)
+            insert(connection, rows, "log")
         found: list[Logged] = []
         while len(found) < len(rows):
             found += self.stream.take(0.1).events
@@ -82,14 +80,10 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
     tap, is_postgres = Tap(world), database_name == "postgres"
 
     @settings(fuzzed, max_examples=25)
-    @given(events, st.sampled_from(["log", "message"] if is_postgres else ["log"]))
-    def round_trip(drawn: Any, mode: str) -> None:
+    @given(events)
+    def round_trip(drawn: Any) -> None:
         rows = [row_of(Message(str(uuid.uuid4()), *values), more) for values, more in drawn]
-        if mode == "message":  # whose headers are looked into
-            own = [one.message.headers and json.dumps({"h": one.message.headers}) for one in rows]
-            each = zip(rows, own, strict=True)
-            rows = [one._replace(message=one.message._replace(headers=its or None)) for one, its in each]
-        found = [(one.message, one.more_destinations, one.key_hash) for one in tap.through(rows, mode)]
+        found = [(one.message, one.more_destinations, one.key_hash) for one in tap.through(rows)]
         assert found == [(one.message, one.more_destinations, one.key_hash) for one in rows]
 
     def sealed(data: bytes) -> bytes:
@@ -115,7 +109,7 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
             "TO",
             None,
         )
-        tap.through([row_of(message)], "log")
+        tap.through([row_of(message)])
     whole = tap.last if is_postgres else tap.last[:-4]
     assert tap.again(sealed(whole))
     lengths = [whole.index(value, 40) - back for value in (b"TYPE", b"KEY", b"BODY") for back in (1, 2)]
@@ -131,11 +125,11 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
         before, data = tap.kinds[kind]
         decoder, data = copy.copy(before), data if is_postgres else data[:-4]
         at %= len(data)
-        with suppress(LogLost, NoEvent):
+        with suppress(LogLost):
             for one in (data[:at] + put + data[at + cut :], whole):
                 type(decoder).decode(decoder, sealed(one))
 
-    assert len(tap.kinds) >= 5
+    assert len(tap.kinds) >= (4 if is_postgres else 5)
     no_other_error()
 
 

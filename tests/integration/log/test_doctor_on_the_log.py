@@ -3,7 +3,6 @@
 import pytest
 from sqlalchemy import NullPool, create_engine
 
-from pillarbox.store.log.switching import use_log
 from tests.integration.doctor.patient import Patient
 from tests.integration.log.world import World, until
 
@@ -26,18 +25,4 @@ def test_it_knows_of_the_reader_its_backlog_and_its_ranges(world: World) -> None
             patient.has(check, "pass", within=30)
     patient.execute("UPDATE outbox_range SET sent_at = '2020-01-01 00:00:00'")
     patient.has("pruning", "warn")
-    patient.engine.dispose()
-
-
-@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_without_a_table_a_relay_needs_the_right_to_insert_events(world: World) -> None:
-    patient = Patient(world.url)
-    with patient.user() as (name, _):
-        patient.cure(patient.has("least-rights", "fail", roles={"relay": name}))
-        use_log(world.engine, table=False)
-
-        patient.cure(patient.has("least-rights", "fail", roles={"relay": name}))
-
-        patient.has("least-rights", "pass", roles={"relay": name})
-        assert world.sql(f"SELECT has_table_privilege('{name}', 'outbox_event', 'INSERT')") == [(True,)]
     patient.engine.dispose()

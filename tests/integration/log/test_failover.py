@@ -213,25 +213,3 @@ def test_a_relay_that_was_ahead_of_the_standby_without_an_event_skips_nothing(pa
         until(lambda: new.states() == {"SENT": 7})
         until(lambda: not findings(new))
     new.check_all_arrived_in_order()
-
-
-def test_without_a_table_what_the_standby_lacks_is_a_finding_and_hides_no_event_with_its_id(pair: Pair) -> None:
-    old = pair.old
-    use_log(old.engine, table=False)
-    with old.relay(lease=20, broker_deadline=2).started() as relay:
-        old.add(3)
-        until(lambda: old.sql("SELECT seen_id FROM outbox_log") == [(3,)])
-        pair.await_standby()
-        pair.standby.kill()
-        old.broker.down = True
-        old.add(100)
-        until(lambda: len(relay._store._log.buffer) == 100)
-        pair.primary.kill()
-        pair.standby.start()
-        new = pair.promote()
-        new.add(200)
-
-        until(lambda: "went-back" in findings(new))
-        old.broker.down = False
-        until(lambda: 303 in new.arrived)
-    assert [*dict.fromkeys(new.arrived)] == [1, 2, 3, *range(104, 304)]

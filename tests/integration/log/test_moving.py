@@ -10,7 +10,6 @@ from sqlalchemy import event
 from pillarbox import faultpoints
 from pillarbox.errors import InitBusy
 from pillarbox.ops.status import Monitor
-from pillarbox.store.log.facts import drop_slot_over
 from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.migrations.install import downgrade
 from pillarbox.store.tables import modes
@@ -116,31 +115,6 @@ def test_status_counts_what_waits_in_the_log_and_calls_only_orphans_orphans(worl
     assert [(one.name, one.waiting) for one in status.facts.backlog.destinations] == [("audit", 2)]
     world.sql("UPDATE outbox_event SET log_lane = NULL WHERE id = 5")
     assert Monitor(world.engine).status().facts.orphans[:3] == (1, 5, 5)
-
-
-def test_back_with_a_table_its_promises_hold_again_once_the_last_message_is_sent(postgres_url: str) -> None:
-    with world_at(postgres_url, log=False) as world:
-        use_log(world.engine, table=False)
-        world.add(2)
-        with pytest.raises(InitBusy, match="without a row"):
-            use_log(world.engine, deadline=0.1)
-        with world.relay().started():
-            use_log(world.engine)
-        assert world.arrived == [1, 2]
-
-        assert "was dropped" in drop_slot_over(world.engine, 0)
-
-
-def test_back_with_a_table_after_a_lost_slot_no_message_is_waited_for(postgres_url: str) -> None:
-    with world_at(postgres_url, log=False) as world:
-        use_log(world.engine, table=False)
-        world.sql(f"SELECT pg_drop_replication_slot('{world.slot}')")
-        use_log(world.engine)
-        world.add()
-
-        use_polling(world.engine, deadline=5)
-
-        assert world.drain() == [1]
 
 
 def test_a_relay_that_refuses_the_source_leaves_all_partitions_to_the_others_until_it_is_back(world: World) -> None:

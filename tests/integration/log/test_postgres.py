@@ -186,33 +186,3 @@ def test_wal_level_replica_is_refused_with_its_statement() -> None:
         with pytest.raises(LogUnfit, match="ALTER SYSTEM SET wal_level = logical"):
             use_log(world.engine)
         assert world.count("outbox_log") == 0
-
-
-def test_without_a_table_a_lost_connection_is_no_failover(world: World) -> None:
-    use_log(world.engine, table=False)
-    world.broker.down = True
-    with world.relay().started() as relay:
-        world.add(3)
-        until(lambda: relay._store._log and len(relay._store._log.buffer) == 3)
-        first = relay._store._log
-        world.sql("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots")
-        until(lambda: relay._store._log not in (first, None) and relay._store._log._passed)
-        world.broker.down = False
-        world.add()
-
-        until(lambda: 4 in world.arrived)
-        assert not findings(world).keys() & {"went-back", "crash-loop"}
-    world.check_all_arrived_in_order()
-
-
-def test_without_a_table_a_database_that_cannot_store_every_text_is_refused(postgres: OwnPostgres) -> None:
-    admin = World(postgres.url)
-    admin.sql("CREATE DATABASE latin TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'")
-    try:
-        with world_at(str(make_url(postgres.url).set(database="latin")), log=False) as world:
-            with pytest.raises(LogUnfit, match="LATIN1"):
-                use_log(world.engine, table=False)
-            assert world.count("outbox_log") == 0
-    finally:
-        admin.sql("DROP DATABASE latin WITH (FORCE)")
-        admin.app.dispose()

@@ -12,7 +12,6 @@ from pillarbox.ops.prune_preview import preview
 from pillarbox.policy.retention import Keep
 from pillarbox.ports import Rejected
 from pillarbox.store.connections.transactions import Transactions
-from pillarbox.store.insert.alone import PREFIX
 from pillarbox.store.log import buffer, feed
 from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.operator.dead import DeadFilter
@@ -180,26 +179,3 @@ def test_nats_gets_them_in_order(world: World, nats_url: str) -> None:
 
         assert [int(one.body) for one in streams.messages(name)] == [*range(1, 51)]
     assert (world.states(), world.count("outbox_receipt")) == ({"SENT": 50}, 0)
-
-
-def test_without_a_table_only_what_fails_becomes_a_row(postgres_url: str) -> None:
-    with world_at(postgres_url, log=False) as world:
-        use_log(world.engine, table=False)
-        world.sql(f"SELECT pg_logical_emit_message(true, {PREFIX}, 'no event')", "TRUNCATE outbox_event")
-        with world.app.begin() as connection:
-            world.add(2, on=connection)
-            savepoint = connection.begin_nested()
-            world.add(on=connection)
-            savepoint.rollback()
-        assert (world.drain(), world.count("outbox_event")) == ([1, 2], 0)
-        world.add(2)
-        refuse(world, 4)
-        world.drain()
-        assert world.states() == {"DEAD": 1, "HELD": 1}
-
-        replay_all(world)
-        world.add()
-        with world.relay().started():
-            use_polling(world.engine)
-
-        assert [*dict.fromkeys(world.drain())] == [1, 2, 4, 5, 6]

@@ -52,9 +52,6 @@ def init(
     source: Annotated[
         Source | None, option("--source", "Switch the outbox to this source; log again closes a gap in the log.")
     ] = None,
-    no_table: Annotated[
-        bool, option("--no-table", "With --source log, PostgreSQL: events are logical messages, not rows.")
-    ] = False,
 ) -> Result:
     """Create the tables or migrate them to this release; running it again changes nothing."""
     from ...masking import mask_whole_url
@@ -71,8 +68,6 @@ def init(
         raise typer.BadParameter("not with --sql", param_hint="--downgrade")
     if source is not None and (sql or downgrade or part is Part.INBOX):
         raise typer.BadParameter("not with --sql, --downgrade or --part inbox", param_hint="--source")
-    if no_table and source is not Source.LOG:
-        raise typer.BadParameter("only together with --source log", param_hint="--no-table")
     parts = PARTS if part is Part.ALL else tuple(one for one in PARTS if one == part.value)
     one_part = parts[0]  # which revisions are meant: the outbox's, unless it is the inbox alone
     found = given.settings()
@@ -88,5 +83,5 @@ def init(
     if source is not None:
         # Writers may queue behind a lock that it waits for; a new slot waits for every open transaction.
         with open_engine(found, timeouts=Timeouts(statement=120, lock=1)) as engine:
-            done += use_log(engine, table=not no_table) if source is Source.LOG else use_polling(engine)
+            done += use_log(engine) if source is Source.LOG else use_polling(engine)
     return Result({"database": mask_whole_url(database_url(found)), "done": done}, lambda: "\n".join(done))

@@ -42,11 +42,8 @@ def _on_tables(database: Database, user: str, roles: list[str], tables: list[str
         yield hidden(f"{who} has roles or partial revokes, which are not followed", f"SHOW GRANTS FOR {found.account};")
         return
     give, take = [], []
-    makes_rows = "relay" in roles and database.read(rows.has_messages)
     for table, has in sorted(found.tables.items()):
         needs = {right for role in roles for right in grants.NEEDS[role].get(table, ())}
-        if makes_rows and table == "outbox_event":
-            needs.add("INSERT")
         if missing := needs - has:
             give.append(f"GRANT {', '.join(sorted(missing))} ON {database.table(table)} TO {found.account};")
         if excess := has - needs - grants.READ:

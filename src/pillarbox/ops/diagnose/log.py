@@ -20,13 +20,12 @@ def lost(facts: Facts) -> Iterator[Finding]:
     """Nothing is sent until a person has had the gap closed."""
     if facts.log is None or not facts.log.lost:
         return
-    safe = "Unsent events that were in no table are gone." if facts.log.messages else "Every event is in the table."
     yield Finding(
         "log-lost",
         "critical",
         "The log cannot be read on from its position",
-        f"{safe} Queue what is unsent, and take a new position:",
-        ["pillarbox init --source log" + " --no-table" * (facts.mode == "message")],
+        "Every event is in the table. Queue what is unsent, and take a new position:",
+        ["pillarbox init --source log"],
         [facts.log.lost],
         facts.now - timedelta(seconds=facts.log.age),
         facts.count("READY"),
@@ -109,7 +108,7 @@ def failover(facts: Facts) -> Iterator[Finding]:
     if facts.log is not None and facts.log.failover:
         yield Finding(
             "log-failover",
-            "warning" if facts.log.messages else "notice",
+            "notice",
             "The position in the log may not survive a failover",
             "Change that, or make `pillarbox init --source log` a step of each failover.",
             ["pillarbox runbook log-failover"],

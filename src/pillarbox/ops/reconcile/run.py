@@ -16,11 +16,10 @@ from ...errors import BadFile, ConfigError
 from ...store.connections import clock
 from ...store.connections.engines import check_schema
 from ...store.operator import events
-from ...store.operator.deliveries import keeps_events
 from ...store.operator.ledger import Ledger, Sighting, open_ledger
 from ..discrepancies import Discrepancy, Kind
 from ..find import moment_of
-from ..places import NO_TABLE, Gap, Places, asking
+from ..places import Gap, Places, asking
 from .collect import Collector, Scope
 from .judge import Excuse, Judged, Known, judge, judge_stranger
 from .survey import Survey
@@ -135,9 +134,6 @@ def _strangers(strangers: Sequence[Sequence[Sighting]], known: Known, places: Pl
     if left and not any(gap.place == place for gap in gaps):
         with asking(place, gaps):
             for outbox in places.outboxes:
-                if left and not outbox.tables.read(keeps_events):
-                    gaps.append(Gap(place, f"{outbox.name}: {NO_TABLE}"))
-                    return
                 for one in outbox.tables.read(partial(events.named, event_ids=[*left])) if left else ():
                     left.pop(one.event_id, None)
             for seen in left.values():

@@ -14,9 +14,9 @@ from ...event.destination import Destination
 from ...ports.browsing import Browser
 from ...store.connections import clock
 from ...store.operator import events, marks
-from ...store.operator.deliveries import keeps_events, oldest_sent
+from ...store.operator.deliveries import oldest_sent
 from ...store.operator.ledger import Ledger
-from ..places import NO_INBOX, NO_TABLE, Gap, InboxPlace, Places, asking, not_browsable
+from ..places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
 from .collect import Collector, Scope
 from .judge import Known, Reader, Topic
 
@@ -49,8 +49,6 @@ class Survey:
         routes = {route for _, _, route, _, _ in self._ledger.matches("business")} if with_business else set()
         if with_business and not routes:
             self.gaps.append(Gap("business", "its query gives no event of this time"))
-        if not self._outbox.tables.read(keeps_events):
-            self.gaps.append(Gap(self._outbox.name, NO_TABLE))
         kept_from = self._outbox.tables.read(self._kept_from)
         return Known(began - self._scope.grace, kept_from, topics, readers, routes, foreign)
 

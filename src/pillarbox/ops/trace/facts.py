@@ -15,11 +15,11 @@ from ...store.connections import clock
 from ...store.connections.engines import check_schema
 from ...store.log.state import mode_of
 from ...store.operator import events, marks, one_event
-from ...store.operator.deliveries import DeliveryState, deliveries_of, keeps_events
+from ...store.operator.deliveries import DeliveryState, deliveries_of
 from ...store.operator.events import EventRow, Query
 from ...store.operator.inspect import ReplayRecord
 from ...store.tables import modes
-from ..places import NO_INBOX, NO_TABLE, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
+from ..places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
 
 NEAR: Final = 20_000
 """Neighbours are looked for among so many rows before the event, and so many behind it."""
@@ -81,8 +81,6 @@ def gather(places: Places, event_id: str) -> Facts:
         broker = place.broker
         with asking(place.name, gaps):
             facts = place.tables.read(partial(_in_outbox, name=place.name, event_id=event_id))
-            if facts.outbox is None and not place.tables.read(keeps_events):
-                gaps.append(Gap(place.name, NO_TABLE))
         if facts.outbox or facts.archived_at:
             break
     if facts.outbox is None:

@@ -11,7 +11,6 @@ from typing import Final, Literal
 from ...store.operator.deliveries import DeliveryState
 from ...store.operator.marks import DEAD, IN_DOUBT
 from ...store.operator.replay import BURIED, REQUEUED
-from ..places import NO_TABLE
 from .facts import AtConsumer, Facts, InOutbox
 
 Mood = Literal["good", "bad", "open", "person"]
@@ -78,9 +77,6 @@ def verdict(facts: Facts) -> Verdict:
 def _without_event(facts: Facts, applied: str) -> Verdict:
     if facts.archived_at:
         return Verdict("archived", f"Pruned and archived{f'; applied by {applied}' if applied else ''}.", fine=True)
-    if any(gap.reason == NO_TABLE for gap in facts.gaps):
-        unknown = Verdict("unknown", "Not known: this outbox keeps no events, and no consumer has a mark.")
-        return Verdict("applied", f"Applied by {applied}.", fine=True) if applied else unknown
     if applied:
         said = f"Applied by {applied}, and not in the outbox: pruned, of another outbox, or lost in a restore."
         return Verdict("not_in_outbox", said, "pillarbox reconcile --since 1h")

@@ -10,17 +10,11 @@ from sqlalchemy import Connection, text
 
 from ...event.destination import Destination
 from ..connections import clock
-from ..tables import modes
 
 SAMPLE: Final = 1_000
 """Rows that one question looks at, at most."""
 
 MOST_CONSUMERS: Final = 20
-
-
-def has_messages(connection: Connection) -> bool:
-    """Whether there may be events without a row. A relay gives one to those that fail."""
-    return mode(connection) in modes.BY_LOG and bool(connection.scalar(text("SELECT messages FROM outbox_log")))
 
 
 def mode(connection: Connection) -> str:

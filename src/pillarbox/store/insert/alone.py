@@ -1,17 +1,13 @@
-"""Events that the log carries away: one row with its key's hash in ``log_lane``, or on PostgreSQL no row at all."""
+"""Events that the log carries away: one row with its key's hash in ``log_lane``."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from typing import Final
 
 from .mysql import insert_events, statements
 from .postgres import EVENT_TYPES
 from .rows import COLUMNS, Executor, Row, deliveries_of, read_ids
-
-PREFIX: Final = "'pillarbox ' || CAST(CAST('outbox_event' AS regclass) AS oid)"
-"""SQL for what tells the logical messages of this outbox from all others in the database."""
 
 _INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_lane, recorded_at)"
 _ONE: Final = (
@@ -23,12 +19,6 @@ _MANY: Final = (
     f" FROM unnest({', '.join(f'CAST(? AS {kind}[])' for kind in (*EVENT_TYPES, 'bigint'))})"
     f" WITH ORDINALITY AS g({COLUMNS}, log_lane, place)"
     " WHERE {} ORDER BY place"
-)
-# The id is drawn all the same: should the event fail, it becomes a row with its place in its key's order.
-_EMIT: Final = (
-    f"SELECT count(pg_logical_emit_message(true, {PREFIX},"
-    " int8send(nextval(pg_get_serial_sequence('outbox_event', 'id'))) || body))"
-    " FROM unnest(CAST(? AS bytea[])) AS body WHERE {}"
 )
 
 
@@ -42,18 +32,6 @@ def write_alone(execute: Executor, dialect_name: str, rows: Sequence[Row], only_
     if len(each) == 1:
         return execute.counted(_ONE.format(only_if), each[0]) > 0
     return execute.counted(_MANY.format(only_if), [list(column) for column in zip(*each, strict=True)]) > 0
-
-
-def emit(execute: Executor, rows: Sequence[Row], only_if: str = "true") -> bool:
-    """The same as logical messages, which count only if the transaction commits."""
-    return bool(execute.returned(_EMIT.format(only_if), [[body_of(row) for row in rows]])[0][0])
-
-
-def body_of(row: Row) -> bytes:
-    """A line of JSON, in which the payload's length stands for the payload, and then the payload."""
-    message = row.message
-    head = [*message[:6], message.occurred_at.isoformat(), *message[7:9], len(message.payload), *message[10:]]
-    return b"%b\n%b" % (json.dumps([*head, row.more_destinations, row.key_hash]).encode(), message.payload)
 
 
 def make_ready(execute: Executor, rows: Sequence[Row]) -> None:

@@ -30,7 +30,7 @@ from ..connections.raw import styled
 from ..tables import modes
 from ..tables.naming import PLAIN, Naming, translated
 from . import scheduled
-from .alone import emit, write_alone
+from .alone import write_alone
 from .mysql import write_mysql
 from .postgres import write_postgresql
 from .rows import Executor, Row, Write, as_text, naive, row_of
@@ -66,10 +66,7 @@ def insert_with(execute: Executor, dialect_name: str, rows: Sequence[Row], mode:
         return []
     if mode not in modes.ALONE or rows[0].later is not None:
         return WRITERS[dialect_name](execute, rows)
-    if mode == modes.MESSAGE:
-        emit(execute, rows)
-    else:
-        write_alone(execute, dialect_name, rows)
+    write_alone(execute, dialect_name, rows)
     return []
 
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from ...errors import NotForDebezium
 from ..tables import modes
-from .alone import emit, make_ready, write_alone
+from .alone import make_ready, write_alone
 from .insert import Executor, Row, insert_with
 
 ASK_EVERY: Final = 60.0
@@ -50,7 +50,7 @@ class Writer:
             insert_with(execute, self._dialect, rows, before)
             return before
         if before in modes.ALONE:
-            self._go_on(execute, rows, before, ask or execute)
+            self._go_on(execute, rows, ask or execute)
             return before
         mode = self._mode(ask or execute)
         if mode not in modes.ALONE or not self._begin(execute, rows, mode):
@@ -58,10 +58,7 @@ class Writer:
             return modes.POLLING
         if self._mode(ask or execute) == mode:
             return mode
-        if mode == modes.MESSAGE:
-            insert_with(execute, self._dialect, rows)
-        else:
-            make_ready(execute, rows)
+        make_ready(execute, rows)
         return modes.POLLING
 
     def _check_for_relay(self, execute: Executor) -> None:
@@ -72,11 +69,9 @@ class Writer:
     def _begin(self, execute: Executor, rows: Sequence[Row], mode: str) -> bool:
         """Write a transaction's first events alone; False if this outbox may be in another mode."""
         is_so = f"({_MODE}) = '{mode}' AND {_AGE} < {modes.TRUSTED_FOR}"
-        return emit(execute, rows, is_so) if mode == modes.MESSAGE else write_alone(execute, self._dialect, rows, is_so)
+        return write_alone(execute, self._dialect, rows, is_so)
 
-    def _go_on(self, execute: Executor, rows: Sequence[Row], mode: str, ask: Executor) -> None:
-        if mode == modes.MESSAGE and emit(execute, rows, f"({_MODE}) = '{mode}'"):
-            return
+    def _go_on(self, execute: Executor, rows: Sequence[Row], ask: Executor) -> None:
         if not write_alone(execute, self._dialect, rows, f"({_MODE}) <> '{modes.POLLING}'"):
             insert_with(execute, self._dialect, rows)
         elif self._dialect != "postgresql" and self._mode(ask) not in modes.ALONE:

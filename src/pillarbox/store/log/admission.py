@@ -39,19 +39,15 @@ class Admission:
 
     def admit(self, connection: Connection, events: Sequence[Logged]) -> list[Logged]:
         """Those to send. When it returns, all of ``events`` are committed for everybody or gone. Raises Deposed."""
-        rows, wanted = events, [one for one in events if one.key_hash is not None]
+        wanted = [one for one in events if one.key_hash is not None]
         ids = {one.id for one in events}
         ascending = sorted(ids)
         old = ascending[: bisect(ascending, self._old_to)]
         unwanted = self._known & ids
         if old and len(left := untouched(connection, self._dialect, old, len(self._fence.leases))) < len(old):
             unwanted |= set(old).difference(left)
-        if messages := [one for one in events if not one.in_table]:
-            self._source.await_commits(connection, messages)
-            rows = [one for one in events if one.in_table]
-            ascending = sorted({one.id for one in rows})
-        if not self._all_there(connection, rows, ascending):
-            unseen = self._missing(connection, rows)
+        if not self._all_there(connection, events, ascending):
+            unseen = self._missing(connection, events)
             self._source.await_commits(connection, unseen)
             gone = {(one.id, one.message.event_id) for one in self._missing(connection, unseen)}
             self._fence.check(connection)

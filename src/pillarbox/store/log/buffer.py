@@ -171,8 +171,7 @@ class Buffer:
             self.mark = piece.mark or self.mark
 
     def _finish(self, sent: Mapping[int, Logged]) -> None:
-        ids = [row for row, one in sent.items() if one.in_table]
-        self._finished += ranges_of(ids, lambda row: sent[row].message.event_id)
+        self._finished += ranges_of(list(sent), lambda row: sent[row].message.event_id)
 
 
 def merged(table: Reading, memory: Reading, limit: int) -> Reading:

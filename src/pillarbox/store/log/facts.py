@@ -20,7 +20,7 @@ def stored(connection: Connection) -> LogFacts | None:
     if found is None:
         return None
     lost = found.lost or ("" if found.read_to else state.UNFINISHED)
-    return LogFacts(found.slot, found.read_to, found.age, bool(found.messages), lost)
+    return LogFacts(found.slot, found.read_to, found.age, lost)
 
 
 def with_server(connection: Connection, found: LogFacts) -> LogFacts:
@@ -31,15 +31,13 @@ def with_server(connection: Connection, found: LogFacts) -> LogFacts:
 def drop_slot_over(engine: Engine, limit: int, *, dry_run: bool = False) -> str:
     """Drop the slot if it keeps more than ``limit`` bytes of WAL; says so, or nothing.
 
-    The events stay in the table. An outbox that has events without a row keeps its slot.
+    The events stay in the table.
     """
     tables = Transactions(engine)
     found = tables.read(stored)
     if found is None or not found.slot or (behind := tables.read(retained).behind) <= limit:
         return ""
     keeps = f"The slot {found.slot} kept {behind / 2**20:,.0f} MiB of WAL"
-    if found.messages:
-        return f"{keeps}, and stays: it may have events that are in no table."
     if dry_run:
         return f"{keeps}, and would be dropped."
     said = f"{keeps}, and was dropped by `prune --drop-slot-over`."

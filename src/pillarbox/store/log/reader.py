@@ -27,10 +27,9 @@ from .admission import Admission
 from .audit import Audit, Auditor
 from .buffer import BYTES, Buffer, Mark
 from .feed import Feed
-from .last_message import LastMessage
 from .source import Logged, Piece
 from .sources import source_of
-from .state import Deposed, Fence
+from .state import Fence
 
 log = logging.getLogger("pillarbox.store")
 
@@ -57,7 +56,6 @@ class LogReader:
         fence: Fence,
         wake: Callable[[], None],
         beside: Callable[[Connection], None],
-        last_message: LastMessage,
         *,
         by_table: bool,
     ) -> None:
@@ -76,8 +74,6 @@ class LogReader:
         self._engine, self._database, self._dialect = engine, database, dialect
         self._wake, self._beside, self._by_table = wake, beside, by_table
         self._stored, self._lost = stored, stored.lost
-        self._last_message, self._has_messages = last_message, False
-        last_message.begin(stored)
         self._source = source_of(engine)
         self._auditor = Auditor(self._source, dialect, self._partitions, stored.first_id, stored.seen_id)
         self._open: tuple[Feed, Admission] | None = None
@@ -153,7 +149,6 @@ class LogReader:
         if self._lost:
             self._database.read(self.fence.check)
             raise LogLost(self._lost)
-        self._distrust_messages()
         self._database.read(self._source.check)
         pool = self._engine.pool
         self.checkpoint()
@@ -163,19 +158,13 @@ class LogReader:
         log.info("reads the log from %s", self._checkpoint.position)
         return self._open
 
-    def _distrust_messages(self) -> None:
-        """This may be another server, which lacks some and has drawn their ids again. No row can tell, so the turn
-        ends with all that is in memory, and the next one reads what this server has."""
-        if self._has_messages:
-            raise Deposed
-
     def _start(self, connection: Connection) -> tuple[Feed, Admission]:
         slot, position = self._stored.slot, self._checkpoint.position
         if lost := self._source.retained(connection, slot, position).lost:
             raise LogLost(lost)
         admission = Admission(connection, self._source, self._dialect, self.fence, self.buffer.known())
         try:
-            stream = self._source.open(connection, slot, position, messages=bool(self._stored.messages))
+            stream = self._source.open(connection, slot, position)
         except PillarboxError:
             raise
         except Exception as error:  # its driver may be another than the engine's
@@ -202,7 +191,7 @@ class LogReader:
                 self.unread.update(range(self._partitions))
             if self._audit is not None and self._audit.expected:
                 self._audit.expected.difference_update([one.id for one in piece.events])
-            self._note_newest(piece.events, events)
+            self._note_newest(events)
             events = self._without_table_bound(events)
             self.seen_id = max(self.seen_id, max([one.id for one in piece.events]))
         self.buffer.add(
@@ -211,11 +200,7 @@ class LogReader:
         if self._audit is not None and piece.offset >= self._audit.end:
             self._end_audit(self._audit)
 
-    def _note_newest(self, read: list[Logged], admitted: list[Logged]) -> None:
-        if self._stored.messages:
-            self._last_message.note(read)
-            self._has_messages = self._has_messages or not all(one.in_table for one in read)
-            admitted = [one for one in admitted if one.in_table]
+    def _note_newest(self, admitted: list[Logged]) -> None:
         if admitted:
             newest = max(admitted, key=itemgetter(0))
             self.newest = Delivery(WorkKey(0, newest.id, 0), 0, 0, 0, newest.message)
@@ -246,9 +231,6 @@ class LogReader:
         if missed := self._database.read(lambda connection: self._auditor.missed(connection, audit)):
             self.unread.update(range(self._partitions))
             self._checkpoint_with(lambda connection: self._auditor.mend(connection, missed, self.fence.owner), ())
-        if self._last_message.is_awaited:
-            self._database.write(lambda connection: self._last_message.report(connection, self.fence.owner))
-            self._last_message.forget()
         self._audit, self._passed, self.seen_id = None, audit, max(self.seen_id, audit.highest)
 
     def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:
@@ -262,7 +244,6 @@ class LogReader:
             if more is not None:
                 more(connection)
             if self._pool is not self._engine.pool:  # after a failover, other events may lie before our position
-                self._distrust_messages()
                 return state.stored_mark(connection)
             state.store_mark(connection, self.buffer.mark)
             return self.buffer.mark

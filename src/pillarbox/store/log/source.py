@@ -23,7 +23,7 @@ PIECE_BYTES: Final = 1 << 20
 class Logged(NamedTuple):
     """An event as the log has it. ``key_hash`` None: its writer gave it work rows, and it is sent by those.
 
-    ``xid``: its transaction, on PostgreSQL. ``in_table`` False: a logical message.
+    ``xid``: its transaction, on PostgreSQL.
     """
 
     id: int
@@ -31,7 +31,6 @@ class Logged(NamedTuple):
     message: Message
     more_destinations: str | None
     xid: int = 0
-    in_table: bool = True
 
 
 class Piece(NamedTuple):
@@ -106,7 +105,7 @@ class Source(Protocol):
         """Look, without reading the log."""
         ...
 
-    def open(self, connection: Connection, slot: str, position: str, *, messages: bool) -> Stream:
+    def open(self, connection: Connection, slot: str, position: str) -> Stream:
         """Read from the position on, in place of any earlier reader."""
         ...
 

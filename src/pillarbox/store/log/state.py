@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -11,16 +10,13 @@ from sqlalchemy import Connection, text
 
 from ...ports import Lease
 from ..connections import clock
-from ..connections.raw import fetch, in_parts, numbers
-from ..insert.rows import COLUMNS
+from ..connections.raw import fetch, in_parts
 from ..prune.events import destinations
 from ..prune.ranges import Range, unless_there
 from ..tables import modes
 from ..tables.limits import storable
 from .buffer import Mark
 from .source import Logged
-
-log = logging.getLogger("pillarbox.store")
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
 
@@ -30,7 +26,6 @@ class State(NamedTuple):
 
     epoch: int
     slot: str
-    messages: int
     first_id: int
     seen_id: int
     read_to: str
@@ -116,21 +111,7 @@ def store_ranges(connection: Connection, relay: str, ranges: Sequence[Range]) ->
 
 def queue(connection: Connection, events: Sequence[Logged], partitions: int) -> None:
     """Make these events what a polling writer would have made them."""
-    if messages := [(one.id, *one.message, one.more_destinations) for one in events if not one.in_table]:
-        sql = f"INSERT INTO outbox_event (id, {COLUMNS}, recorded_at) VALUES ({'%s, ' * 14}clock_timestamp())"
-        connection.exec_driver_sql(f"{sql} ON CONFLICT DO NOTHING", messages)
-        events = _with_rows(connection, events)
     _make_ready(connection, [(one.id, one.key_hash or 0, one.more_destinations) for one in events], partitions)
-
-
-def _with_rows(connection: Connection, events: Sequence[Logged]) -> list[Logged]:
-    """A message gets no row if another one has its event id, and work without a row would end as dead."""
-    sql = "SELECT id FROM outbox_event WHERE id = ANY(%s::bigint[])"
-    there = {row[0] for row in fetch(connection, sql, (numbers([one.id for one in events]),))}
-    for one in events:
-        if not one.in_table and one.id not in there:
-            log.warning("event %s is in the table already: a second with its id is left out", one.message.event_id)
-    return [one for one in events if one.in_table or one.id in there]
 
 
 def queue_rows(connection: Connection, ids: Sequence[int], partitions: int) -> None:

@@ -25,7 +25,6 @@ from ..relay.statements import Renewal
 from ..relay.store import DatabaseStore
 from ..tables import modes
 from .buffer import merged
-from .last_message import LastMessage
 from .reader import LogReader
 from .state import Deposed, Fence, mode_of
 
@@ -55,7 +54,6 @@ class LogStore(DatabaseStore):
         self._log: LogReader | None = None
         self._progress: dict[int, Progress] = {}  # of batches that were settled in memory
         self._after_crash = self._stands_aside = False
-        self._last_message = LastMessage()
 
     # ports.Log ------------------------------------------------------------------------------------------------------
 
@@ -202,7 +200,7 @@ class LogStore(DatabaseStore):
         if self._log is None:
             fence = Fence(self.relay_id, frozenset(one.lease for one in self._claimed.values()))
             parts = (self._engine, self._database, dialect_of(self._look()[0]), fence, self._wake, self._write_progress)
-            self._log = LogReader(*parts, self._last_message, by_table=not self._keep_sent)
+            self._log = LogReader(*parts, by_table=not self._keep_sent)
             self._after_crash = any(one.crashes for one in self._claimed.values())
         if self._after_crash:  # an empty read would mean that all which was on its way is through
             self._log.catch_up(_CATCH_UP)

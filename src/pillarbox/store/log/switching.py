@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from ... import faultpoints
-from ...errors import ConfigError, DatabaseBusy, InitBusy, LogUnfit, WrongSource
+from ...errors import DatabaseBusy, InitBusy, LogUnfit, WrongSource
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import look_at
@@ -33,22 +33,17 @@ T = TypeVar("T")
 
 _PAGE: Final = 10_000
 _PAUSE: Final = 1.0  # seconds for those who queued behind a lock that was waited for in vain
-_MESSAGES_LOST: Final = "Events without a row that were not sent by then cannot be brought back."
-_HOW: Final = {modes.LOG: "Events are rows of outbox_event.", modes.MESSAGE: "Events are in the log and in no table."}
 
 
-def use_log(engine: Engine, *, table: bool = True, deadline: float = 60.0) -> list[str]:
+def use_log(engine: Engine, *, deadline: float = 60.0) -> list[str]:
     """Have the outbox sent from the database's log; says what it did. After a lost position, it closes the gap.
 
     ``engine`` is a :func:`.relay_engine` with a pool of two at least.
-    ``table`` False (PostgreSQL): events are logical messages and no rows.
     Open transactions with events are waited for ``deadline`` seconds. Raises LogUnfit (PB-101) before anything is
     changed, InitBusy (PB-009), ConfigError (PB-001).
     """
-    if not table and engine.dialect.name != "postgresql":
-        raise ConfigError("Only PostgreSQL takes events without a table.", fix="Leave --no-table out.")
     with _switch(engine, deadline) as switch:
-        return switch.to_log(modes.LOG if table else modes.MESSAGE)
+        return switch.to_log()
 
 
 def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
@@ -84,47 +79,37 @@ class _Switch:
         self._deadline = deadline
         self._epoch = secrets.randbits(62)
 
-    def to_log(self, mode: str) -> list[str]:
+    def to_log(self) -> list[str]:
         self._read(self._source.check)
-        if mode == modes.MESSAGE:
-            self._read(_check_encoding)
         before, stored = self._write(self._claim)
         if before == modes.CDC:
             raise WrongSource("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
-        said = [_HOW[mode]] if modes.MESSAGE in (before, mode) else []
         if before not in modes.BY_LOG:
             position = self._first_position(stored)
-            self._step(lambda c: _begin(c, mode, Mark(position, state.highest_id(c))))
-            return ["Relays read the log from now on; running applications follow within a minute.", *said]
+            self._step(lambda c: _begin(c, Mark(position, state.highest_id(c))))
+            return ["Relays read the log from now on; running applications follow within a minute."]
         if not (lost := self._read(retained).lost):
-            if before != mode:
-                self._step(lambda connection: _set_mode(connection, mode))
-            return [*self._end_messages(mode, stored), "Relays read the log.", *said]
-        if ends_messages := stored.messages and mode == modes.LOG:  # so that none is behind the new position
-            self._step(lambda connection: _set_mode(connection, mode))
-            self._await_permissions()
+            if before != modes.LOG:
+                self._step(lambda connection: _set_mode(connection, modes.LOG))
+            return ["Relays read the log."]
         self._step(_halt)
         position = self._new_position(stored)
         queued, highest = self._close_gap()
-        self._step(lambda connection: _begin(connection, mode, Mark(position, highest)))
-        if ends_messages:
-            self._step(_without_messages)
-        done = f"Queued {queued:,} unsent events from the table; relays read the log again."
-        return [lost, done, *([_MESSAGES_LOST] if stored.messages else []), *said]
+        self._step(lambda connection: _begin(connection, Mark(position, highest)))
+        return [lost, f"Queued {queued:,} unsent events from the table; relays read the log again."]
 
     def to_polling(self) -> list[str]:
         before, stored = self._write(self._claim)
-        queued, said = 0, []
+        queued = 0
         if before != modes.POLLING:
             self._step(lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE one = 1"))
             self._await_permissions()
-            said = self._await_messages() if stored.messages else []
             self._step(_halt)
             queued, highest = self._close_gap()
             queued += self._step(partial(self._begin_polling, after=highest))
         self._read(lambda connection: self._source.remove(connection, stored.slot))
         self._step(_forget)
-        return [*said, f"Queued {queued:,} unsent events from the table; relays poll from now on."]
+        return [f"Queued {queued:,} unsent events from the table; relays poll from now on."]
 
     def to_connector(self, name: str) -> None:
         def begin(connection: Connection) -> None:
@@ -145,8 +130,8 @@ class _Switch:
         if not connection.exec_driver_sql(f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE one = 1").rowcount:
             first = 0 if mode in modes.BY_LOG else state.highest_id(connection)
             connection.exec_driver_sql(
-                "INSERT INTO outbox_log (one, epoch, slot, messages, first_id, seen_id, read_to, read_at, lost)"
-                f" VALUES (1, %s, %s, 0, %s, 0, '', {clock.now(connection)}, '')",
+                "INSERT INTO outbox_log (one, epoch, slot, first_id, seen_id, read_to, read_at, lost)"
+                f" VALUES (1, %s, %s, %s, 0, '', {clock.now(connection)}, '')",
                 (self._epoch, self._source.slot_name(connection), first),
             )
         stored = state.load(connection)
@@ -200,28 +185,6 @@ class _Switch:
         time.sleep(modes.TRUSTED_FOR * 1.1)
         self._await_writers()
 
-    def _end_messages(self, mode: str, stored: state.State) -> list[str]:
-        """Back with a table, all that is promised for one holds again once the last message is through."""
-        if mode != modes.LOG or not stored.messages:
-            return []
-        self._await_permissions()
-        if not (lost := self._await_messages()):
-            self._step(_without_messages)
-        return lost
-
-    def _await_messages(self) -> list[str]:
-        """What is in no table, only a relay can bring out of the log."""
-        from .postgres.stream import lsn
-
-        end, until = self._read(self._source.end), time.monotonic() + self._deadline
-        while (stored := self._read(state.load)) is not None and stored.read_to and lsn(stored.read_to) < end:
-            if lost := self._read(retained).lost:
-                return [lost, _MESSAGES_LOST]
-            if time.monotonic() > until:
-                raise InitBusy("Events without a row may wait in the log.", fix="Let a relay run, and run this again.")
-            time.sleep(0.1)
-        return []
-
     def _close_gap(self) -> tuple[int, int]:
         """Queue every untouched event, a page of ids at a time. Returns how many, and the highest id.
 
@@ -257,12 +220,6 @@ class _Switch:
         return len(ids), last
 
 
-def _check_encoding(connection: Connection) -> None:
-    """A message takes any text; one that has to become a row and cannot would stop the stream."""
-    if (encoding := fetch(connection, "SHOW server_encoding")[0][0]) != "UTF8":
-        raise LogUnfit(f"--no-table takes a database in UTF8, this one is in {encoding}.", fix="Leave --no-table out.")
-
-
 def _first_id(connection: Connection) -> int:
     """No event up to here was written alone, unless ids have begun again: then the row that had it is another."""
     sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id WHERE e.log_lane IS NULL"
@@ -286,26 +243,19 @@ def _forget(connection: Connection) -> None:
     connection.exec_driver_sql("DELETE FROM outbox_log")
 
 
-def _without_messages(connection: Connection) -> None:
-    connection.exec_driver_sql("UPDATE outbox_log SET messages = 0 WHERE one = 1")
-    _end_leases(connection)
-
-
 def _halt(connection: Connection) -> None:
     """Without a position no relay reads anything: a later event would overtake one that is not queued yet."""
     connection.exec_driver_sql("UPDATE outbox_log SET read_to = '' WHERE one = 1")
     _end_leases(connection)
 
 
-def _begin(connection: Connection, mode: str, mark: Mark) -> None:
+def _begin(connection: Connection, mark: Mark) -> None:
     state.store_mark(connection, mark)
     connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE one = 1")
-    _set_mode(connection, mode)
+    _set_mode(connection, modes.LOG)
 
 
 def _set_mode(connection: Connection, mode: str) -> None:
     if state.mode_of(connection) != mode:  # on MySQL the update waits for writers that have asked for the mode
         connection.exec_driver_sql("UPDATE outbox_meta SET mode = %s WHERE one = 1", (mode,))
-    if mode == modes.MESSAGE:
-        connection.exec_driver_sql("UPDATE outbox_log SET messages = 1 WHERE one = 1")
     _end_leases(connection)

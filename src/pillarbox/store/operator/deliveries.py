@@ -16,7 +16,6 @@ from ...event.destination import Destination
 from ...policy.partitions import PARTITIONS
 from ..connections import clock
 from ..connections.raw import fetch, in_parts
-from ..tables import modes
 from ..tables.catalog import has_table
 from ..tables.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
 from ..tables.view import WITHOUT_ROWS, of_range
@@ -67,11 +66,6 @@ def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[De
         for dest in range(len(event.destinations))
         if (fields := rows.get((event.id, dest)) or others.get(event.id))
     ]
-
-
-def keeps_events(connection: Connection) -> bool:
-    """False where ``add`` writes into the log alone: that an event is not in the table says nothing then."""
-    return bool(connection.scalar(select(outbox_meta.c.mode)) != modes.MESSAGE)
 
 
 def has_ranges(connection: Connection) -> bool:

@@ -10,19 +10,16 @@ POLLING: Final = "polling"
 LOG: Final = "log"
 """``add`` writes the event alone; one relay reads the database's log."""
 
-MESSAGE: Final = "message"
-"""PostgreSQL: ``add`` writes into the log and into no table."""
-
 CDC: Final = "cdc"
 """``add`` writes the event alone; Debezium reads the log, and no relay sends."""
 
 LEAVING: Final = "leaving"
 """On the way back to polling: ``add`` writes ready rows again, and the log is still read."""
 
-ALONE: Final = frozenset({LOG, MESSAGE, CDC})
+ALONE: Final = frozenset({LOG, CDC})
 """Modes in which an event gets no ready row."""
 
-BY_LOG: Final = frozenset({LOG, MESSAGE, LEAVING})
+BY_LOG: Final = frozenset({LOG, LEAVING})
 """Modes in which a relay reads the log."""
 
 KNOWN: Final = BY_LOG | {POLLING, CDC}

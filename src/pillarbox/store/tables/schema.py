@@ -283,7 +283,6 @@ outbox_log = Table(
     Column("one", SmallInteger, primary_key=True, autoincrement=False),  # always 1
     Column("epoch", BigInteger, nullable=False),  # random, of the last `init --source`: it fences those before
     Column("slot", _ascii(63), nullable=False),  # PostgreSQL: name of slot and publication
-    Column("messages", SmallInteger, nullable=False),  # 1: logical messages count as events
     Column("first_id", BigInteger, nullable=False),  # no event up to here waits in the log
     Column("seen_id", BigInteger, nullable=False),  # the highest id that the log had shown by read_to
     Column("read_to", _long_text, nullable=False),  # the position; empty while `init` closes a gap

@@ -121,7 +121,7 @@ def _usual_rows(plan: tuple[Step, ...], nulls: bytes) -> ReadRows | None:
                 destinations[to],
                 routing and routing[in_routing],
             )
-            events.append(_new(Logged, (_row_id(data, at)[0], lane, _new(Message, message), None, 0, True)))
+            events.append(_new(Logged, (_row_id(data, at)[0], lane, _new(Message, message), None, 0)))
             at = end + to_next
             if data[end + 24 : at] != nulls:
                 return at - len(nulls)
@@ -163,7 +163,7 @@ def _event(values: list[Any]) -> Logged:
         None if routing is None else routing.decode(),
     )
     lane, more = None if lane is None else _int8(lane)[0], None if more is None else more.decode()
-    found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, 0, True))
+    found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, 0))
     return found
 
 

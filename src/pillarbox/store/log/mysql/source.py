@@ -51,7 +51,7 @@ class MysqlSource:
     def prepare(self, connection: Connection, slot: str) -> str:
         """See Source.prepare. It reads a little, which proves the right to."""
         end = current(connection)
-        with closing(self.open(connection, slot, str(end), messages=False)) as stream:
+        with closing(self.open(connection, slot, str(end))) as stream:
             return str(end._replace(born=stream.born))
 
     def remove(self, connection: Connection, slot: str) -> None:
@@ -70,7 +70,7 @@ class MysqlSource:
         failover = "" if end.gtids else "gtid_mode is not ON: file and offset mean nothing on another server."
         return Retained(_lost(connection, stored, end, sizes), behind, None, expires or None, failover)
 
-    def open(self, connection: Connection, slot: str, position: str, *, messages: bool) -> MysqlStream:
+    def open(self, connection: Connection, slot: str, position: str) -> MysqlStream:
         """See Source.open. Any number may read at once."""
         engine = connection.engine
         database = fetch(connection, "SELECT DATABASE()")[0][0]

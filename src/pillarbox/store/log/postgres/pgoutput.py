@@ -6,16 +6,14 @@ import re
 import struct
 from datetime import UTC, datetime, timedelta
 from functools import cache
-from typing import Annotated, Any, Final
-
-import msgspec
+from typing import Any, Final
 
 from ....errors import LogLost
-from ....event.message import Message, unpacked
+from ....event.message import Message
 from ..short_text import LONGEST, Names, short_text
 from ..source import COLUMNS, Logged
 
-_INSERT, _BEGIN, _COMMIT, _RELATION, _MESSAGE, _TRUNCATE = b"IBCRMT"
+_INSERT, _BEGIN, _COMMIT, _RELATION, _TRUNCATE = b"IBCRT"
 _NULL, _BINARY = b"nb"
 _TEXT: Final = (25, 1043)
 _TYPES: Final = {"id": (20,), "log_lane": (20,), "schema_version": (23,), "payload": (17,), "occurred_at": (1184,)}
@@ -29,34 +27,17 @@ _EIGHT: Final = b"b\0\0\0\x08"
 _HEAD: Final = 21 + 12 * (5 + LONGEST)
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples
 
-# Anybody may emit a message. One that could not become a row, or a record, would stop the stream each time it is read.
-_Id = Annotated[str, msgspec.Meta(pattern=r"\A[!-~]{1,36}\Z")]
-_Name = Annotated[str, msgspec.Meta(pattern=r"\A[^\0]{0,255}\Z")]
-_Version = Annotated[int, msgspec.Meta(ge=1, le=2**31 - 1)]
-_Lane = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-_Moment = Annotated[datetime, msgspec.Meta(tz=True)]
-_Maybe = _Name | None
-_Json = str | None
-_Head = tuple[_Id, _Name, _Version, _Maybe, _Maybe, _Maybe, _Moment, _Json, _Name, int, _Name, _Maybe, _Json, _Lane]
-_head: Any = msgspec.json.Decoder(_Head).decode
-_destinations = msgspec.json.Decoder(Annotated[list[tuple[_Name, _Maybe]], msgspec.Meta(min_length=1)]).decode
-
-
-class NoEvent(Exception):
-    """A whole logical message with our prefix that ``add`` has not written. It hides nothing: the log can go on."""
-
 
 class Decoder:
-    """For one stream. ``table`` is the oid of outbox_event; ``prefix`` that of our logical messages, if any count.
+    """For one stream. ``table`` is the oid of outbox_event.
 
     ``committed``: where the last whole transaction ends. ``xid``: the one that is being read, 0 between two.
     """
 
-    def __init__(self, table: int, prefix: bytes | None) -> None:
+    def __init__(self, table: int) -> None:
         self.committed = 0
         self.xid = 0
         self._table = table
-        self._prefix = prefix
         self._count = 0
         self._usual: bytes | tuple[()] = ()  # how a row begins, while our columns are all that there is
         self._match = _usual_columns().match
@@ -64,7 +45,7 @@ class Decoder:
         self._places: list[int] | None = None  # where our columns are, unless they are all that there is
 
     def decode(self, data: bytes) -> Logged | None:
-        """The event in one message, if it has one. LogLost (PB-102) for what cannot be read; NoEvent."""
+        """The event in one message, if it has one. LogLost (PB-102) for what cannot be read."""
         try:
             if data.startswith(self._usual):
                 return self._usual_insert(data) or self._insert(data)
@@ -75,11 +56,9 @@ class Decoder:
                 self.xid = _u32(data, 17)[0]
             elif kind == _COMMIT:
                 self.committed, self.xid = _u64(data, 10)[0], 0
-            elif kind == _MESSAGE:
-                return self._message(data)
             elif kind == _RELATION and _u32(data, 1)[0] == self._table:
                 self._relation(data)
-            elif kind == _TRUNCATE and self._prefix is None:  # a new position would lose the messages
+            elif kind == _TRUNCATE:
                 raise LogLost("outbox_event was truncated: its ids may have begun again.")
         except _BROKEN as error:
             raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error
@@ -113,7 +92,7 @@ class Decoder:
             names[to],
             routing and routing[1:],
         )
-        found: Logged = _new(Logged, (_row_id(data, 13)[0], lane, _new(Message, message), None, self.xid, True))
+        found: Logged = _new(Logged, (_row_id(data, 13)[0], lane, _new(Message, message), None, self.xid))
         return found
 
     def _insert(self, data: bytes) -> Logged:
@@ -136,7 +115,7 @@ class Decoder:
             None if routing is None else routing.decode(),
         )
         lane, more = None if lane is None else _int8(lane)[0], None if more is None else more.decode()
-        found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, self.xid, True))
+        found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, self.xid))
         return found
 
     def _relation(self, data: bytes) -> None:
@@ -153,31 +132,6 @@ class Decoder:
         self._count = count
         self._places = None if tuple(types) == COLUMNS else [[*types].index(name) for name in COLUMNS]
         self._usual = () if self._places else struct.pack(">cIcH5s", b"I", self._table, b"N", count, _EIGHT)
-
-    def _message(self, data: bytes) -> Logged | None:
-        """See :func:`pillarbox.store.insert.alone.body_of`. One outside a transaction is never ours."""
-        end = data.index(0, 10)
-        if data[10:end] != self._prefix or not data[1] & 1:
-            return None
-        if _u32(data, end + 1)[0] != len(data) - end - 5:
-            raise ValueError("length")
-        try:
-            return self._emitted(data, end + 5)
-        except (*_BROKEN, msgspec.DecodeError) as error:
-            raise NoEvent(f"a logical message of transaction {self.xid} is no event") from error
-
-    def _emitted(self, data: bytes, at: int) -> Logged:
-        head, _, payload = data[at + 8 :].partition(b"\n")
-        (row,), (*fields, more, lane) = _u64(data, at), _head(head)
-        if fields[9] != len(payload) or not 0 < row < 2**62:
-            raise ValueError("length or id")
-        fields[6], fields[9] = fields[6].astimezone(UTC), payload
-        message = Message(*fields)
-        if message.headers is not None:
-            unpacked(message.headers)
-        if more is not None:
-            _destinations(more)
-        return Logged(row, lane, message, more, self.xid, in_table=False)
 
 
 @cache

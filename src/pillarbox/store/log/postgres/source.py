@@ -14,7 +14,6 @@ from ....errors import DatabaseBusy, InitBusy, LogUnfit
 from ...connections.failures import Fault, fault_of
 from ...connections.pooler import settings_of
 from ...connections.raw import fetch, numbers
-from ...insert.alone import PREFIX
 from ...tables.naming import naming_of
 from ..source import COLUMNS, Logged, Retained
 from .pgoutput import Decoder
@@ -129,12 +128,11 @@ class PostgresSource:
         behind = lsn(end) - lsn(found["restart_lsn"] or end)
         return Retained(lost, behind, found["safe_wal_size"], None, failover, withheld)
 
-    def open(self, connection: Connection, slot: str, position: str, *, messages: bool) -> PostgresStream:
+    def open(self, connection: Connection, slot: str, position: str) -> PostgresStream:
         """See Source.open. It logs in as ``connection`` did."""
         _evict(connection, slot)
-        ((table, prefix),) = fetch(connection, f"SELECT 'outbox_event'::regclass::oid, {PREFIX}")
-        decoder = Decoder(table, prefix.encode() if messages else None)
-        return PostgresStream(_login(connection), slot, position, decoder, messages=messages)
+        ((table,),) = fetch(connection, "SELECT 'outbox_event'::regclass::oid")
+        return PostgresStream(_login(connection), slot, position, Decoder(table))
 
     def end(self, connection: Connection) -> int:
         """See Source.end. A record of our own, since a commit may be visible before it is flushed; and in a

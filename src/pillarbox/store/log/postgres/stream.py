@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import selectors
 import struct
 import time
@@ -16,9 +15,7 @@ from ....errors import LogLost
 from ...connections import psycopg_connection
 from ...connections.raw import fetch
 from ..source import PIECE, PIECE_BYTES, Logged, Piece
-from .pgoutput import Decoder, NoEvent
-
-log = logging.getLogger("pillarbox.store")
+from .pgoutput import Decoder
 
 APPLICATION: Final = "pillarbox-log"
 
@@ -49,7 +46,7 @@ def as_text(number: int) -> str:
 class PostgresStream:
     """See :class:`..source.Stream`. ``login``: libpq's parameters. The publication is named as the slot is."""
 
-    def __init__(self, login: dict[str, Any], slot: str, position: str, decoder: Decoder, *, messages: bool) -> None:
+    def __init__(self, login: dict[str, Any], slot: str, position: str, decoder: Decoder) -> None:
         own = {"application_name": APPLICATION, "options": f"{login.get('options', '')} {_OPTIONS}".strip()}
         own |= {"replication": "database", "client_encoding": "utf8"}
         self._connection = psycopg_connection.connect(_ANSWER, autocommit=True, **login | own)
@@ -62,7 +59,7 @@ class PostgresStream:
         self._told = ("", 0.0)
         self._socket = selectors.DefaultSelector()
         self._socket.register(self._wire.socket, selectors.EVENT_READ)
-        options = f"proto_version '1', publication_names '{slot}', binary 'true', messages '{messages}'"
+        options = f"proto_version '1', publication_names '{slot}', binary 'true'"
         try:
             self._wire.send_query(f"START_REPLICATION SLOT {slot} LOGICAL {position} ({options})".encode())
             self._expect_copy()
@@ -117,11 +114,8 @@ class PostgresStream:
                 break
             total += size
             if data[0] == _DATA:
-                try:
-                    if (event := decode(data[25:].tobytes())) is not None:
-                        events.append(event)
-                except NoEvent as error:  # to give up the position would lose all events behind it
-                    log.error("%s, and is passed over at %s", error, as_text(int.from_bytes(data[1:9])))
+                if (event := decode(data[25:].tobytes())) is not None:
+                    events.append(event)
             elif data[0] == _KEEPALIVE and not self._decoder.xid:
                 # Nothing of ours was committed up to there: without this an idle outbox would pin the others' WAL.
                 self._offset = max(self._offset, int.from_bytes(data[1:9]))

@@ -42,7 +42,6 @@ def upgrade(op: Operations) -> None:
         Column("one", SmallInteger, primary_key=True, autoincrement=False),
         Column("epoch", BigInteger, nullable=False),
         Column("slot", _ascii(63), nullable=False),
-        Column("messages", SmallInteger, nullable=False),
         Column("first_id", BigInteger, nullable=False),
         Column("seen_id", BigInteger, nullable=False),
         Column("read_to", _long_text, nullable=False),
