@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import sys
 import threading
@@ -21,6 +20,7 @@ from .consume.engine import is_async_url
 from .errors import BadConsumer, ConfigError
 from .event.destination import To
 from .event.event import Event
+from .logs import get_logger
 from .outbox import AsyncOutbox, Queued
 from .outbox.drafts import Routes
 from .ports import Publisher
@@ -30,7 +30,7 @@ from .store.connections.failures import shown
 from .store.connections.logins import Database, url_of
 from .wiring import publisher_for, relay_for
 
-log = logging.getLogger("pillarbox.application")
+log = get_logger("pillarbox.application")
 
 RUN_RELAY: Final = "PILLARBOX_RUN_RELAY"
 _ASYNC: Final = (AsyncSession, async_scoped_session, AsyncConnection)

@@ -7,7 +7,6 @@ was something to do. What must follow the commit is an event: ``outbox.add(sessi
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple
 
@@ -17,8 +16,9 @@ from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
 from .errors import ConfigError, WrongColour
+from .logs import get_logger
 
-log = logging.getLogger("pillarbox.after_commit")
+log = get_logger("pillarbox.after_commit")
 
 Fallback = Literal["skip", "run"]
 """What becomes of a function when there is no transaction to wait for."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from .masking import mask_url
+
 
 class PillarboxError(Exception):
     """Something Pillarbox refuses or cannot do."""
@@ -19,6 +21,7 @@ class PillarboxError(Exception):
         cls.code = code or cls.code
 
     def __init__(self, message: str, *, fix: str | None = None) -> None:
+        message = mask_url(message)  # it may quote a server, a driver or an event
         super().__init__(message)
         self.message = message
         self.how_to_fix = self.fix if fix is None else fix

@@ -1,4 +1,8 @@
-"""Hiding what is secret in a URL, wherever one is shown or logged."""
+"""Makes URLs and untrusted text safe to print, log or store.
+
+URLs are printed from an allow-list: a part that is not known to be safe is replaced by ``***``. Every function here
+takes time proportional to its input, because the input may come from an event.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +11,167 @@ from typing import Final
 
 MASK: Final = "***"
 
-# Up to the last `@`: a password may itself hold `/`, `?` or `@`. Hiding too much is a nuisance, too little is a leak.
-# The name before it may hold an `@`, too, as in `user@server`.
-_USERINFO: Final = re.compile(r"(://[^:/\s]*):\S*@")
-_WHOLE: Final = re.compile(r"\A([^:/]*://[^:/]*|[^:/]*(?!://)):.*@", re.DOTALL)
-_QUERY: Final = re.compile(
-    r"([?&;][^=&;\s]*(?:pass|pwd|secret|token|credential|sslkey)[^=&;\s]*=)[^&;\s]*", re.IGNORECASE
+MAX_TEXT: Final = 8_000
+"""Characters of a log message or error message that are kept."""
+
+# Options whose values cannot hold a credential. Names of key and password *files* are safe, their contents are not.
+_SAFE_OPTIONS: Final = frozenset(
+    {
+        # Databases
+        *("host", "port", "user", "dbname", "unix_socket", "charset", "application_name", "target_session_attrs"),
+        *("connect_timeout", "read_timeout", "write_timeout", "timeout", "prepare_threshold", "mode", "uri"),
+        *("ssl", "sslmode", "sslrootcert", "sslcert", "ssl_ca", "ssl_cert", "ssl_disabled", "ssl_check_hostname"),
+        *("ssl_verify_cert", "ssl_verify_identity"),
+        # RabbitMQ, NATS and the embedded broker
+        *("ca", "cert", "verify", "tls", "password_file", "heartbeat", "declare", "stream", "deduplicate"),
+        "partitions",
+        # Kafka
+        *("security.protocol", "sasl.mechanism", "sasl.mechanisms", "client.id", "cloudevents.source", "partitioner"),
+        *("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "compression.type", "linger.ms"),
+        *("batch.size", "enable.ssl.certificate.verification", "ssl.endpoint.identification.algorithm"),
+    }
 )
+_FILE_SCHEMES: Final = ("sqlite", "embedded", "memory", "file")
+# Elsewhere a user name without a password may be a token, as in nats://TOKEN@host.
+_DATABASE_SCHEMES: Final = ("postgres", "postgresql", "mysql", "mariadb")
+# The path of these URLs is a database or a virtual host. An HTTP path may be a secret, as in a webhook's URL.
+_NAMED_PATH_SCHEMES: Final = (*_DATABASE_SCHEMES, "amqp", "amqps")
+_SAFE_PATHS: Final = ("", "/", "/health", "/ready", "/metrics")
+_DOCUMENTATION_HOSTS: Final = ("sqlalche.me", "errors.pydantic.dev")  # these libraries end their errors with a link
 
+_SCHEME: Final = re.compile(r"[A-Za-z][A-Za-z0-9+_-]{0,30}:(?://)?")
+_USER: Final = re.compile(r"[\w.@%#+-]{0,128}")
+_HOST: Final = re.compile(r"(?:[\w.%…-]{0,253}|\[[\w:.%]{1,60}\])(?::(?:[0-9]{1,5}|port|PORT))?")
+_PATH: Final = re.compile(r"[\w./%$~…-]*")
+_OPTION_NAME: Final = re.compile(r"[A-Za-z][\w.-]{0,60}")
+_OPTION_VALUE: Final = re.compile(r"[\w./:,%~…-]*")
+_SEARCH_PATH: Final = re.compile(r"-csearch_path%3D[\w,]*")
+_OBJECT_NAME: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")  # module:attribute, given in place of a URL
 
-def mask_url(text: str) -> str:
-    """``text`` with the passwords of any URL in it, and secret-looking query parameters, replaced by ``***``.
-
-    >>> mask_url("mysql+pymysql://app:s3cret@db/shop?ssl_key_password=x")
-    'mysql+pymysql://app:***@db/shop?ssl_key_password=***'
-    """
-    return _QUERY.sub(rf"\g<1>{MASK}", _USERINFO.sub(rf"\g<1>:{MASK}@", text))
+_IN_TEXT: Final = re.compile(
+    r"(?P<url>[A-Za-z][A-Za-z0-9+_-]{0,30}+://\S*+)"
+    # HTTP clients report a path and query without the host. ODBC and JDBC separate options with semicolons.
+    r"|(?P<query>[?&;][\w.%\[\]-]++=\S*+)"
+    # The only secrets among the keywords of a libpq connection string. hide_password is SQLAlchemy's argument.
+    r"|(?P<keyword>(?<!hide_)(?i:password|client_secret) ?= ?)(?:'(?:\\.|[^'\\])*+'?|\S*+)"
+)
+_PUNCTUATION: Final = ".,;:)}'\"`>"
 
 
 def mask_whole_url(url: str) -> str:
-    """The same for a string that is nothing but a URL: a password may hold spaces, and the scheme may be forgotten.
+    """Return the parts of a URL that are known to be safe. A string that is not a URL is hidden completely.
 
-    >>> mask_whole_url("app:s3 cret@db/shop")
-    'app:***@db/shop'
+    >>> mask_whole_url("postgresql://app:s3 cret@db/shop?sslmode=require&sslpassword=x")
+    'postgresql://app:***@db/shop?sslmode=require&sslpassword=***'
+    >>> mask_whole_url("nats://token@queue:4222"), mask_whole_url("host=db password=x")
+    ('nats://***@queue:4222', '***')
     """
-    return mask_url(_WHOLE.sub(rf"\g<1>:{MASK}@", url))
+    url = url.strip()
+    if not url or _OBJECT_NAME.fullmatch(url) or (":" in url and _are_hosts(url)):
+        return url
+    match = _SCHEME.match(url)
+    prefix = match[0] if match else ""
+    scheme, rest = prefix.partition(":")[0].partition("+")[0].lower(), url[len(prefix) :]
+    if scheme in _FILE_SCHEMES and (not prefix.endswith("//") or rest.startswith("/") or "@" not in rest):
+        path, separator, query = rest.partition("?")
+        return prefix + path + separator + _mask_query(query)
+    if not prefix.endswith("//"):
+        return MASK
+
+    # A password may contain an unescaped "/", "?" or "@", so the credentials end at the last "@".
+    credentials, at, location = rest.rpartition("@")
+    if "=" in credentials.partition("?")[2]:  # this "@" may be inside an option, and the text after it a secret
+        return prefix + MASK
+    location, separator, query = location.partition("?")
+    hosts, slash, path = location.partition("/")
+    if not _are_hosts(hosts):
+        return prefix + MASK
+    path = slash + path
+    is_name = scheme in _NAMED_PATH_SCHEMES or hosts in _DOCUMENTATION_HOSTS
+    if path not in _SAFE_PATHS and not (is_name and _PATH.fullmatch(path)):
+        path = f"/{MASK}"
+    return prefix + (at and _mask_credentials(credentials, scheme) + at) + hosts + path + separator + _mask_query(query)
+
+
+def mask_url(text: str, limit: int = MAX_TEXT) -> str:
+    """Shorten ``text`` to ``limit`` characters and apply :func:`mask_whole_url` to each URL in it.
+
+    >>> mask_url("cannot reach amqp://app:s3cret@mq/shop, or /hook?sig=abc")
+    'cannot reach amqp://app:***@mq/shop, or /hook?sig=***'
+    """
+    head = text[:limit]
+    if len(text) > limit and head[-1:].strip():
+        # Without its end, a URL's credentials cannot be told from its host.
+        _, separator, partial_url = head.rsplit(maxsplit=1)[-1].partition("://")
+        head = head.removesuffix(partial_url) + (separator and MASK)
+    return _IN_TEXT.sub(_mask_match, head)[:limit]
+
+
+def printable(text: str) -> str:
+    r"""Return ``text`` as one line that cannot control a terminal.
+
+    Line breaks and other white space become spaces. Other control characters are written as escape sequences.
+
+    >>> print(printable("one\ntwo\x1b[2J"))
+    one two\x1b[2J
+    """
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else " " if char.isspace() else ascii(char)[1:-1] for char in text)
+
+
+def printable_json(text: str) -> str:
+    r"""Escape the control characters that ``json.dumps(ensure_ascii=False)`` leaves in. The value stays the same.
+
+    >>> print(printable_json('"caf\xe9\x9b"'))
+    "café\u009b"
+    """
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else _json_escape(char) for char in text)
+
+
+def _json_escape(char: str) -> str:
+    digits = char.encode("utf-16-be", "surrogatepass").hex()
+    return "".join(f"\\u{digits[start : start + 4]}" for start in range(0, len(digits), 4))
+
+
+def _are_hosts(text: str) -> bool:
+    return all(map(_HOST.fullmatch, text.split(",")))
+
+
+def _mask_credentials(credentials: str, scheme: str) -> str:
+    user, colon, password = credentials.partition(":")
+    is_user = scheme in _DATABASE_SCHEMES or (password and not scheme.startswith("http"))
+    return user + (colon and colon + MASK) if is_user and _USER.fullmatch(user) else MASK
+
+
+def _mask_query(query: str) -> str:
+    shown, after_secret = [], False
+    for option in query.split("&") if query else ():
+        name, equals, value = option.partition("=")
+        if equals and _is_safe_option(name, value):
+            shown.append(option)
+            continue
+        # After a hidden value, an unknown name may be the rest of a password that contains "&".
+        shown.append(f"{name}={MASK}" if equals and not after_secret and _OPTION_NAME.fullmatch(name) else MASK)
+        after_secret = True
+    return "&".join(shown)
+
+
+def _is_safe_option(name: str, value: str) -> bool:
+    if not _OPTION_VALUE.fullmatch(value):
+        return False
+    if name in ("management", "broker"):  # the address of another server
+        return mask_whole_url(value) == value
+    if name == "options":  # PostgreSQL's session settings
+        return _SEARCH_PATH.fullmatch(value) is not None
+    return name in _SAFE_OPTIONS
+
+
+def _mask_match(match: re.Match[str]) -> str:
+    if match["keyword"]:
+        return match["keyword"] + MASK
+    text = match[0].rstrip(_PUNCTUATION)
+    masked = mask_whole_url(text) if match["url"] else text[0] + _mask_query(text[1:])
+    return masked + match[0][len(text) :]

@@ -15,7 +15,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
 from ..errors import BadUrl, ConnectorFailed, ConnectUnavailable
-from ..masking import mask_whole_url
+from ..masking import mask_url, mask_whole_url
 
 DEADLINE: Final = 90.0
 """Seconds for an answer, and for a connector to start or stop."""
@@ -83,7 +83,7 @@ class Connect:
             return None
         if code >= HTTPStatus.MULTIPLE_CHOICES:
             words = found.get("message") if isinstance(found, dict) else found
-            raise ConnectorFailed(f"Connect refused {method} {path} (HTTP {code}): {str(words)[:1_000]}")
+            raise ConnectorFailed(f"Connect refused {method} {path} (HTTP {code}): {mask_url(str(words), 1_000)}")
         return found
 
     def _request(self, method: str, path: str, body: object) -> tuple[int, bytes]:
@@ -125,7 +125,7 @@ class Connector:
             return None
         whole, task = found["connector"], next(iter(found["tasks"]), dict[str, str]())
         trace = task.get("trace") or whole.get("trace") or ""
-        failure = " ".join(line[:1_500] for line in trace.splitlines() if not line.startswith("\t"))
+        failure = " ".join(mask_url(line, 1_500) for line in trace.splitlines() if not line.startswith("\t"))
         return State(whole["state"], task.get("state"), (task or whole)["worker_id"], failure)
 
     def offset(self) -> dict[str, Any] | None:

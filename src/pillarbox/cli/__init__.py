@@ -50,3 +50,8 @@ def main(
         sys.exit(report(error, as_json="--json" in arguments))
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
+    except Exception as error:  # noqa: BLE001 - Python would print the exception's message unescaped
+        from ..logs import safe_traceback
+
+        print(f"error: unexpected {type(error).__name__}\n{safe_traceback(error)}", file=sys.stderr)
+        sys.exit(ExitCode.FAILED)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -14,9 +13,10 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec
 import typer
 from typer.core import TyperGroup
 
+from ..logs import get_logger
 from . import options
 from .exit_codes import ExitCode
-from .output import show
+from .output import print_lines, show
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -61,7 +61,7 @@ def group(summary: str) -> typer.Typer:
 
 
 class Result(NamedTuple):
-    """What a command found: ``value`` for ``--json``, ``people`` makes what is shown else (a text, or for Rich).
+    """What a command found: ``value`` for ``--json``, ``people`` makes what is shown else (see ``print_lines``).
 
     ``people`` None: the log has told them all. ``note`` goes to stderr, for people only.
     """
@@ -69,7 +69,7 @@ class Result(NamedTuple):
     value: object
     people: Callable[[], object] | None
     code: ExitCode = ExitCode.OK
-    note: str = ""
+    note: str | list[str] = ""
 
 
 class Application(NamedTuple):
@@ -102,7 +102,7 @@ class Given:
         loaded = load(flags, os.environ, file=self._said["config"], application=own)
         logs.configure(loaded.config.log, keep_handlers=self.application is not None)
         for warning in loaded.warnings:
-            logging.getLogger("pillarbox.config").warning(warning)
+            get_logger("pillarbox.config").warning(warning)
         return loaded
 
     def settings(self) -> Config:
@@ -182,7 +182,7 @@ def _finish(result: Result, *, json: bool) -> None:
     if json or result.people is not None:
         show(result.value, json_wanted=json, people=result.people or str)
     if result.note and not json:
-        print(result.note, file=sys.stderr)
+        print_lines(result.note, stderr=True)
     if result.code is not ExitCode.OK:
         raise typer.Exit(result.code)
 

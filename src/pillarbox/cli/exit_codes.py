@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import logging
 import sys
 from enum import IntEnum
 from typing import Final
 
 from .. import errors
-from ..masking import mask_url
+from ..logs import get_logger
+from ..masking import printable, printable_json
 from .output import only_ascii
 
 
@@ -70,11 +70,12 @@ def exit_code(error: errors.PillarboxError) -> ExitCode:
 
 def report(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
     """Print one sentence with code and fix on stderr; returns the exit code. At log level debug the traceback, too."""
-    logging.getLogger("pillarbox.cli").debug("%s", error, exc_info=error)
-    message, fix = mask_url(error.message), mask_url(error.how_to_fix)
+    get_logger("pillarbox.cli").debug("%s", error, exc_info=error)
+    message, fix = error.message, error.how_to_fix
     if as_json:
         text = json.dumps({"code": error.code, "message": message, "fix": fix}, ensure_ascii=only_ascii(sys.stderr))
+        text = printable_json(text)
     else:
-        text = f"error [{error.code}] {message}" + (f"\n  fix: {fix}" if fix else "")
+        text = f"error [{error.code}] {printable(message)}" + (f"\n  fix: {printable(fix)}" if fix else "")
     print(text, file=sys.stderr)
     return exit_code(error)

@@ -9,7 +9,8 @@ from datetime import UTC, datetime
 from typing import Final
 
 from ..config import LogConfig
-from ..masking import mask_url
+from ..logs import sanitize
+from ..masking import mask_url, printable_json
 
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
@@ -21,6 +22,7 @@ def configure(settings: LogConfig, *, keep_handlers: bool = False) -> None:
     """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines() if settings.json_lines else Text())
+    handler.addFilter(sanitize)  # for the records of the application and of other libraries
     root = logging.getLogger()
     if settings.json_lines or not (keep_handlers and root.handlers):
         root.handlers[:] = [handler]
@@ -39,9 +41,6 @@ class Text(logging.Formatter):
     def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:
         return datetime.fromtimestamp(record.created, UTC).strftime(datefmt or "%Y-%m-%d %H:%M:%S")
 
-    def format(self, record: logging.LogRecord) -> str:
-        return mask_url(super().format(record))
-
 
 class JsonLines(logging.Formatter):
     """One JSON object a line: time, level, logger, message, and whatever was passed as ``extra``."""
@@ -51,9 +50,11 @@ class JsonLines(logging.Formatter):
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="microseconds"),
             "level": record.levelname.lower(),
             "logger": record.name,
-            "message": mask_url(record.getMessage()),
+            "message": record.getMessage(),
         }
-        entry.update({name: value for name, value in vars(record).items() if name not in _STANDARD})
-        if record.exc_info:
-            entry["exception"] = mask_url(self.formatException(record.exc_info))
-        return json.dumps(entry, ensure_ascii=False, default=str)
+        for name, value in vars(record).items():
+            if name not in _STANDARD:
+                entry[name] = mask_url(value) if isinstance(value, str) else value
+        if record.exc_text:
+            entry["exception"] = record.exc_text
+        return printable_json(json.dumps(entry, ensure_ascii=False, default=lambda value: mask_url(str(value))))

@@ -16,6 +16,8 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, TextIO
 
+from ..masking import MAX_TEXT, printable_json
+from ..masking import printable as printable
 from ..wording import age as age
 from ..wording import counted as counted
 
@@ -26,21 +28,35 @@ if TYPE_CHECKING:
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
+class Styled(str):
+    """A line with terminal escapes of our own, which :func:`print_lines` leaves in. Escape its text first."""
+
+
 def show(value: object, *, json_wanted: bool, people: Callable[[], object]) -> None:
-    """``value`` as JSON when that is wanted, else what ``people`` makes (a text, or something Rich can print)."""
+    """``value`` as JSON when that is wanted, else what ``people`` returns; see :func:`print_lines`."""
     if json_wanted:
         print_json(value)
         return
-    found = people()
-    if isinstance(found, str):
-        print(found)
+    print_lines(people())
+
+
+def print_lines(output: object, *, stderr: bool = False) -> None:
+    """Print a line, a Rich renderable, or a list or Rich ``Group`` of them.
+
+    A string is always one line, with its control characters escaped, because it may quote an event.
+    """
+    if isinstance(output, str):
+        print(output if isinstance(output, Styled) else printable(output), file=sys.stderr if stderr else sys.stdout)
+    elif isinstance(parts := getattr(output, "renderables", output), list):
+        for part in parts:
+            print_lines(part, stderr=stderr)
     else:
-        console().print(found)
+        console(stderr=stderr).print(output)
 
 
 def print_json(value: object, *, flush: bool = False) -> None:
     """One JSON object on one line; times in ISO 8601 with their zone."""
-    print(json.dumps(value, ensure_ascii=only_ascii(sys.stdout), default=_plain), flush=flush)
+    print(printable_json(json.dumps(value, ensure_ascii=only_ascii(sys.stdout), default=_plain)), flush=flush)
 
 
 def console(*, stderr: bool = False) -> Console:
@@ -53,7 +69,7 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str | None = None) -> Table:
-    """One line a row; long cells are folded and none is cut. Without ``columns`` it has no head."""
+    """A table with escaped cells, which are folded and cut after 8,000 characters. ``columns`` may be empty."""
     from rich.table import Table
 
     made = Table(box=None, title=title, title_justify="left", show_header=bool(columns))
@@ -88,16 +104,12 @@ def progress(doing: str) -> Iterator[Callable[[int, int | None], None]]:
 def _cell(value: object) -> str:
     if isinstance(value, datetime):
         return value.isoformat(sep=" ", timespec="seconds")
-    return "-" if value is None else f"{value:,}" if type(value) is int else str(value)
+    text = "-" if value is None else f"{value:,}" if type(value) is int else str(value)
+    return printable(text[:MAX_TEXT]) + ("…" if len(text) > MAX_TEXT else "")
 
 
 def _plain(value: object) -> object:
     return value.isoformat() if isinstance(value, datetime) else str(value)
-
-
-def printable(text: str) -> str:
-    """One line in which no word of a server or of an event can steer the terminal."""
-    return "".join(one if one.isprintable() else " " if one.isspace() else ascii(one)[1:-1] for one in text)
 
 
 # Standard output as it may be found -------------------------------------------------------------------------------

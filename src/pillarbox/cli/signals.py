@@ -12,9 +12,10 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final, NamedTuple
 
+from ..logs import get_logger
 from .exit_codes import ExitCode
 
-log = logging.getLogger("pillarbox.cli")
+log = get_logger("pillarbox.cli")
 
 _LOOK = 0.1  # seconds between looks at the signal's flag
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from .. import faultpoints
 from ..clock import Clock
 from ..errors import BrokerUnavailable
+from ..logs import get_logger
 from ..ports import Incoming, Source
 from .stats import ConsumerStats
 from .work_queue import WorkQueue
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 AFTER_SECONDS: Final = 1.0
 """Bounds what a crash delivers again when there is always more to do."""

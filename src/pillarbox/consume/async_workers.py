@@ -7,7 +7,6 @@ core under an AsyncSession: where it would wait for the database or a handler, t
 from __future__ import annotations
 
 import asyncio
-import logging
 import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -20,6 +19,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from ..errors import HandlerTimedOut
+from ..logs import get_logger
 from ..publish.loop_thread import LoopThread
 from .handler_timeout import HandlerInterrupted, HandlerWatchdog
 from .handlers import Handler
@@ -30,7 +30,7 @@ from .settings import ConsumerSettings
 from .work_queue import WorkQueue
 from .workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 CHECK_SECONDS: Final = 60.0
 """For the first look at the database, which has time-outs of its own."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
@@ -11,6 +10,7 @@ from ..effects.idempotency import MAX_NAME, OURS, effect_of, idempotency_key
 from ..errors import PillarboxError
 from ..event.cloudevents import to_plain
 from ..event.message import ID
+from ..logs import get_logger
 from ..store.consumer.effects import EffectKey, count_attempt, note_dead
 from ..store.tables.limits import storable
 from . import dead_letters
@@ -19,7 +19,7 @@ from .handlers import Prepared
 from .inbox_connection import InboxConnection
 from .scheduler import Job
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 _STEP: Final = f"{OURS}attempts"
 _DEAD: Final = f"{OURS}dead"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import random
 import re
 import sys
@@ -19,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from ..clock import Clock, SystemClock
 from ..errors import BadConsumer, BadHandler, PillarboxError
 from ..event.limits import check_name
+from ..logs import get_logger
 from ..policy.health import Health
 from ..policy.retry import RetryPolicy
 from ..policy.waiting import Waiting, may_pass
@@ -38,7 +38,7 @@ from .settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, Retry
 from .stats import ConsumerStats
 from .workers import PollingThreadWorker, ThreadWorkers, Workers
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 _PAUSE: Final = 1.0  # seconds before everything is opened again, at least
 

@@ -9,7 +9,6 @@ runs alone, after a quiet spell that is longer than its last victim can have las
 
 from __future__ import annotations
 
-import logging
 import os
 import secrets
 import threading
@@ -22,6 +21,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from ..effects.idempotency import OURS, idempotency_key
 from ..errors import PillarboxError
+from ..logs import get_logger
 from ..store.consumer import deaths
 from ..store.consumer.deaths import Note
 from ..store.consumer.effects import EffectKey
@@ -32,7 +32,7 @@ from .processor import Process
 from .scheduler import Job
 from .work_queue import Settled
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 RESTARTS: Final = 3
 IN_A_ROW_SECONDS: Final = 900.0  # between two starts; Kubernetes waits for up to 300

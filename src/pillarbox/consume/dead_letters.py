@@ -5,7 +5,6 @@ Each broker keeps them in its own way: see ``dead_letters.py`` in its folder.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, Protocol
@@ -14,10 +13,11 @@ from .. import faultpoints
 from ..event.cloudevents import to_plain
 from ..event.codec import as_utc_text
 from ..event.message import ID, RESERVED_HEADERS, TYPE
+from ..logs import get_logger
 from ..ports import Incoming
 from . import retries
 
-_log = logging.getLogger("pillarbox.consume.deadletters")
+_log = get_logger("pillarbox.consume.deadletters")
 
 REASON: Final = "deadLetterReason"
 ATTEMPTS: Final = "deadLetterAttempts"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,6 +11,7 @@ from ..embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, Record, parse
 from ..errors import BrokerUnavailable, PillarboxError, SourceMissing
 from ..event.destination import Destination
 from ..event.message import ID
+from ..logs import get_logger
 from ..ports import Incoming
 from ..ports.browsing import Stored
 from .dead_letters import (
@@ -26,7 +26,7 @@ from .dead_letters import (
 )
 from .retries import DelayedMessages, read_retry_headers, retry_headers, retry_name, without_retry_headers
 
-_log = logging.getLogger("pillarbox.consume.embedded")
+_log = get_logger("pillarbox.consume.embedded")
 
 
 class EmbeddedDeadLetters:

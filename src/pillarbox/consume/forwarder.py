@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..errors import PillarboxError
+from ..logs import get_logger
 from ..ports import Source
 from . import retries
 from .decisions import PutBack, SetAside
 from .stats import ConsumerStats
 from .work_queue import Forward, WorkQueue
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 TURN_SECONDS: Final = 1.0
 """After that nothing more is begun: a silent broker costs each copy its deadline, and meanwhile nobody polls,

@@ -8,7 +8,6 @@ so long, the mark in it keeps other copies of the event out, and the log says ag
 from __future__ import annotations
 
 import ctypes
-import logging
 import sys
 import threading
 import time
@@ -20,9 +19,10 @@ from typing import Any, Final, Protocol
 from sqlalchemy.engine import Connection
 
 from ..errors import HandlerTimedOut
+from ..logs import get_logger
 from .lifecycle import DrainInterrupted
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 AGAIN_SECONDS: Final = 10.0
 """The least time between two reports on one handler."""

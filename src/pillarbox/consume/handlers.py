@@ -12,12 +12,13 @@ from ..event.codec import cannot_be_decoded
 from ..event.limits import check_name
 from ..event.message import Message, from_wire
 from ..event.types import EventType, declared_type
+from ..logs import get_logger
 from ..ports import Incoming
 from .handler_signature import HandlerKind, Signature, read_signature
 from .received import Received, is_json, receive
 from .settings import Policy
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 MAX_EVENT_ID: Final = 100
 """Characters of an event id that the inbox can hold."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from ..errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
+from ..logs import get_logger
 from ..store.connections.drivers import driver_of
 from ..store.connections.endings import ends_transaction
 from ..store.connections.engines import BEGIN_OPTION, check_schema
@@ -25,7 +25,7 @@ from .received import Received
 
 T = TypeVar("T")
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 SILENT_SECONDS: Final = 600.0
 """After them the server ends a transaction that sends nothing. Most handlers that call somebody else have an answer

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 import threading
 import time
@@ -10,9 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType, TracebackType
 
+from ..logs import get_logger
 from .stats import ConsumerStats
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 
 class StopFlag:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from .. import faultpoints
 from ..errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
+from ..logs import get_logger
 from ..policy.waiting import Waiting
 from ..ports import Incoming
 from . import retries
@@ -39,7 +39,7 @@ from .work_queue import Settled
 Todo = tuple[Job, Prepared]
 Process = Callable[[Sequence[Job], InboxConnection], list[Settled]]
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 
 @dataclass(slots=True)

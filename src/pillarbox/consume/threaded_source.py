@@ -6,7 +6,6 @@ The subscription is set up again after each loss.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import threading
 import time
@@ -17,12 +16,13 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, ClassVar, Final, TypeVar
 
 from ..errors import BrokerUnavailable, PillarboxError
+from ..logs import get_logger
 from ..policy.waiting import Waiting
 from ..ports import Incoming
 from ..publish.loop_thread import LoopThread
 from . import retries
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 CLOSE_SECONDS: Final = 6.0
 

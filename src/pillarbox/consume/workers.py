@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -13,13 +12,14 @@ from typing import Final, TypeVar
 from sqlalchemy.engine import Engine
 
 from ..errors import BadConsumer
+from ..logs import get_logger
 from .handler_timeout import HandlerWatchdog
 from .inbox_connection import InboxConnection
 from .processor import Process
 from .settings import ConsumerSettings
 from .work_queue import WorkQueue
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 WAIT_SECONDS: Final = 0.5
 """How long an idle worker waits before it looks around; news wake it at once."""

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from ..consume import Consumer, Received
 from ..effects import Effects
 from ..event.event import Event
+from ..logs import get_logger
 from ..observe.server import ListenAddress
 from ..ops.status import acknowledge
 from ..outbox import Outbox
@@ -140,7 +141,7 @@ def living_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterat
             install(engine, parts=("outbox",) if engine is orders else ("inbox",))
         ShopTables.metadata.create_all(orders)
         StockTables.metadata.create_all(stock)
-        logging.getLogger("pillarbox.consume").addHandler(logging.NullHandler())  # the page tells of what fails
+        get_logger("pillarbox.consume").addHandler(logging.NullHandler())  # the page tells of what fails
         shop = Shop(world, orders)
         stack.callback(shop.kill_relays)
         shop.start_relays()

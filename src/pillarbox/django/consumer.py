@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -22,12 +21,13 @@ from ..consume.consumer import H
 from ..consume.handlers import Handler
 from ..consume.inbox_connection import InboxConnection
 from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction
+from ..logs import get_logger
 from ..wiring import broker_to_read
 from . import conf
 from .engines import login_of
 from .shared_connection import atomic_engine
 
-log = logging.getLogger("pillarbox.consume")
+log = get_logger("pillarbox.consume")
 
 
 class _DjangoConnection(InboxConnection):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
@@ -14,12 +13,13 @@ from django.db import Error, connections
 
 from ..application import under_tests, wants_relay
 from ..errors import PillarboxError
+from ..logs import get_logger
 from ..relay import Relay
 from ..store.connections.wakeup import CHANNEL, listening
 from ..wiring import build_relay
 from . import conf, engines
 
-log = logging.getLogger("pillarbox.django")
+log = get_logger("pillarbox.django")
 
 Asgi = Callable[[Any, Any, Any], Awaitable[None]]
 

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
 from ..errors import EffectNotDone as NotDone
 from ..errors import EffectRefused as Refused
+from ..logs import get_logger
 from ..store.connections.logins import Database
 from .idempotency import OURS, AnyEvent, effect_of
 from .in_doubt import ASK, InDoubt, Lookup
 from .recorded_calls import RecordedCalls
 
-log = logging.getLogger("pillarbox.effects")
+log = get_logger("pillarbox.effects")
 
 
 class Effects:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 import secrets
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +17,7 @@ from ..errors import EffectNotDone as NotDone
 from ..errors import EffectRefused as Refused
 from ..event.codec import encode
 from ..event.limits import check_name
+from ..logs import get_logger
 from ..store.connections.engines import relay_engine
 from ..store.connections.logins import Database
 from ..store.connections.transactions import Transactions
@@ -26,7 +26,7 @@ from ..store.consumer.effects import EffectKey, EffectRecord
 from .idempotency import MAX_NAME
 from .in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed
 
-log = logging.getLogger("pillarbox.effects")
+log = get_logger("pillarbox.effects")
 
 T = TypeVar("T")
 

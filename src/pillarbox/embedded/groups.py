@@ -7,16 +7,16 @@ when its lease ends. Whoever was replaced cannot move the group's position: comm
 from __future__ import annotations
 
 import json
-import logging
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from ..logs import get_logger
 from .file import LogFile
 from .records import Record
 
-log = logging.getLogger("pillarbox.embedded")
+log = get_logger("pillarbox.embedded")
 
 _READ = (
     "SELECT position, key, headers, body FROM record"

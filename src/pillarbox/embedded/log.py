@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import sqlite3
 import time
 from collections import defaultdict
@@ -14,13 +13,14 @@ from pathlib import Path
 from uuid import uuid4
 
 from ..errors import PillarboxError
+from ..logs import get_logger
 from .file import LogFile
 from .groups import GroupMember
 from .murmur2 import partition_of_key
 from .records import NewRecord, Position, Record
 
 DEFAULT_PARTITIONS = 4
-log = logging.getLogger("pillarbox.embedded")
+log = get_logger("pillarbox.embedded")
 
 _INSERT = "INSERT INTO record (partition_id, position, key, headers, body) VALUES (?, ?, ?, ?, ?)"
 _END = "SELECT next_offset FROM topic_partition WHERE id = ?"

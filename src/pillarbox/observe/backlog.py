@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from ..clock import Clock, SystemClock
 from ..errors import PillarboxError
+from ..logs import get_logger
 from ..policy.waiting import LONGEST, Waiting
 from ..ports.facts import Backlog, Finding
 
-log = logging.getLogger("pillarbox.observe")
+log = get_logger("pillarbox.observe")
 
 PACE: Final = 5.0
 """Seconds between two looks, at least."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import socket
 import threading
 import time
@@ -15,10 +14,11 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
 from ..errors import CannotListen, ConfigError
+from ..logs import get_logger
 from .metrics import Render, make_renderer
 from .snapshot import Observed, Snapshot
 
-log = logging.getLogger("pillarbox.observe")
+log = get_logger("pillarbox.observe")
 
 DEADLINE: Final = 5.0
 """Seconds in which a request must be read and answered, from when its turn comes; then its connection is cut."""

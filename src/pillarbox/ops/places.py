@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from ..errors import BadFile, PillarboxError
-from ..masking import mask_url
 from ..ports.browsing import Browser
 from ..store.connections.transactions import Transactions
 
@@ -78,7 +77,7 @@ def asking(place: str, gaps: list[Gap]) -> Iterator[None]:
     except BadFile:
         raise
     except PillarboxError as error:
-        gaps.append(Gap(place, mask_url(f"[{error.code}] {error.message}"), failed=True))
+        gaps.append(Gap(place, f"[{error.code}] {error.message}", failed=True))
 
 
 def not_browsable(broker: Broker | None) -> Gap:

@@ -5,7 +5,6 @@ Nothing is kept about the progress: what is old stands at the front of the key, 
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -18,6 +17,7 @@ from sqlalchemy import Connection, Engine
 from .. import faultpoints
 from ..clock import Clock, SystemClock
 from ..errors import ArchiveFailed, DatabaseBusy
+from ..logs import get_logger
 from ..policy.retention import Keep, Pace, within_bytes
 from ..store.connections.server import detect
 from ..store.connections.transactions import Transactions
@@ -35,7 +35,7 @@ from ..store.prune.unsent import ENDED
 
 __all__ = ["TO_TABLE", "ArchivedDelivery", "ArchivedEvent", "PruneRules", "Pruner", "Step"]
 
-log = logging.getLogger("pillarbox.prune")
+log = get_logger("pillarbox.prune")
 
 TO_TABLE: Final = "table"
 MAX_BYTES: Final = 16 * 1_048_576

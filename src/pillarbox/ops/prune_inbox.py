@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -11,6 +10,7 @@ from sqlalchemy import Connection, Engine
 
 from ..clock import Clock, SystemClock
 from ..errors import ConfigError, DatabaseBusy
+from ..logs import get_logger
 from ..policy.retention import Pace
 from ..store.connections.transactions import Transactions
 from ..store.operator.effects import count_done, remove_done
@@ -19,7 +19,7 @@ from ..store.tables.catalog import has_table
 from ..store.tables.schema import inbox_effect
 from .prune import Step
 
-log = logging.getLogger("pillarbox.inbox")
+log = get_logger("pillarbox.inbox")
 
 DAY: Final = 86_400.0
 HORIZON: Final = 7 * DAY

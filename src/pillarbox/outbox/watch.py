@@ -6,7 +6,6 @@ state is in ``Connection.info``, so they hold nothing of an Outbox.
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -17,6 +16,7 @@ from sqlalchemy.exc import DBAPIError
 
 from .. import faultpoints
 from ..errors import AddFailed, PillarboxError
+from ..logs import get_logger
 from ..store.connections import pending
 from ..store.connections.drivers import DRIVERS, driver_of
 from ..store.connections.endings import undid_transaction
@@ -24,7 +24,7 @@ from ..store.connections.failures import Fault, fault_of
 from ..store.connections.wakeup import notify
 from .transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
 
-log = logging.getLogger("pillarbox.outbox")
+log = get_logger("pillarbox.outbox")
 
 _COMMITTED: Final = "pillarbox.committed"
 _USE: Final = re.compile(r"""\s*use\b\s*[`"]?([^`";\s]+)""", re.I)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable, PillarboxError
+from ..masking import mask_url
 
 REMINDERS: Final = 300.0
 """Seconds between reminders of a long outage."""
@@ -58,7 +59,7 @@ class Waiting:
             if self._since is None:
                 self._since, self._tries = now, 0
             self._tries += 1
-            self.reason = str(error) or type(error).__name__
+            self.reason = mask_url(str(error)) or type(error).__name__
             lasted = now - self._since
             # Another kind of error is news. An outage that comes and goes is not, until the next reminder.
             if now >= self._say_at or (type(error) is not self._kind and not begins):

@@ -5,15 +5,15 @@ Kafka's client does: under gevent its calls get real threads. Clients written in
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, TypeVar
 
 from ..event.message import Message
+from ..logs import get_logger
 from ..ports import Outcome, PipelinesBatches, Publisher, UnderWay
 
-log = logging.getLogger("pillarbox.publish")
+log = get_logger("pillarbox.publish")
 T = TypeVar("T")
 
 _WAIT_IN_C: Final = frozenset({"kafka", "mysqldb", "psycopg2"})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import threading
 from collections.abc import Callable, Coroutine
@@ -12,8 +11,9 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ..errors import UsedAfterFork
+from ..logs import get_logger
 
-_log = logging.getLogger("pillarbox.loop")
+_log = get_logger("pillarbox.loop")
 
 T = TypeVar("T")
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
 from ..errors import BadUrl
+from ..logs import get_logger
 
-log = logging.getLogger("pillarbox.publish")
+log = get_logger("pillarbox.publish")
 
 Made = TypeVar("Made")
 Stamp = tuple[tuple[int, int, int] | None, ...]

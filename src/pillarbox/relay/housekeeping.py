@@ -3,17 +3,17 @@ sweep for what should not be there."""
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from ..errors import DatabaseUnavailable
+from ..logs import get_logger
 from ..ports import HasWork, Lease, Log, Span, Store
 from .owned import OwnedPartition, OwnedPartitions
 from .settings import RelaySettings
 from .stats import RelayStats
 from .watermark import Watermarks
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 MARK_SECONDS: Final = 1.0
 IDLE_MARK_SECONDS: Final = 15.0  # a transaction may stay open for hours, and costs an idle relay next to nothing

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
@@ -22,6 +21,7 @@ from ..errors import (
     UsedAfterFork,
     WrongSource,
 )
+from ..logs import get_logger
 from ..policy.breaker import Breaker
 from ..policy.health import DEAD, SLOW
 from ..policy.waiting import Waiting, may_pass
@@ -30,7 +30,7 @@ from .health import Pulse
 from .settings import RelaySettings
 from .stats import RelayStats
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 HURRY: Final = 0.4
 """Seconds that the host of a relay waits for its end while something is away."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from typing import Final
 
 from ..errors import RelayIdTaken
+from ..logs import get_logger
 from ..ports import Lease, Members, Store
 from . import crash_loop
 from .assignment import assign, next_look, quota
@@ -16,7 +16,7 @@ from .owned import OwnedPartitions
 from .settings import RelaySettings
 from .stats import RelayStats
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 LOOK_SECONDS: Final = 1.0  # between looks at the members while at work
 REST_SECONDS: Final = 60.0  # while idle, with its share complete

@@ -7,7 +7,6 @@ snapshot: an event that committed late is seen together with, or before, every l
 
 from __future__ import annotations
 
-import logging
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -16,6 +15,7 @@ from typing import Final
 from .. import faultpoints
 from ..clock import Clock
 from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
+from ..logs import get_logger
 from ..policy.health import SLOW
 from ..ports import Confirmed, Log, Outcome, Publisher, Settlement, Store
 from ..ports.journal import Journal, RelayState
@@ -35,7 +35,7 @@ from .sender import Finished, Sender
 from .settings import RelaySettings
 from .settling import HANDED_AHEAD, Patience, Settler
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 _BUSY_POLL: Final = 0.05  # seconds between looks for more while a batch is under way
 _RAMP: Final = 8  # after an outage the batches grow by this factor: 1, 8, 64, …

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import Counter
@@ -10,13 +9,14 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
+from ..logs import get_logger
 from ..ports.columns import messages_of
 from ..ports.facts import MOST_DESTINATIONS, OTHER
 from ..ports.journal import Attempt, Journal, RelayState
 from .batch import Batch
 from .outcomes import Decided
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 COUNTS_EVERY: Final = 10.0
 MOST_ATTEMPTS: Final = 20_000

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from ..errors import DatabaseUnavailable
 from ..event.message import Message
+from ..logs import get_logger
 from ..ports import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
 from ..ports.columns import ids_of
 from .batch import Batch
@@ -16,7 +17,7 @@ from .outcomes import Decided
 from .rebalancing import Rebalancing
 from .stats import RelayStats
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 HANDED_AHEAD = 50_000
 """Row ids by which ``handed_to`` runs ahead, so that it can ride on the settlement before."""

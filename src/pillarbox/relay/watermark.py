@@ -11,11 +11,12 @@ still commit a row at or below the mark has ended, *and* a read that began after
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping
 from typing import Final
 
-log = logging.getLogger("pillarbox.relay")
+from ..logs import get_logger
+
+log = get_logger("pillarbox.relay")
 
 SETTLE_SECONDS: Final = 0.25
 LATE_COMMIT_SECONDS: Final = 900.0

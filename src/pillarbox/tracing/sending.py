@@ -17,11 +17,12 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Link, SpanKind
 
 from ..event.message import Message
+from ..logs import get_logger
 from ..ports import Confirmed, Outcome, Withheld
 from .conventions import MOST_LINKS, Attributes, described, mark_failed, tracer
 from .propagation import context_of, origin_of
 
-log = logging.getLogger("pillarbox.tracing")
+log = get_logger("pillarbox.tracing")
 
 # In a second, at most.
 EVENTS: Final = 25

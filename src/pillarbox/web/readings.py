@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Hashable
@@ -10,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from ..errors import PillarboxError
-from ..masking import mask_url
+from ..logs import get_logger
 
-log = logging.getLogger("pillarbox.web")
+log = get_logger("pillarbox.web")
 T = TypeVar("T")
 
 FRESH: Final = 4.5
@@ -62,7 +61,7 @@ class Question(Generic[T]):
         try:
             self._answer = Reading(read())
         except PillarboxError as error:
-            self._answer = Reading(error=mask_url(str(error)))
+            self._answer = Reading(error=str(error))
         except Exception as error:
             log.exception("a panel could not be read")
             self._answer = Reading(error=f"{type(error).__name__}: see the log of this process.")

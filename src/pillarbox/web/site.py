@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from functools import partial
 from typing import Any, Final
 
 from ..config import Config
 from ..errors import BadEventId, BrokerUnavailable, DatabaseUnavailable, PillarboxError
-from ..masking import mask_url
+from ..logs import get_logger
 from ..ops import audit
 from ..ops.find import Query, event_id_of
 from .actions import ACTIONS, Order, Outcome
@@ -22,7 +21,7 @@ from .screens import SCREENS
 from .sources import Sources
 from .tickets import Ticket, Tickets
 
-log = logging.getLogger("pillarbox.web")
+log = get_logger("pillarbox.web")
 
 _NEWS: Final = ("done", "met")
 """Fields of a query that name an action to tell of: one's own, or the one that came first."""
@@ -57,7 +56,7 @@ class Site:
             return self._html(request, "refused", refused.status, sentence=refused.sentence, words="")
         except PillarboxError as error:
             code = 503 if isinstance(error, (DatabaseUnavailable, BrokerUnavailable)) else 400
-            return self._html(request, "refused", code, sentence="That did not work.", words=mask_url(str(error)))
+            return self._html(request, "refused", code, sentence="That did not work.", words=str(error))
 
     def _route(self, request: Request) -> Response:
         name, user, reads = request.path or "now", request.user, request.method in ("GET", "HEAD")
@@ -116,7 +115,7 @@ class Site:
         try:
             outcome = action.perform(self.sources, order)
         except PillarboxError as error:
-            outcome = Outcome(0, "failed", mask_url(str(error)))
+            outcome = Outcome(0, "failed", str(error))
         finally:
             log.info("%r: %s %r, for %r: %r", order.by, name, ticket.what, order.reason, outcome)
             tables.write(lambda c: audit.finish(c, ticket.turn, *outcome))

@@ -69,5 +69,5 @@ def test_config_masks_secrets_and_bad_input_is_named(engine: Engine, database_ur
     inline.run("cdc", "config", "--name", "a'b", env=where).says("PB-001")
     inline.run("cdc", "config", "--broker", "amqp://host", env=where).says("PB-002")
     inline.run("cdc", "status", "--connect", "connect:8083", env=where).says("PB-002")
-    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=where).says("PB-112", "u:***@")
+    inline.run("cdc", "check", "--connect", "http://u:s3cret@127.0.0.1:1", env=where).says("PB-112", "http://***@")
     inline.run("cdc", "plugin", "--libs", ".", "--out", ".").says("PB-001", "connect-api")

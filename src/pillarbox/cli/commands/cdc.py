@@ -14,7 +14,7 @@ import typer
 from ..command import ONE_OUTBOX, Given, Result, command, group
 from ..exit_codes import ExitCode
 from ..options import option, positive_seconds
-from ..output import counted, printable, table
+from ..output import counted, table
 
 if TYPE_CHECKING:
     from ...cdc.capture import Capture
@@ -57,7 +57,7 @@ def print_config(
     with open_checked_engine(config) as engine, engine.connect() as connection:
         events, name = identify(connection, name)
     found = {"name": name, "config": masked(connector_settings(name, events, engine.url, broker_url(config), choices))}
-    return Result(found, lambda: json.dumps(found, indent=2))
+    return Result(found, json.dumps(found, indent=2).splitlines)
 
 
 @app.command("register")
@@ -107,9 +107,9 @@ def check(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
 
     with _capture(given, connect, name) as capture:
         found = problems(capture.status())
-    lines = [f"{one.cause}: {printable(one.message)}\n  fix: {one.fix}" for one in found]
+    lines = [line for one in found for line in (f"{one.cause}: {one.message}", f"  fix: {one.fix}")]
     code = ExitCode.OK if not found else ExitCode.FAILED if found[0].fatal else ExitCode.WARNED
-    return Result({"problems": [asdict(one) for one in found]}, lambda: "\n".join(lines) or "No problems found.", code)
+    return Result({"problems": [asdict(one) for one in found]}, lambda: lines or "No problems found.", code)
 
 
 @app.command("settle")
@@ -131,7 +131,7 @@ def remove(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
     """Delete the connector with its offset and slot, and go back to polling. What is not settled is sent again."""
     with _capture(given, connect, name) as capture:
         done = capture.remove()
-    return Result({"done": done}, lambda: "\n".join(done))
+    return Result({"done": done}, lambda: list(done))
 
 
 @contextmanager

@@ -14,12 +14,13 @@ from typing import Annotated, Final
 
 import typer
 
+from ...logs import get_logger
 from ..command import Given, command
 from ..exit_codes import ExitCode
 from ..options import LOG, option
 from ..output import print_json
 
-log = logging.getLogger("pillarbox.consume")
+log = get_logger("pillarbox.consume")
 
 _WAIT_FOR_THREADS: Final = 5.0
 """Seconds for threads that handlers started and left, once everything is acknowledged."""

@@ -257,7 +257,7 @@ def _answer(value: object, said: str, done: int, missing: Mapping[str, str], gon
     told = ", ".join(f"{event_id} ({fate})" for event_id, fate in missing.items())
     notes = [f"not dead: {told}"] if told else []
     notes += [f"their events are gone, so that they can only be buried: {', '.join(gone)}"] if gone else []
-    return Result(value, lambda: said, code, "\n".join(notes))
+    return Result(value, lambda: said, code, notes)
 
 
 def _reasons(found: DeadReasons, limit: int) -> Group | str:

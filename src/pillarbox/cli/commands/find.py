@@ -10,7 +10,7 @@ import typer
 from ..command import ONE_OUTBOX, Given, Result, command
 from ..exit_codes import ExitCode
 from ..options import ErrorText, EventType, Key, Limit, Since, option, positive_seconds, when
-from ..output import printable, table
+from ..output import table
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -71,7 +71,7 @@ def delivery_table(deliveries: Sequence[DeliveryState], title: str | None = None
         (d.event.event_id, d.event.recorded_at, d.event.event_type, d.event.key, d.destination.name, d.state, d.error)
         for d in deliveries
     ]
-    return table(heads, ([printable(x) if isinstance(x, str) else x for x in row] for row in rows), title=title)
+    return table(heads, rows, title=title)
 
 
 def _answer(found: Mapping[str, Found]) -> Result:

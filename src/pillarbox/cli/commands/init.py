@@ -74,7 +74,7 @@ def init(
     if sql:
         name = dialect.value if dialect else dialect_name(database_of(found))
         text = ddl(name, parts if since is None else [one_part], since=since, table_prefix=found.table_prefix)
-        return Result({"dialect": name, "sql": text}, lambda: text)
+        return Result({"dialect": name, "sql": text}, lambda: text.split("\n"))
     if dialect is not None:
         raise typer.BadParameter("only together with --sql: a database knows its own dialect", param_hint="--dialect")
     with open_engine(found, timeouts=LONG) as engine:
@@ -84,4 +84,4 @@ def init(
         # Writers may queue behind a lock that it waits for; a new slot waits for every open transaction.
         with open_engine(found, timeouts=Timeouts(statement=120, lock=1)) as engine:
             done += use_log(engine) if source is Source.LOG else use_polling(engine)
-    return Result({"database": mask_whole_url(database_url(found)), "done": done}, lambda: "\n".join(done))
+    return Result({"database": mask_whole_url(database_url(found)), "done": done}, lambda: list(done))

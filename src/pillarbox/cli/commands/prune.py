@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from ...logs import get_logger
 from ..command import ONE_OUTBOX, Given, Result, command
 from ..options import LOG, RETENTION, DryRun, option
 from ..output import age, counted
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ...ops.prune_inbox import InboxPruner
     from ...ops.prune_preview import Preview
 
-log = logging.getLogger("pillarbox.prune")
+log = get_logger("pillarbox.prune")
 
 
 @command(*ONE_OUTBOX, *RETENTION, *LOG)
@@ -137,7 +137,7 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
         names = [f"{one.table}: {one.name}" for one in dropped]
     verb = "would drop" if dry_run else "dropped"
     lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and all sent."]
-    return Result({"dry_run": dry_run, "partitions": names}, lambda: "\n".join(lines))
+    return Result({"dry_run": dry_run, "partitions": names}, lambda: lines)
 
 
 def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:

@@ -11,7 +11,7 @@ import typer
 
 from ..command import ONE_OUTBOX, Given, Result, command
 from ..options import Inboxes, option, when
-from ..output import counted, printable, progress
+from ..output import counted, progress
 from .trace import Consumers, Deadline, code_of, gap_lines, sources_of
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def _outboxes(given: Given) -> dict[str, Config]:
     return {given.outbox or "outbox": first} | {name: one for name, one in others.items() if one != first}
 
 
-def _shown(report: Report, out: Path | None) -> str:
+def _shown(report: Report, out: Path | None) -> list[str]:
     read = ", ".join(f"{place} {rows:,}" for place, rows in report.read.items()) or "none"
     lines = [
         _summary(report),
@@ -96,12 +96,12 @@ def _shown(report: Report, out: Path | None) -> str:
     for kind, count in report.found.items():
         (meaning, cure), examples = MEANING[kind], [one for one in report.examples if one.kind is kind]
         lines += ["", f"{count:,} {kind}: {meaning}"]
-        lines += [printable(f"  {one.event_id}  {one.where}  {one.evidence}") for one in examples]
+        lines += [f"  {one.event_id}  {one.where}  {one.evidence}" for one in examples]
         lines.append("  next: " + cure.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
     if report.found:
         lines += ["", f"All of them are in {out}." if out else "Run it again with --out FILE to get all of them."]
     lines += gap_lines(report.gaps)
-    return "\n".join([*lines, *(["Add --resume to ask only those again."] if out and not report.complete else [])])
+    return [*lines, *(["Add --resume to ask only those again."] if out and not report.complete else [])]
 
 
 def _summary(report: Report) -> str:

@@ -18,6 +18,6 @@ def runbook(
 
     if name is not None:
         text = diagnose.runbook(name)
-        return Result({"name": name, "text": text}, text.rstrip)
+        return Result({"name": name, "text": text}, text.rstrip().splitlines)
     titles = {one: diagnose.runbook(one).partition("\n")[0].removeprefix("# ") for one in diagnose.runbooks()}
-    return Result({"runbooks": titles}, lambda: "\n".join(f"{one:<24}{title}" for one, title in titles.items()))
+    return Result({"runbooks": titles}, lambda: [f"{one:<24}{title}" for one, title in titles.items()])

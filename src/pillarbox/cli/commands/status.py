@@ -14,7 +14,7 @@ import typer
 from ...errors import DatabaseUnavailable
 from ..command import ONE_OUTBOX, Given, Result, command
 from ..options import Inboxes, option
-from ..output import age, counted, printable, show
+from ..output import Styled, age, counted, printable, show
 
 if TYPE_CHECKING:
     from ...ops.status import Monitor, Status
@@ -38,7 +38,7 @@ def status(
         now = monitor.status()
         if watch is not None:
             _watch(monitor, watch, json=given.json)
-    return Result(_plain(now), lambda: "\n".join(_lines(now)))
+    return Result(_plain(now), lambda: list(_lines(now)))
 
 
 def _watch(monitor: Monitor, pause: float, *, json: bool) -> NoReturn:
@@ -46,11 +46,12 @@ def _watch(monitor: Monitor, pause: float, *, json: bool) -> NoReturn:
     while True:
         try:
             now = monitor.status()
-            value, text = _plain(now), "\n".join(_lines(now))
+            value, lines = _plain(now), list(_lines(now))
         except DatabaseUnavailable as error:
-            value, text = {"error": str(error)}, str(error)
-        clear = "\x1b[H\x1b[2J" if sys.stdout.isatty() else ""
-        show(value, json_wanted=json, people=f"{clear}{text}\n".__str__)
+            value, lines = {"error": str(error)}, [str(error)]
+        if sys.stdout.isatty() and not json:
+            print("\x1b[H\x1b[2J", end="")
+        show(value, json_wanted=json, people=[*lines, ""].copy)
         sys.stdout.flush()
         time.sleep(pause)
 
@@ -74,13 +75,13 @@ def _lines(now: Status) -> Iterator[str]:
     from ...ops.status import WHY
 
     for finding in now.findings:
-        head, *rest = map(printable, _finding(finding, now.facts))
+        head, *rest = _finding(finding, now.facts)
         yield from (_coloured(head, _COLOURS[finding.severity]), *rest, "")
     if now.facts.mode == "cdc":
-        yield "Debezium sends this outbox. Whether it works, `pillarbox cdc check` tells.\n"
+        yield from ("Debezium sends this outbox. Whether it works, `pillarbox cdc check` tells.", "")
     elif not now.findings:
         relays = sum(one.seen_until > now.facts.now for one in now.facts.relays)
-        yield _coloured(f"All is well: {counted(relays, 'relay')}, nothing is late.", "green") + "\n"
+        yield from (_coloured(f"All is well: {counted(relays, 'relay')}, nothing is late.", "green"), "")
     for state, count in now.counts.items():
         number = f"{'about ' if state in now.estimated else ''}{count:,}"
         yield f" {state:<10} {number:>16}  {WHY.get(state, '') if count else ''}".rstrip()
@@ -106,4 +107,4 @@ def _finding(one: Finding, facts: Facts) -> Iterator[str]:
 
 def _coloured(text: str, colour: str) -> str:
     plain = not sys.stdout.isatty() or os.environ.get("NO_COLOR")
-    return text if plain else typer.style(text, fg=colour, bold=True)
+    return text if plain else Styled(typer.style(printable(text), fg=colour, bold=True))

@@ -11,7 +11,7 @@ import typer
 from ..command import ONE_OUTBOX, Given, Result, command
 from ..exit_codes import ExitCode
 from ..options import Inboxes, option
-from ..output import printable, table
+from ..output import table
 from .find import delivery_table, delivery_value
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def code_of(gaps: Sequence[Gap], *, fine: bool) -> ExitCode:
 def gap_lines(gaps: Sequence[Gap]) -> list[str]:
     """A line for each, after an empty one."""
     lines = [f"{'NO ANSWER' if gap.failed else 'not checked'}: {gap.place}: {gap.reason}" for gap in gaps]
-    return ["", *map(printable, lines)] if lines else []
+    return ["", *lines] if lines else []
 
 
 def _shown(found: Trace) -> object:
@@ -78,13 +78,12 @@ def _shown(found: Trace) -> object:
 
     from ...ops.trace.facts import NEAR
 
-    parts: list[Table | str] = [printable(found.verdict.sentence)]
+    parts: list[Table | str] = [found.verdict.sentence]
     if found.verdict.command:
-        parts.append(f"  next: {printable(found.verdict.command)}")
+        parts.append(f"  next: {found.verdict.command}")
     if found.timeline:
         rows = [
-            (f"{s.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if s.at else "now", s.place, printable(s.what), printable(s.words))
-            for s in found.timeline
+            (f"{s.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if s.at else "now", s.place, s.what, s.words) for s in found.timeline
         ]
         parts += ["", table(("UTC", "where", "what", ""), rows)]
     if (outbox := found.facts.outbox) and outbox.neighbours:

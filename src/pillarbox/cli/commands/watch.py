@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
+from ...logs import get_logger
 from ..command import ONE_OUTBOX, Given, command
 from ..options import LOG, Inboxes, option
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from ...observe.backlog import BacklogCache, BacklogReading
     from ...observe.snapshot import Snapshot
 
-log = logging.getLogger("pillarbox.watch")
+log = get_logger("pillarbox.watch")
 
 
 @command(*ONE_OUTBOX, *LOG)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,6 +9,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
+from ...logs import get_logger
 from ...observe.backlog import BacklogReading
 from ...observe.server import ListenAddress, serving
 from ...observe.snapshot import Snapshot
@@ -18,7 +18,7 @@ from ..signals import run_until_signalled
 from .plan import PlannedRelay, RelayTask
 from .runner import RelayRunner
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 PATIENCE = 60.0
 """Seconds that a relay waits for a broker that is away, when it was told to end and not when."""

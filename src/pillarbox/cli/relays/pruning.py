@@ -6,7 +6,6 @@ logged, and tried again after `retention.interval`.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,13 +13,14 @@ from typing import TYPE_CHECKING
 
 from ...config import Config
 from ...errors import PillarboxError
+from ...logs import get_logger
 from ...wiring import open_pruning_engine, prune_rules
 from ..loading import load_archive
 
 if TYPE_CHECKING:
     from ...ops.prune import PruneRules
 
-log = logging.getLogger("pillarbox.prune")
+log = get_logger("pillarbox.prune")
 
 _LAST_STEP = 10.0  # seconds for the step under way when the relay ends; a step is some milliseconds
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import Counter
@@ -11,6 +10,7 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from ...errors import PillarboxError
+from ...logs import get_logger
 from ...masking import mask_whole_url
 from ...memory_limit import collecting_less_often, give_back_large_blocks
 from ...observe.backlog import BacklogCache
@@ -24,7 +24,7 @@ from .plan import PlannedRelay
 from .pruning import PrunedCount, pruning
 from .restarts import Restarts
 
-log = logging.getLogger("pillarbox.relay")
+log = get_logger("pillarbox.relay")
 
 
 class RelayRunner:

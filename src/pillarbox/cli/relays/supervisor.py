@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import subprocess
@@ -13,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
+from ...logs import get_logger
 from ...observe.backlog import BacklogReading
 from ...observe.server import ListenAddress, serving
 from ...observe.snapshot import Snapshot
@@ -23,7 +23,7 @@ from .plan import RelayTask, planned_relays
 from .restarts import Restarts
 from .worker_handle import WorkerHandle
 
-log = logging.getLogger("pillarbox.cli")
+log = get_logger("pillarbox.cli")
 
 DEATHS: Final = 5
 """A process that dies so often in a row, each time within a minute, is not started again: all end."""

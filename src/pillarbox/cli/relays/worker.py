@@ -8,7 +8,6 @@ shared: a worker can be killed at any moment without harm to anybody.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import signal
 import sys
@@ -16,12 +15,13 @@ import threading
 from typing import Any, Final
 
 from ...errors import PillarboxError
+from ...logs import get_logger
 from .. import logs
 from ..exit_codes import report
 from .group import RelayGroup, run_group
 from .plan import RelayTask, planned_relays
 
-log = logging.getLogger("pillarbox.cli")
+log = get_logger("pillarbox.cli")
 
 REPORT_SECONDS: Final = 1.0
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import subprocess
 import threading
 from collections.abc import Callable, Sequence
 from typing import IO, Any, Final
 
 from ...clock import Clock, SystemClock
+from ...logs import get_logger
 from ...observe.snapshot import Snapshot, not_running
 from ...policy.health import Health
 from .restarts import Restarts
 
-log = logging.getLogger("pillarbox.cli")
+log = get_logger("pillarbox.cli")
 
 SILENT: Final = 10.0
 """Seconds without a word after which a process counts as not ready; after a lease it counts as dead."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -11,10 +10,11 @@ from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.cimpl import Consumer as Client  # the package's own name may be instrumented
 
 from ...errors import AccessRefused, BadUrl, BrokerUnavailable, SourceMissing
+from ...logs import get_logger
 from ...publish.kafka.client import Client as ProducerClient
 from ...publish.kafka.url import KafkaUrl, parse_kafka_url
 
-_log = logging.getLogger("pillarbox.consume.kafka")
+_log = get_logger("pillarbox.consume.kafka")
 
 Setting = str | int | float | bool
 

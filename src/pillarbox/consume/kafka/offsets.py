@@ -7,7 +7,6 @@ committed costs a redelivery, which the inbox recognises.
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -17,7 +16,9 @@ from typing import Final, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer as Client
 
-_log = logging.getLogger("pillarbox.consume.kafka")
+from ...logs import get_logger
+
+_log = get_logger("pillarbox.consume.kafka")
 
 AGAIN_SECONDS: Final = 1.0
 """Between two attempts at offsets that the group refused, e.g. in the middle of a rebalance."""

@@ -5,7 +5,6 @@ Created where missing, written with every replica's acknowledgement, and retries
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -17,12 +16,13 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from ...errors import AccessRefused, BadConsumer, BrokerUnavailable
+from ...logs import get_logger
 from ...publish.kafka.client import Client
 from ...publish.kafka.url import KafkaUrl
 from .offsets import Place
 from .records import Headers
 
-_log = logging.getLogger("pillarbox.consume.kafka")
+_log = get_logger("pillarbox.consume.kafka")
 
 MAX_TOPIC_NAME: Final = 249
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,6 +13,7 @@ from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Messag
 from confluent_kafka.cimpl import Consumer as Client
 
 from ...errors import BadConsumer, BadUrl, BrokerUnavailable
+from ...logs import get_logger
 from ...ports import Incoming
 from ...publish.kafka.client import Client as ProducerClient
 from ..dead_letters import dead_headers, dead_name
@@ -32,7 +32,7 @@ from .own_topics import OwnTopics, RetryPurge
 from .records import Headers, KafkaRecord, readable_headers, text_headers, text_key
 from .topic_ids import TopicIds
 
-_log = logging.getLogger("pillarbox.consume.kafka")
+_log = get_logger("pillarbox.consume.kafka")
 
 CLOSE_SECONDS: Final = 5.0
 REVOKE_SECONDS: Final = 3.0

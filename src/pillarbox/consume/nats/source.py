@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -14,6 +13,7 @@ from nats.aio.msg import Msg
 
 from ...errors import BadConsumer, BrokerUnavailable, PillarboxError
 from ...event.message import KEY
+from ...logs import get_logger
 from ...ports import Incoming
 from ...publish.nats.connection import FAILURES, Connection, connect, reason_of
 from ...publish.nats.headers import read
@@ -28,7 +28,7 @@ from .pulling import PREFETCH_BYTES, Puller
 from .server_consumers import Durable, Server
 from .unfinished import NatsDelivery, Unfinished
 
-_log = logging.getLogger("pillarbox.consume.nats")
+_log = get_logger("pillarbox.consume.nats")
 
 Start = Literal["all", "new"]
 

@@ -16,12 +16,13 @@ from typing import Final
 from pika.exceptions import ChannelClosedByBroker
 
 from ...errors import PillarboxError
+from ...logs import get_logger
 from ...publish.rabbitmq.delivery_limit import ARGUMENT, DEFAULT_LIMIT, delivery_limit, has_limit_by_itself
 from ...publish.rabbitmq.inspection import ManagementApi
 from ...publish.rabbitmq.url import RabbitUrl
 from .connection import Connection
 
-_log = logging.getLogger("pillarbox.consume")
+_log = get_logger("pillarbox.consume")
 
 _ASK_SECONDS: Final = 5.0
 
@@ -50,7 +51,7 @@ async def warn_of_limits(connection: Connection, url: RabbitUrl, consumer: str, 
 async def _says_nothing(connection: Connection, queue: str) -> bool:
     """True for a quorum queue that was declared without a limit."""
     channel = await connection.channel()
-    noise = logging.getLogger("pika.channel")  # it warns of each refusal, and this one is the answer
+    noise = logging.getLogger("pika.channel")  # noqa: TID251 - it warns of each refusal, and this one is the answer
 
     def others(record: logging.LogRecord) -> bool:
         return not isinstance(record.args, tuple) or channel.raw not in record.args

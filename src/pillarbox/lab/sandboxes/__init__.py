@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -15,6 +14,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from ...errors import BadUrl, LabError
+from ...logs import get_logger
 from .broker import BrokerSandbox
 from .claims import PREFIX, Claim, claim, remove_left_folders
 from .database import DatabaseSandbox, foreign_databases, remove_left_databases, sandbox_in_files, sandbox_on_server
@@ -28,7 +28,7 @@ __all__ = [
     "remove_leftovers",
 ]
 
-log = logging.getLogger("pillarbox.lab")
+log = get_logger("pillarbox.lab")
 
 
 BROKERS: Final = {"kafka": "kafka", "amqp": "rabbitmq", "amqps": "rabbitmq"}

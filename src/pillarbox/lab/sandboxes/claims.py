@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import fcntl
 import json
-import logging
 import os
 import re
 import secrets
@@ -28,8 +27,9 @@ from pathlib import Path
 from typing import Final
 
 from ...errors import LabError, PillarboxError
+from ...logs import get_logger
 
-log = logging.getLogger("pillarbox.lab")
+log = get_logger("pillarbox.lab")
 
 PREFIX: Final = "pillarbox_lab_"
 """Every name that the lab makes on a server begins so; it removes what it made, and nothing else."""

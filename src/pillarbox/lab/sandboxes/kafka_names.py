@@ -7,7 +7,6 @@ named after a marked one (``….dead``, ``….retry``) belong to it.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future
@@ -23,10 +22,11 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from ...errors import BrokerUnavailable
+from ...logs import get_logger
 from ...publish.kafka.url import parse_kafka_url
 from .claims import abandoned, base_of, belongs, claimed_here, forget
 
-log = logging.getLogger("pillarbox.lab")
+log = get_logger("pillarbox.lab")
 
 CLAIMED: Final = "kafka"
 DEADLINE: Final = 10.0

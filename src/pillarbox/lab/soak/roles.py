@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ from ...event.destination import Destination
 from ...event.event import Event
 from ...event.ids import EventIds
 from ...event.types import event_type
+from ...logs import get_logger
 from ...outbox import Outbox
 from ...policy.retry import RetryPolicy
 from ...relay import RelaySettings
@@ -34,7 +34,7 @@ KEY_HEADER: Final = "soak-key"
 NUMBER_HEADER: Final = "soak-number"
 """Which alarm of its device an event tells of, counted from 1 without gaps: what order is judged by."""
 
-_log = logging.getLogger("pillarbox.lab")
+_log = get_logger("pillarbox.lab")
 
 soak_device = Table(
     "soak_device",

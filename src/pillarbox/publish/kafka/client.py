@@ -16,10 +16,11 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import Producer  # the package's own name may be instrumented
 
 from ...errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError
+from ...logs import get_logger
 from .priming import Primed
 from .url import KafkaUrl, alone, gapless
 
-log = logging.getLogger("pillarbox.publish.kafka")
+log = get_logger("pillarbox.publish.kafka")
 
 _AUTHENTICATION: Final = frozenset({KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED})
 

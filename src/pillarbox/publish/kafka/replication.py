@@ -6,7 +6,6 @@ leader from acknowledging alone.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
@@ -21,10 +20,11 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from ...errors import BrokerUnavailable
+from ...logs import get_logger
 from .client import Client
 from .url import parse_kafka_url
 
-log = logging.getLogger("pillarbox.publish.kafka")
+log = get_logger("pillarbox.publish.kafka")
 
 MIN_IN_SYNC: Final = "min.insync.replicas"
 _ANSWER_SECONDS: Final = 10.0

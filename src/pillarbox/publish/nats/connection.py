@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -14,9 +13,10 @@ import nats.errors
 from nats.aio.client import Client
 
 from ...errors import AccessRefused, BrokerUnavailable, PillarboxError
+from ...logs import get_logger
 from .url import NatsUrl
 
-log = logging.getLogger("pillarbox.nats")
+log = get_logger("pillarbox.nats")
 
 FAREWELL_SECONDS: Final = 1.0
 PING_SECONDS: Final = 10

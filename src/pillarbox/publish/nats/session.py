@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -12,6 +11,7 @@ import nats.errors
 from nats.aio.msg import Msg
 
 from ...errors import PillarboxError
+from ...logs import get_logger
 from ...ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from ..subjects import subject_of, why_not
 from .connection import FAILURES, Connection, connect, reason_of
@@ -21,7 +21,7 @@ from .url import NatsUrl
 from .verdicts import forbidden, no_leader, no_stream, too_large, verdict
 from .writing import headers_of
 
-log = logging.getLogger("pillarbox.publish.nats")
+log = get_logger("pillarbox.publish.nats")
 
 WINDOW_MESSAGES: Final = 1_000
 WINDOW_BYTES: Final = 16 * 1024 * 1024

@@ -5,7 +5,6 @@ Everything here runs on the connection's thread.
 
 from __future__ import annotations
 
-import logging
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -15,13 +14,14 @@ from typing import Any, Final
 from pika import spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
+from ...logs import get_logger
 from ...ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from .batch import DeliveryTags, RabbitBatch
 from .connection import CorkedConnection
 from .encoding import encoded, publish_frames, routing_key_of
 from .refusals import NACKED, NOT_FOUND, no_such_exchange, unencodable, unroutable, verdict_on_close
 
-log = logging.getLogger("pillarbox.publish.rabbitmq")
+log = get_logger("pillarbox.publish.rabbitmq")
 
 WINDOW_MESSAGES: Final = 1_000
 WINDOW_BYTES: Final = 16 * 1024 * 1024

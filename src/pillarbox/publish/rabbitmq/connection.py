@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -10,7 +9,9 @@ from typing import Any
 
 import pika
 
-log = logging.getLogger("pillarbox.publish.rabbitmq")
+from ...logs import get_logger
+
+log = get_logger("pillarbox.publish.rabbitmq")
 
 
 class CorkedConnection(pika.SelectConnection):  # type: ignore[misc]  # pika is untyped

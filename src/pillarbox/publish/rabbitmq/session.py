@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, Final
 from pika.adapters.select_connection import IOLoop
 from pika.exceptions import AMQPError
 
+from ...logs import get_logger
 from ...ports import Outcome, Unavailable, Unknown
 from ..batch import NO_TIME
 from .batch import RabbitBatch
@@ -21,7 +21,7 @@ from .refusals import reason_of
 from .topology import Topology
 from .url import RabbitUrl
 
-log = logging.getLogger("pillarbox.publish.rabbitmq")
+log = get_logger("pillarbox.publish.rabbitmq")
 
 MAX_CHANNELS: Final = 100
 """Channels kept open; a relay with more exchanges opens the others as needed."""

@@ -5,7 +5,6 @@ Everything here runs on the connection's thread.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Collection
 from functools import partial
@@ -13,12 +12,13 @@ from typing import Any, Final
 
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
+from ...logs import get_logger
 from ...ports import Outcome, Rejected, Unavailable
 from .connection import CorkedConnection
 from .delivery_limit import declared
 from .refusals import NOT_FOUND, no_such_exchange
 
-log = logging.getLogger("pillarbox.publish.rabbitmq")
+log = get_logger("pillarbox.publish.rabbitmq")
 
 RECHECK_SECONDS: Final = 30.0
 """How long an exchange that was found counts as found. One that is deleted meanwhile is noticed by its channel."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import random
 import time
@@ -12,10 +11,11 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine, exc
 
 from ...errors import UsedAfterFork
+from ...logs import get_logger
 from .engines import BEGIN_OPTION
 from .failures import Fault, connect_error, fault_of
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 T = TypeVar("T")
 
 MAX_TRIES: Final = 6

@@ -7,7 +7,6 @@ Nothing rests on it: a notification that is lost leaves the event to the relay's
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import Connection, Engine
 
 from ...errors import ConfigError, PillarboxError, UsedAfterFork
+from ...logs import get_logger
 from ..tables.naming import check_prefix
 from .engines import connect_error, relay_engine
 from .failures import shown
@@ -27,7 +27,7 @@ from .pooler import is_pooled
 if TYPE_CHECKING:
     import psycopg
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 CHANNEL: Final = "pillarbox_outbox"
 """One for a database and table prefix. Outboxes in several schemas share it: a relay that is woken for another looks

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from sqlalchemy import Connection, insert, select, text, update
 from sqlalchemy.exc import IntegrityError
 
+from ...masking import mask_url
 from ..connections import clock
 from ..tables.schema import inbox_effect
 
@@ -117,7 +118,7 @@ def leave(connection: Connection, effect_id: str, claim: str, state: State, erro
     done = connection.execute(
         update(inbox_effect)
         .where(c.effect_id == effect_id, c.claim == claim, c.state != "done")
-        .values(state=state, error=error[:MAX_ERROR])
+        .values(state=state, error=mask_url(error, MAX_ERROR))
     )
     return bool(done.rowcount)
 

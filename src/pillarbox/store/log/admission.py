@@ -7,20 +7,20 @@ Counting the rows by their ids, in one statement for all that was read, rules th
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect
 from collections.abc import Sequence
 from typing import Final
 
 from sqlalchemy import Connection
 
+from ...logs import get_logger
 from ..connections.raw import fetch, in_parts
 from ..prune.dialect import IDS_PER_STATEMENT, PruneDialect
 from ..prune.ranges import runs_of, untouched
 from .source import Logged, Source
 from .state import Fence, highest_id
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 _MOST_RUNS: Final = 20
 

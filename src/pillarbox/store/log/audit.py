@@ -5,13 +5,13 @@ What the table shows before the end of the log is noted must have come by the ti
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import Connection
 
+from ...logs import get_logger
 from ..connections.raw import fetch
 from ..operator import notes
 from ..prune.dialect import PruneDialect
@@ -19,7 +19,7 @@ from ..prune.ranges import alone, untouched, waiting
 from .source import Source
 from .state import highest_id, queue_rows
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 NEWEST: Final = 2_000
 """The ids that each audit looks at, beside the gaps between ranges."""

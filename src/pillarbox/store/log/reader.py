@@ -6,7 +6,6 @@ crash, with several destinations) gets ready rows first, and from then on is an 
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter
@@ -16,6 +15,7 @@ from sqlalchemy import Connection, Engine
 
 from ... import faultpoints
 from ...errors import DatabaseUnavailable, LogLost, PillarboxError
+from ...logs import get_logger
 from ...memory_limit import within_memory
 from ...ports import Delivery, WorkKey
 from ..connections.failures import connect_error
@@ -31,7 +31,7 @@ from .source import Logged, Piece
 from .sources import source_of
 from .state import Fence
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 CHECKPOINT_SECONDS: Final = 0.25
 """While events flow: what was sent in so long is sent again after a crash, beside what was in memory."""

@@ -14,7 +14,7 @@ from ..connections.raw import fetch, in_parts
 from ..prune.events import destinations
 from ..prune.ranges import Range, unless_there
 from ..tables import modes
-from ..tables.limits import storable
+from ..tables.limits import storable_error
 from .buffer import Mark
 from .source import Logged
 
@@ -93,7 +93,7 @@ def store_mark(connection: Connection, mark: Mark) -> None:
 
 def store_loss(connection: Connection, reason: str) -> None:
     """No reader goes on until `init` has closed the gap."""
-    connection.exec_driver_sql("UPDATE outbox_log SET lost = %s WHERE one = 1 AND lost = ''", (storable(reason),))
+    connection.exec_driver_sql("UPDATE outbox_log SET lost = %s WHERE one = 1 AND lost = ''", (storable_error(reason),))
 
 
 def store_ranges(connection: Connection, relay: str, ranges: Sequence[Range]) -> None:

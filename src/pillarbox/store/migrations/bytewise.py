@@ -10,7 +10,6 @@ then lasts for milliseconds. Within a transaction of somebody else's that cannot
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -21,12 +20,13 @@ from sqlalchemy import Connection, bindparam, exc, text
 from sqlalchemy.exc import DBAPIError
 
 from ...errors import InitBusy, SchemaMismatch
+from ...logs import get_logger
 from ..connections.failures import Fault, fault_of
 from ..connections.pooler import is_pooled
 from ..tables.naming import naming_of
 from .alone import in_use
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 LARGE: Final = 64 * 1024 * 1024
 """Bytes of a table, for which an index takes about a second."""

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
 from sqlalchemy import Connection, exc, text
 
+from ...logs import get_logger
 from ...ports.facts import Lock
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 LONG: Final = 2
 """Seconds from which a lock counts."""

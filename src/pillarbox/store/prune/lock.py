@@ -6,17 +6,17 @@ a session's advisory lock. SQLite: a lock on a file beside the database.
 
 from __future__ import annotations
 
-import logging
 import os
 from typing import Final, Protocol
 
 from sqlalchemy import Connection, Engine, exc
 
+from ...logs import get_logger
 from ..connections.pooler import settings_of
 from ..connections.raw import fetch
 from ..tables.naming import naming_of
 
-log = logging.getLogger("pillarbox.prune")
+log = get_logger("pillarbox.prune")
 
 _NUMBER: Final = 0x70696C6C617263  # the number after that of `init`
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -10,11 +9,12 @@ from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
+from ...logs import get_logger
 from ..connections.failures import Fault, connect_error, fault_of
 from ..connections.pooler import settings_of
 from ..connections.transactions import Transactions
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 T = TypeVar("T")
 
 FRESH: Final = 60.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -11,19 +10,20 @@ from typing import Final
 from sqlalchemy import Connection, exc, insert, text
 
 from ...errors import DatabaseUnavailable
+from ...logs import get_logger
 from ...policy.waiting import Waiting
 from ...ports.journal import Attempt, RelayState
 from ..connections import clock
 from ..connections.failures import connect_error
 from ..operator import history, orphan_watch
 from ..operator.backlog import by_destination
-from ..tables.limits import storable
+from ..tables.limits import storable_error
 from ..tables.schema import outbox_attempt
 from . import lost_commits
 from .connection import Database
 from .lost_commits import Landmark, NewestRead
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 _RESTORE: Final = 900.0
 """Seconds for which a loss is reported again and again: a restore that is still running replaces the notes, too."""
@@ -68,7 +68,7 @@ class DatabaseJournal:
             f" {clock.now(connection)} END,"
             " state = :state, reason = :reason WHERE relay_id = :relay"
         )
-        values = {"state": state.name, "reason": storable(state.reason)[:_REASON], "relay": self._relay_id}
+        values = {"state": state.name, "reason": storable_error(state.reason)[:_REASON], "relay": self._relay_id}
         if connection.execute(text(sql), values).rowcount:
             self._written = state
 
@@ -82,7 +82,14 @@ class DatabaseJournal:
         def write(connection: Connection) -> None:
             now = clock.read(connection)
             rows = [
-                (key.id, key.dest, now - timedelta(seconds=age), self._relay_id, outcome, storable(error)[:_REASON])
+                (
+                    key.id,
+                    key.dest,
+                    now - timedelta(seconds=age),
+                    self._relay_id,
+                    outcome,
+                    storable_error(error)[:_REASON],
+                )
                 for (key, outcome, error), age in attempts
             ]
             names = outbox_attempt.c.keys()

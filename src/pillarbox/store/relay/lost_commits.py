@@ -7,13 +7,13 @@ that is there, no id up to it is drawn again. After a reconnect it asks for its 
 
 from __future__ import annotations
 
-import logging
 import time
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, select
 
+from ...logs import get_logger
 from ...ports import Reading, WorkKey
 from ..connections import clock
 from ..connections.raw import fetch
@@ -22,7 +22,7 @@ from ..tables.schema import outbox_event, outbox_receipt
 from . import ownership
 from .connection import Run
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 
 class Landmark(NamedTuple):

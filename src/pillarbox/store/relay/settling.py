@@ -17,7 +17,7 @@ from sqlalchemy.exc import DataError, IntegrityError
 from ...ports import Hold, Lease, OrderingKey, Parked, Progress, Sent, SentParked, Settled, Settlement, WorkKey
 from ..connections.raw import fetch, in_parts
 from ..prune.with_settlement import AtOnce
-from ..tables.limits import MAX_ATTEMPTS, storable
+from ..tables.limits import MAX_ATTEMPTS, storable_error
 from . import holds
 from .connection import Database
 from .statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
@@ -182,7 +182,7 @@ class _Batch:
             sorted(settlement.sent_parked),
             _storable(settlement.parked_again),
             [
-                one._replace(reason=storable(one.reason))
+                one._replace(reason=storable_error(one.reason))
                 for one in sorted(settlement.holds, key=lambda h: h.ordering_key)
             ],
             sorted(set(settlement.freed)),
@@ -256,7 +256,7 @@ def _parked_key(key: WorkKey, key_hash: int) -> Key:
 
 
 def _storable(rows: Sequence[Parked]) -> list[Parked]:
-    fit = [one._replace(error=storable(one.error), attempts=min(one.attempts, MAX_ATTEMPTS)) for one in rows]
+    fit = [one._replace(error=storable_error(one.error), attempts=min(one.attempts, MAX_ATTEMPTS)) for one in rows]
     return sorted(fit, key=lambda one: one.key)
 
 

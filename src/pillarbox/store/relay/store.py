@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, TypeVar
@@ -10,6 +9,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine, text
 
 from ...errors import BadUrl, ConfigError, DatabaseUnavailable
+from ...logs import get_logger
 from ...ports import (
     HasWork,
     Hold,
@@ -46,7 +46,7 @@ from .statements import Statements
 
 __all__ = ["DatabaseStore"]
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 T = TypeVar("T")
 
 _STATEMENTS: Final[dict[str, Callable[[], Statements]]] = {

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from ...masking import mask_url
+
 MAX_ERROR: Final = 2_000
 MAX_ATTEMPTS: Final = 32_767
 
@@ -17,3 +19,8 @@ def storable(error: str) -> str:
     A text that cannot be stored would otherwise keep its whole batch from being settled, for ever.
     """
     return error[:MAX_ERROR].replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_ERROR]
+
+
+def storable_error(error: str) -> str:
+    """Like :func:`storable`, with URLs masked: a publisher's or driver's error may quote one with its credentials."""
+    return storable(mask_url(error, MAX_ERROR))

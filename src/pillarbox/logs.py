@@ -1,0 +1,39 @@
+"""Loggers whose records are safe to print, whichever handlers the application has configured."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from typing import Final
+
+from .masking import MAX_TEXT, mask_url, printable
+
+_MAX_TRACEBACK_LINES: Final = 400
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the logger ``name`` with :func:`sanitize` as its filter. A parent logger's filters would not apply."""
+    logger = logging.getLogger(name)  # noqa: TID251
+    logger.addFilter(sanitize)
+    return logger
+
+
+def sanitize(record: logging.LogRecord) -> bool:
+    """Make the record's message one line of bounded length, without credentials or control characters."""
+    try:
+        message = record.getMessage()
+    except Exception:  # noqa: BLE001 - the handler meets the same error and reports it; a log call must not raise
+        return True
+    safe = printable(mask_url(message)) + ("…" if len(message) > MAX_TEXT else "")
+    if safe != message:  # otherwise keep the template: error trackers group records by it
+        record.msg, record.args = safe, ()
+    if record.exc_info and record.exc_info[1] is not None:
+        record.exc_text = safe_traceback(record.exc_info[1])  # logging.Formatter prints this if it is set
+    return True
+
+
+def safe_traceback(error: BaseException) -> str:
+    """Format a traceback. Each line has a prefix, so that an exception's message cannot imitate a log line."""
+    parts = traceback.format_exception(error)[-_MAX_TRACEBACK_LINES:]
+    lines = [line for part in parts for line in mask_url(part).rstrip("\n").split("\n", _MAX_TRACEBACK_LINES // 10)]
+    return "\n".join(f"  | {printable(line)}" for line in lines[-_MAX_TRACEBACK_LINES:])
