@@ -110,7 +110,7 @@ def test_a_terminal_that_knows_only_ascii_gets_escapes_and_valid_json(tmp_path: 
     assert in_a_shell("config show", tmp_path, ascii_only).returncode == 0
     shown = in_a_shell("config show --json", tmp_path, ascii_only)
     assert json.loads(shown.stdout.decode("ascii"))["settings"][0]["value"] == "mysql://zoë@h/lädchen"
-    refused = in_a_shell("status --json", tmp_path, ascii_only | {"PILLARBOX_DATABASE": "nö"})
+    refused = in_a_shell("status --json", tmp_path, ascii_only | {"PILLARBOX_DATABASE": "x://nö"})
     assert "nö" in json.loads(refused.stderr.decode("ascii"))["message"]
 
 
