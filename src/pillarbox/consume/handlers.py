@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from ..errors import BadHandler, CannotDecode, EventTypeTwice, NotAnEventType
-from ..event.codec import cannot_be_decoded
+from ..event.codec import cannot_be_decoded, is_json
 from ..event.limits import check_name
 from ..event.message import Message, from_wire
 from ..event.types import EventType, declared_type
 from ..logs import get_logger
 from ..ports import Incoming
 from .handler_signature import HandlerKind, Signature, read_signature
-from .received import Received, is_json, receive
+from .received import Received, receive
 from .settings import Policy
 
 _log = get_logger("pillarbox.consume")

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from ..errors import CannotDecode, NotSerialisable
-from ..event.codec import decode, decode_plain, encode
+from ..event.codec import decode, decode_plain, encode, is_json
 from ..event.message import Message
 from ..event.upcasting import lift, needs_lift
 
@@ -91,9 +91,3 @@ def _lifted(message: Message, into: Any) -> bytes:
             f"What the upcasters make of version {message.schema_version} is no JSON: {error.message}",
             fix="Correct the upcaster, and replay the dead letter.",
         ) from error
-
-
-def is_json(content_type: str) -> bool:
-    """True for application/json and the +json family, whatever parameters follow."""
-    essence = content_type.partition(";")[0].strip().lower()
-    return essence == "application/json" or essence.endswith("+json")

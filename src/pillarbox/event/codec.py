@@ -7,13 +7,18 @@ Infinity are refused, text is UTF-8. Bytes pass untouched under their own conten
 from __future__ import annotations
 
 import json
+import sys
+from collections.abc import Callable
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_type_hints
 
 import msgspec
 
 from ..errors import CannotDecode, InvalidEvent, NotSerialisable
+from .error_text import error_text
+from .fields import children, field_names, find_difference, format_path, walk
+from .types import has_event_type
 
 JSON = "application/json"
 
@@ -22,17 +27,108 @@ T = TypeVar("T")
 _WRITTEN_HERE: Final = (Decimal, datetime)
 """What msgspec would damage: it takes Decimal("NaN"), and rounds offsets with seconds (old local times)."""
 
+_ENCODING_ERRORS: Final = (TypeError, ValueError, AttributeError, RecursionError, OverflowError, msgspec.MsgspecError)
+_MAX_PATH_LENGTH: Final = 12
+_SECRET_FIX: Final = "To send a secret, give its field a Pydantic field_serializer that returns get_secret_value()."
+_ROUND_TRIP_FIX: Final = (
+    "Pass a value of the field's annotated type, and use the same alias for reading and writing. "
+    f"{_SECRET_FIX} To accept JSON's conversions instead, pass a dict."
+)
+
 
 def encode(payload: object, *, event_type: str) -> bytes:
-    """Encode ``payload`` as JSON bytes.
+    """Encode ``payload`` as JSON bytes, for a reader that decodes them into plain JSON types.
 
-    Raises NotSerialisable (PB-011), naming the event type and what is in the way.
+    Raises NotSerialisable (PB-011), naming the event type and the field.
     """
+    return _encode(payload, event_type, _encode_unless_masked)
+
+
+def encode_payload(payload: object, content_type: str, *, event_type: str) -> bytes:
+    """Encode the payload of a new event. An instance of a payload class must decode to an equal instance.
+
+    Every value is checked, not only its class: Python does not enforce annotations, and validators can do anything.
+
+    Raises:
+        NotSerialisable: A handler of the payload's class would get a different value, or none (PB-011).
+        InvalidEvent: Consumers do not decode ``content_type`` into a class (PB-010).
+    """
+    cls: Any = type(payload)
+    if field_names(cls) is None and not has_event_type(cls):
+        return encode(payload, event_type=event_type)
+    if content_type != JSON and not is_json(content_type):
+        raise InvalidEvent(
+            f"The payload of {event_type!r} is encoded as JSON, but its content type is {content_type!r}.",
+            fix="Leave content_type out, use one that ends in +json, or encode the payload yourself and pass bytes.",
+        )
+    body = _encode(payload, event_type, _encode_other)
     try:
-        plain = msgspec.to_builtins(payload, str_keys=True, builtin_types=_WRITTEN_HERE, enc_hook=_encode_other)
-        return _ENCODER.encode(plain).encode("utf-8")
-    except (TypeError, ValueError, RecursionError, OverflowError, msgspec.MsgspecError) as error:
-        raise NotSerialisable(f"The payload of {event_type!r} cannot be written as JSON: {_reason(error)}.") from error
+        path = find_difference(payload, _decode(body, cls))
+    except Exception as error:  # validators, __post_init__ and __eq__ are the user's code
+        field = _find_undecodable_field(cls)
+        raise NotSerialisable(
+            f"A handler could not decode the payload of {event_type!r} into {cls.__qualname__}: "
+            f"{f'{format_path((field,))}: ' if field else ''}{_reason(error)}.",
+            fix=_ROUND_TRIP_FIX,
+        ) from error
+    if path is not None:
+        raise NotSerialisable(
+            f"The payload of {event_type!r} would change on its way to a handler: {format_path(path)} of "
+            f"{cls.__qualname__} has a different value or type after it is encoded as JSON and decoded.",
+            fix=_ROUND_TRIP_FIX,
+        )
+    return body
+
+
+def _encode(payload: object, event_type: str, hook: Callable[[Any], object]) -> bytes:
+    try:
+        return _to_json(payload, hook)
+    except _ENCODING_ERRORS as error:
+        path = _find_unencodable_field(payload, hook)
+        where = f"{format_path(path)}: " if path else ""
+        raise NotSerialisable(
+            f"The payload of {event_type!r} cannot be written as JSON: {where}{_reason(error)}."
+        ) from error
+
+
+def _to_json(value: object, hook: Callable[[Any], object]) -> bytes:
+    plain = msgspec.to_builtins(value, str_keys=True, builtin_types=_WRITTEN_HERE, enc_hook=hook)
+    return _ENCODER.encode(plain).encode("utf-8")
+
+
+def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[object, ...]:
+    """Encode the parts of a value separately, because the encoders' errors do not say where they occurred."""
+    path: tuple[object, ...] = ()
+    while len(path) < _MAX_PATH_LENGTH:
+        is_model = hasattr(value, "model_dump")
+        for name, child in (children(value) or {}).items():
+            try:  # only the model knows how its fields are serialised
+                _to_json(value.model_dump(mode="json", include={name}) if is_model else child, hook)
+            except _ENCODING_ERRORS:
+                path, value = (*path, name), child
+                break
+        else:
+            break
+        if is_model:
+            break
+    return path
+
+
+def _find_undecodable_field(cls: type) -> str | None:
+    """Name a field whose annotation msgspec does not support; its own error only names the annotation."""
+    if not cannot_be_decoded(cls):
+        return None
+    try:
+        annotations = get_type_hints(cls)
+    except (NameError, TypeError):
+        return None
+    return next((name for name in field_names(cls) or () if cannot_be_decoded(annotations.get(name, Any))), None)
+
+
+def is_json(content_type: str) -> bool:
+    """True for application/json and the +json family, whatever parameters follow."""
+    essence = content_type.partition(";")[0].strip().lower()
+    return essence == "application/json" or essence.endswith("+json")
 
 
 def check_raw(payload: bytes, content_type: str | None, *, event_type: str) -> str:
@@ -51,16 +147,22 @@ def decode(body: bytes, into: type[T], *, event_type: str) -> T:
     Raises CannotDecode (PB-016).
     """
     try:
-        validate = getattr(into, "model_validate_json", None)
-        if validate is not None:
-            return validate(body)  # type: ignore[no-any-return]
-        if into is Any or into is object:
-            # From text: given bytes, json guesses at UTF-16, too. And it would take NaN, which is no JSON.
-            return json.loads(body.decode("utf-8"), parse_constant=_refuse_constant)  # type: ignore[no-any-return]
-        return msgspec.json.decode(body, type=into, dec_hook=_decode_other)
+        return _decode(body, into)  # type: ignore[no-any-return]
     except Exception as error:  # whatever the __post_init__ or validator of the user's class raises
         name = "plain JSON" if into is Any else getattr(into, "__name__", str(into))
         raise CannotDecode(f"The body of {event_type!r} does not fit {name}: {_reason(error)}.") from error
+
+
+def _decode(body: bytes, into: Any) -> Any:
+    if into is Any or into is object:
+        # From text: given bytes, json guesses at UTF-16, too. And it would take NaN, which is no JSON.
+        return json.loads(body.decode("utf-8"), parse_constant=_refuse_constant)
+    if not hasattr(into, "model_validate_json"):
+        return msgspec.json.decode(body, type=into, dec_hook=_decode_other)
+    if getattr(into, "model_config", {}).get("table"):
+        # SQLModel skips validation of table models in model_validate_json: a datetime would stay a string.
+        return into.model_validate(_decode(body, Any))
+    return into.model_validate_json(body)
 
 
 def cannot_be_decoded(into: Any) -> str | None:
@@ -85,7 +187,27 @@ def _encode_other(value: object) -> object:
     dump = getattr(value, "model_dump", None)  # pydantic, which the core does not import
     if dump is not None:
         return dump(mode="json", by_alias=True)  # the names that model_validate_json expects
+    if _is_lazy_string(value):
+        value = str(value)
+    if isinstance(value, str):  # a subclass, such as Django's SafeString, whose str() returns the subclass again
+        return str.__str__(value)
     raise TypeError(f"objects of type {type(value).__qualname__} are not supported")
+
+
+def _is_lazy_string(value: object) -> bool:
+    django = sys.modules.get("django.utils.functional")
+    return django is not None and isinstance(value, django.Promise) and hasattr(value, "casefold")
+
+
+def _encode_unless_masked(value: object) -> object:
+    """Pydantic writes asterisks in place of a secret, unless the model serialises the secret's value."""
+    encoded = _encode_other(value)
+    for path, field in walk(value):
+        if hasattr(field, "get_secret_value") and field.get_secret_value():
+            masks = ("**********", str(field))
+            if any(part in masks for _, part in walk(encoded)):
+                raise ValueError(f"the secret in {format_path(path)} would be replaced by asterisks. {_SECRET_FIX}")
+    return encoded
 
 
 def _as_text(value: Decimal | datetime) -> object:
@@ -100,9 +222,8 @@ def _as_text(value: Decimal | datetime) -> object:
 
 
 def _decode_other(into: type, value: object) -> object:
-    validate = getattr(into, "model_validate", None)  # a pydantic model inside a dataclass or Struct
-    if validate is not None:
-        return validate(value)
+    if hasattr(into, "model_validate_json"):  # a pydantic model inside a dataclass or Struct
+        return _decode(msgspec.json.encode(value), into)  # a strict model accepts a datetime as text only from JSON
     raise TypeError(f"objects of type {into.__qualname__} are not supported")
 
 
@@ -117,7 +238,7 @@ def _reason(error: Exception) -> str:
         return "it holds a lone surrogate, which is no valid text"
     if isinstance(error, LookupError):  # its text is only the key
         return f"{type(error).__name__}: {error}"
-    return (str(error) or type(error).__name__).rstrip(".")
+    return (error_text(error) or type(error).__name__).rstrip(".")
 
 
 def as_utc_text(moment: datetime) -> str:

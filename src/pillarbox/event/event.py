@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from uuid import UUID
 
 from ..errors import AggregateIdMissing, InvalidEvent, PayloadTooLarge
-from .codec import JSON, check_raw, encode
+from .codec import JSON, check_raw, encode_payload
 from .destination import Destination
 from .limits import DEFAULT_MAX_PAYLOAD_BYTES, MAX_HEADERS_BYTES, check_name
 from .message import RESERVED_HEADERS, Message
@@ -78,11 +78,10 @@ def to_message(
     body = event.payload
     if isinstance(body, (bytes, bytearray, memoryview)):
         payload = bytes(body)
-        content_type = check_raw(payload, event.content_type, event_type=name)
+        content_type = check_name("content type", check_raw(payload, event.content_type, event_type=name))
     else:
-        payload = encode(body, event_type=name)
-        content_type = event.content_type or JSON
-    check_name("content type", content_type)
+        content_type = check_name("content type", event.content_type or JSON)
+        payload = encode_payload(body, content_type, event_type=name)
     if len(payload) > max_payload_bytes:
         raise PayloadTooLarge(
             f"The payload of {name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."

@@ -46,6 +46,11 @@ def declared_type(cls: type) -> EventType:
     return found
 
 
+def has_event_type(cls: type) -> bool:
+    """Whether the class itself is decorated with ``@event_type``."""
+    return _ATTRIBUTE in cls.__dict__
+
+
 def accepts_newer(cls: type) -> bool:
     """Whether the class of an event type reads higher versions as its own."""
     return bool(cls.__dict__.get(_NEWER, False))
