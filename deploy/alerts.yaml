@@ -18,7 +18,7 @@ groups:
           summary: Events of outbox {{ $labels.outbox }} are taken up by no relay
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|access-refused|database-away|lock|log-lost|log-unreadable"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|wrong-broker|access-refused|database-away|lock|log-lost|log-unreadable"})
         for: 1m
         labels: {severity: page}
         annotations:
@@ -49,6 +49,12 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The database of outbox {{ $labels.outbox }} has lost commits
+          runbook: pillarbox runbook {{ $labels.cause }}
+      - alert: OutboxBrokerChanged
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-changed"})
+        labels: {severity: page}
+        annotations:
+          summary: The broker of outbox {{ $labels.outbox }} has a new identity and may have lost messages
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxHeldByDead
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"held-keys"})

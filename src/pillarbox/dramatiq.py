@@ -21,7 +21,7 @@ from .event.message import Message
 from .inbox import Inbox
 from .outbox import Outbox
 from .outbox.outgoing import Outgoing, in_colour
-from .ports import Confirmed, Outcome, PublisherCapabilities, Rejected
+from .ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
 from .publish.clients import importing
 from .publish.one_by_one import one_by_one
 from .store.connections.application import AsyncTarget, Target
@@ -161,6 +161,15 @@ class DramatiqPublisher:
 
     def open(self) -> None:
         """Nothing: the broker connects when it is used."""
+
+    def identity(self) -> BrokerIdentity:
+        """See ports.IdentifiesBroker. A broker other than Redis is identified only by its type."""
+        pool = getattr(getattr(self._broker, "client", None), "connection_pool", None)
+        options = getattr(pool, "connection_kwargs", {})
+        if "host" not in options:
+            return BrokerIdentity("dramatiq")
+        address = f"{options['host']}:{options.get('port', 6379)}".lower()
+        return BrokerIdentity("dramatiq", (address,), f"database {options.get('db', 0)}")
 
     def close(self) -> None:
         """Nothing: the broker is the application's."""

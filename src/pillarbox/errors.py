@@ -235,6 +235,15 @@ class RelayIdTaken(PillarboxError, code="PB-034"):
     fix = "Give each relay its own relay.id, or none: then it is made of host, process and chance."
 
 
+class WrongBroker(PillarboxError, code="PB-155"):
+    """The relay is configured for a different broker than the one that the outbox publishes to."""
+
+    fix = (
+        "Correct the relay's broker URL. To move the outbox to this broker deliberately, run "
+        "`pillarbox switch-broker --broker URL --reason TEXT`; see `pillarbox runbook wrong-broker`."
+    )
+
+
 class BadHandler(PillarboxError, code="PB-040"):
     """A handler's parameters cannot be resolved."""
 

@@ -213,7 +213,10 @@ def _relay(
         version=__version__,
         keep_sent=keep_sent,
     )
-    return Relay(store, beside_greenlets(publisher, engine.driver), settings, journal=store.journal, database_log=store)
+    publisher = beside_greenlets(publisher, engine.driver)
+    return Relay(
+        store, publisher, settings, journal=store.journal, database_log=store, broker_registry=store.broker_registry
+    )
 
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Sequence
+from functools import cached_property
 from typing import Any
 
 from celery import Celery
@@ -11,7 +12,16 @@ from celery import Celery
 from ..errors import BrokerUnavailable
 from ..event.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
 from ..event.message import Message
-from ..ports import Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
+from ..ports import (
+    BrokerIdentity,
+    Confirmed,
+    IdentifiesBroker,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+)
 from ..publish.one_by_one import one_by_one
 from ..publish.registry import make_publisher
 from .recording import QUEUE
@@ -41,6 +51,21 @@ class CeleryPublisher:
         """Connect, or raise BrokerUnavailable (PB-005). Of two brokers, each is connected when it is needed."""
         if self._other is None:
             self._connect()
+
+    def identity(self) -> BrokerIdentity:
+        """See ports.IdentifiesBroker. Celery reports no cluster ID, so a new address needs a deliberate switch."""
+        return self._identity
+
+    @cached_property
+    def _identity(self) -> BrokerIdentity:
+        with self._app.connection_for_write() as connection:  # does not connect
+            info = connection.info()
+        # Failover URLs are alternatives for the same broker, and the first one identifies it.
+        address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
+        namespace = f"{info['transport']} virtual host {info['virtual_host']}"
+        if isinstance(self._other, IdentifiesBroker):
+            namespace += f", events to {self._other.identity()._replace(cluster_id='', version='')}"
+        return BrokerIdentity("celery", (address,), namespace)
 
     def close(self) -> None:
         """Close, without waiting for Celery's broker."""

@@ -12,7 +12,7 @@ from .command import CommandGroup
 COMMANDS: Final = (
     *("init", "relay", "consume", "status", "dead", "held", "prune"),
     *("find", "trace", "reconcile", "requeue", "watch", "ack", "runbook", "web"),
-    *("inbox", "effects", "dead-letters", "doctor", "cdc", "demo", "lab", "config"),
+    *("inbox", "effects", "dead-letters", "doctor", "switch-broker", "cdc", "demo", "lab", "config"),
 )
 """In the order of the help. Each is a file in ``commands/``, with a function of its name or a group called ``app``."""
 

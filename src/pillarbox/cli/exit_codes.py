@@ -42,6 +42,7 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.MissingDriver: ExitCode.CONFIG,
     errors.DeadlineTooLong: ExitCode.CONFIG,
     errors.RelayIdTaken: ExitCode.CONFIG,
+    errors.WrongBroker: ExitCode.CONFIG,
     errors.BadTablePrefix: ExitCode.CONFIG,
     errors.BadHandler: ExitCode.CONFIG,
     errors.BadConsumer: ExitCode.CONFIG,

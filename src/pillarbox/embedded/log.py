@@ -71,6 +71,13 @@ class EmbeddedLog:
         """Open the file now, creating it where missing, so that a bad path shows at once."""
         self._file.open()
 
+    def log_id(self) -> str:
+        """Return the random ID that distinguishes this log from any other, even from a later one at the same path."""
+        if not self._file.query("SELECT 1 FROM sqlite_master WHERE name = 'log_id'"):
+            with self._file.write() as connection:
+                connection.execute("CREATE TABLE IF NOT EXISTS log_id AS SELECT lower(hex(randomblob(8))) AS id")
+        return str(self._file.query("SELECT id FROM log_id")[0][0])
+
     def close(self) -> None:
         """Leave all groups and close the file."""
         try:

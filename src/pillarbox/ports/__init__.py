@@ -5,7 +5,15 @@ from __future__ import annotations
 from .consuming import Incoming, Source
 from .facts import Backlog
 from .outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from .publishing import PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
+from .publishing import (
+    BrokerIdentity,
+    BrokerRegistry,
+    IdentifiesBroker,
+    PipelinesBatches,
+    Publisher,
+    PublisherCapabilities,
+    UnderWay,
+)
 from .reading import DeadLetter, Overview
 from .store import (
     EVERY_KEY,
@@ -38,12 +46,15 @@ __all__ = [
     "EVERY_KEY",
     "SUSPICIOUS",
     "Backlog",
+    "BrokerIdentity",
+    "BrokerRegistry",
     "Confirmed",
     "DeadLetter",
     "Deliveries",
     "Delivery",
     "HasWork",
     "Hold",
+    "IdentifiesBroker",
     "Incoming",
     "Lease",
     "Log",

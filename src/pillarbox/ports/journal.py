@@ -11,7 +11,7 @@ from .store import WorkKey
 class RelayState(NamedTuple):
     """What a relay is doing. ``reason``: the server's own words. ``refused``: by the database."""
 
-    name: Literal["working", "broker-away", "database-away", "refused", "stalled"]
+    name: Literal["working", "broker-away", "database-away", "refused", "stalled", "wrong-broker"]
     reason: str = ""
 
 

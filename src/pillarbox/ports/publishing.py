@@ -18,6 +18,31 @@ class PublisherCapabilities(NamedTuple):
     one_in_flight: bool = False  # it sends a message only when the one before it of its key is confirmed
 
 
+class BrokerIdentity(NamedTuple):
+    """Identifies a broker. It is stored in the outbox and shown to operators, so it must not contain secrets.
+
+    Attributes:
+        type: The kind of broker, such as ``kafka``.
+        addresses: The configured ``host:port`` pairs. Empty if unknown.
+        namespace: The part of the broker that receives the messages, such as a virtual host. Empty if it has none.
+        cluster_id: The ID or name that the broker reported on the latest connection. Empty if unknown.
+        version: The server's version, if ``cluster_id`` is only a name. Unrelated brokers often have the same default
+            name, so a name at a new address is trusted only if the version also matches.
+    """
+
+    type: str
+    addresses: tuple[str, ...] = ()
+    namespace: str = ""
+    cluster_id: str = ""
+    version: str = ""
+
+    def __str__(self) -> str:
+        details = [self.namespace, self.cluster_id and f"cluster {self.cluster_id}"]
+        details = [detail for detail in (*details, self.version and f"version {self.version}") if detail]
+        place = f" at {','.join(self.addresses)}" if self.addresses else ""
+        return f"{self.type}{place}" + (f" ({', '.join(details)})" if details else "")
+
+
 UnderWay = Callable[[float], list[Outcome] | None]
 """Waits up to so many seconds for a batch that was begun: its outcomes, or None while some are missing."""
 
@@ -57,5 +82,31 @@ class PipelinesBatches(Protocol):
         """As ``publish``, without waiting for the outcomes; batches end in the order in which they are begun.
 
         What a batch leaves unconfirmed holds back its ordering keys in the batches that were begun before it ended.
+        """
+        ...
+
+
+@runtime_checkable
+class IdentifiesBroker(Protocol):
+    """A Publisher that can identify its broker. Other publishers are compared only by ``capabilities.scheme``."""
+
+    def identity(self) -> BrokerIdentity:
+        """Return what is known about the broker, without any I/O. Called often, from any thread.
+
+        The cluster ID must be available once ``open`` has succeeded. If ``open`` fails, the relay calls it again.
+        """
+        ...
+
+
+class BrokerRegistry(Protocol):
+    """The outbox's record of the broker that it publishes to."""
+
+    def check(self, broker: BrokerIdentity, *, connected: bool) -> None:
+        """Compare ``broker`` with the record. The first broker that a relay has ``connected`` to is recorded.
+
+        Raises:
+            WrongBroker: The relay must not publish (PB-155). Other relays stop leaving partitions to it until a later
+                check passes.
+            DatabaseUnavailable: The check did not finish and can be repeated (PB-004).
         """
         ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
@@ -66,6 +66,11 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
         dict(parse_qsl(query or "", keep_blank_values=True)),
         f"{scheme}://{places}{path}",
     )
+
+
+def format_addresses(hosts: Iterable[tuple[str, int]]) -> tuple[str, ...]:
+    """Format hosts as lower-case ``host:port`` strings, for a BrokerIdentity."""
+    return tuple(f"[{host}]:{port}".lower() if ":" in host else f"{host}:{port}".lower() for host, port in hosts)
 
 
 def password_of(parts: BrokerUrl) -> Renewed[str | None]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -9,7 +10,7 @@ from ..embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, parse_embedde
 from ..embedded.file import CommitUnknown
 from ..errors import PillarboxError, UsedAfterFork
 from ..event.message import Message, to_headers
-from ..ports import Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
+from ..ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
 from .batch import BlockedKeys, MessageBatch
 
 DEFAULT_MAX_RECORD_BYTES: Final = 64 * 1024 * 1024
@@ -26,6 +27,8 @@ class EmbeddedPublisher:
 
     def __init__(self, log: EmbeddedLog, *, max_record_bytes: int = DEFAULT_MAX_RECORD_BYTES) -> None:
         self._log = log
+        # With the host name, because the same path on another machine is another file.
+        self._identity = BrokerIdentity("embedded", (f"{socket.gethostname()}:{log.path.resolve()}",))
         self._max_record_bytes = max_record_bytes
 
     @classmethod
@@ -39,7 +42,11 @@ class EmbeddedPublisher:
 
     def open(self) -> None:
         """Open the file, creating it where missing."""
-        self._log.open()
+        self._identity = self._identity._replace(cluster_id=self._log.log_id())
+
+    def identity(self) -> BrokerIdentity:
+        """See ports.IdentifiesBroker."""
+        return self._identity
 
     def close(self) -> None:
         """Close the file."""

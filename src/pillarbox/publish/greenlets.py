@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from ..event.message import Message
 from ..logs import get_logger
-from ..ports import Outcome, PipelinesBatches, Publisher, UnderWay
+from ..ports import IdentifiesBroker, Outcome, PipelinesBatches, Publisher, UnderWay
 
 log = get_logger("pillarbox.publish")
 T = TypeVar("T")
@@ -56,6 +56,8 @@ class OnRealThreads:
         from gevent.threadpool import ThreadPool
 
         self.capabilities = publisher.capabilities
+        if isinstance(publisher, IdentifiesBroker):
+            self.identity = publisher.identity  # it does no I/O, so it needs no thread
         self._publisher = publisher
         self._threads = ThreadPool(_THREADS)
 

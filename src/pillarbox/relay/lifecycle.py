@@ -60,6 +60,7 @@ class Lifecycle:
         self.settings = settings
         self.stats = RelayStats()
         self._publisher = publisher
+        self._publisher_opened = False
         self._clock = clock or SystemClock()
         self._breaker = Breaker(settings.probe_interval)
         self._wake = _WakeUp()
@@ -78,6 +79,9 @@ class Lifecycle:
         A broker or database that is away is waited for, and so are logins and tables that are not there yet: the log
         says what is missing, and ``health()`` that the relay is not ready. An error that nobody expected is logged, and
         the relay begins anew. It raises only what no waiting can cure, such as BadUrl, MissingDriver or RelayIdTaken.
+
+        A relay whose broker is not the one recorded for the outbox publishes nothing and waits for
+        ``pillarbox switch-broker``. With ``until_empty`` it raises WrongBroker (PB-155) instead.
 
         With ``until_empty`` it raises everything but outages: AccessRefused, TablesMissing, SchemaMismatch, too. A
         broker is then waited for ``patience`` seconds at most, if given; after that it is BrokerUnavailable (PB-005).
@@ -172,8 +176,10 @@ class Lifecycle:
         return not self.broker_reachable or bool(self._for_database.reason) or self._pulse.is_silent(silence)
 
     def _open_publisher(self) -> None:
+        self._publisher_opened = False
         try:
             self._publisher.open()
+            self._publisher_opened = True
         except BrokerUnavailable as error:
             if self._is_drain and isinstance(error, AccessRefused):
                 raise

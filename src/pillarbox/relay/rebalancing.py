@@ -120,6 +120,14 @@ class Rebalancing:
             self._stats.released += len(gone)
             self._owned_changed()
 
+    def give_up_share(self) -> None:
+        """Release every partition. A partition with a batch in flight is released when that batch has finished."""
+        for partition in self._owned:
+            partition.leaving = True
+        self.entitled = 0
+        self._look_at = self._idle_look_at = 0.0
+        self.release_leaving()
+
     def release_all(self) -> None:
         """Before leaving: others take over at once. What is still under way may be sent twice."""
         rest = list(self._owned)

@@ -17,10 +17,11 @@ from ..clock import Clock
 from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
 from ..logs import get_logger
 from ..policy.health import SLOW
-from ..ports import Confirmed, Log, Outcome, Publisher, Settlement, Store
+from ..ports import BrokerRegistry, Confirmed, Log, Outcome, Publisher, Settlement, Store
 from ..ports.journal import Journal, RelayState
 from . import crash_loop
 from .batch import Batch
+from .broker_guard import BrokerGuard
 from .health import Health
 from .heartbeat import Heartbeat
 from .housekeeping import Housekeeping
@@ -68,10 +69,12 @@ class Relay(Lifecycle):
         clock: Clock | None = None,
         chance: Callable[[], float] = random.random,
         journal: Journal | None = None,
+        broker_registry: BrokerRegistry | None = None,
     ) -> None:
         super().__init__(publisher, settings or RelaySettings(), clock)
         self._log = database_log
         self._store = store
+        self._broker_registry = broker_registry
         self._chance = chance
         self._reporter = Reporter(journal, self._state, lambda: 0 in self._owned.by_number)
         self._holds_on_failure = self.settings.on_failure == "hold"
@@ -94,7 +97,8 @@ class Relay(Lifecycle):
         self._outages = Outages()
         self._ordering_keys = OrderingKeys()
         self._owned = OwnedPartitions()
-        self._sender = Sender(publisher)
+        self._guard = BrokerGuard(self._broker_registry, publisher, self.settings.probe_interval)
+        self._sender = Sender(publisher, self._guard.require_checked_broker)
         self._heartbeat = Heartbeat(
             store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write
         )
@@ -118,9 +122,11 @@ class Relay(Lifecycle):
         """Whether it lives, and whether it delivers now. Costs nothing and asks nobody; safe from other threads."""
         self._check_process()
         reasons = [one.reason for one in (self._anew, self._for_database, self._for_broker) if one.reason]
+        if refusal := self._guard.refusal:
+            reasons.append(str(refusal))
         state = self._state()
         return self._pulse.health(
-            broker_reachable=self.broker_reachable and state.name != "broker-away",
+            broker_reachable=self.broker_reachable and state.name not in ("broker-away", "wrong-broker"),
             owned=len(self._owned),
             entitled=self._rebalancing.entitled,
             details={
@@ -133,6 +139,8 @@ class Relay(Lifecycle):
     def _state(self) -> RelayState:
         if reason := self._for_database.reason:
             return RelayState("refused" if AccessRefused.code in reason else "database-away", reason)
+        if refusal := self._guard.refusal:
+            return RelayState("wrong-broker", refusal.message)
         if reason := self._for_broker.reason:
             return RelayState("broker-away", reason)
         if self._sender.unanswered_for > SLOW:
@@ -145,6 +153,7 @@ class Relay(Lifecycle):
 
     def _run(self, until_empty: bool) -> None:
         try:
+            self._guard.connected |= self._publisher_opened
             if self._patiently(lambda: self._store.enter(self.settings.lease)):
                 self._heartbeat.start()
                 self._sender.start()
@@ -198,6 +207,8 @@ class Relay(Lifecycle):
         if not self._sure():
             return settled
         now = self._clock.monotonic()
+        if self._refuses_broker(now):
+            return settled
         self._clear_suspects(now)
         idle = not settled and not self._sender.under_way and now > self._active_until
         if idle and self._owned and not self._breaker.is_open:
@@ -209,11 +220,23 @@ class Relay(Lifecycle):
         else:
             self._rebalancing.at_work(now)
             self._housekeeping.at_work(now)
+        if self._refuses_broker(now):  # again, because it may have just acquired partitions
+            return settled
         self._end_crash_loops()
         begun = self._begin_batch()
         if idle and not begun:  # there is work, and none was read: the partitions may be ours no more
             self._rebalancing.at_work(now)
         return begun or settled
+
+    def _refuses_broker(self, now: float) -> bool:
+        """Return True, and release all partitions, if the relay's broker is not the outbox's broker."""
+        refusal = self._guard.check(self.stats.acquired, now)
+        if refusal is None:
+            return False
+        if self._is_drain:
+            raise refusal
+        self._rebalancing.give_up_share()
+        return True
 
     def _sure(self) -> bool:
         """May anything be handed out: are the leases ours beyond doubt?"""

@@ -6,7 +6,7 @@ import queue
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -46,7 +46,8 @@ class Sender:
     key, since no two share a partition.
     """
 
-    def __init__(self, publisher: Publisher) -> None:
+    def __init__(self, publisher: Publisher, before_publish: Callable[[], None] = lambda: None) -> None:
+        self._before_publish = before_publish  # raises BrokerUnavailable to keep a batch in the outbox
         self._publisher = publisher
         self._todo: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
         self._finished: deque[Finished] = deque()
@@ -135,6 +136,11 @@ class Sender:
         return bool(self._begun)
 
     def _begin(self, batch: Batch) -> UnderWay:
+        try:
+            self._before_publish()
+        except BrokerUnavailable as error:
+            outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.send)
+            return lambda seconds: outcomes
         messages = messages_of(batch.send)
         unordered = [place for place, key_hash in enumerate(key_hashes_of(batch.send)) if key_hash >= UNORDERED]
         if self._ahead is not None:

@@ -16,7 +16,7 @@ def ack(
     cause: Annotated[str, typer.Argument(metavar="CAUSE", help="The name of the finding's runbook.")],
     reason: Reason,
     settled: Annotated[
-        bool, option("--settled", "It is dealt with: close went-back or consumer-dead-letters.")
+        bool, option("--settled", "Close a finding that does not end by itself, such as broker-changed.")
     ] = False,
     by: By = "",
 ) -> Result:

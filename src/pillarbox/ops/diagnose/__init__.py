@@ -19,6 +19,7 @@ RULES: Final = (
     relays.crash_loop,
     relays.in_trouble,
     relays.missing,
+    relays.broker_changed,
     log.retention,
     log.incomplete,
     log.failover,
@@ -33,18 +34,18 @@ RULES: Final = (
 
 CAUSES: Final = (
     *("database-away", "access-refused", "partial-view", "lock", "went-back"),
-    *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog"),
+    *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
     *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-failover"),
     *("destination-missing", "too-few-replicas", "destination-refuses", "orphans"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt"),
 )
 
-SETTLED_BY_HAND: Final = ("went-back", "log-incomplete", "consumer-dead-letters")
+SETTLED_BY_HAND: Final = ("went-back", "log-incomplete", "broker-changed", "consumer-dead-letters")
 """Causes whose end the database cannot always see."""
 
 _STOP_RELAYS: Final = {
     *("lock", "crash-loop", "broker-away", "access-refused", "relay-stalled", "no-relay"),
-    *("log-lost", "log-unreadable"),
+    *("log-lost", "log-unreadable", "wrong-broker"),
 }
 _ACK_LASTS: Final = 4 * 3600.0
 

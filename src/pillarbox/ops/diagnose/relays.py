@@ -18,10 +18,16 @@ SILENT: Final = 7.0
 CRASHES: Final = 2
 """Crashes in a row that are no accident."""
 
+_SWITCH_BROKER: Final = "pillarbox switch-broker --broker URL --reason TEXT"
+
 _TROUBLE: Final = {
     "broker-away": (
         "The broker is out of reach",
         "Bring the broker back. Nothing is lost or charged, and the relays go on by themselves.",
+    ),
+    "wrong-broker": (
+        "A relay is configured for the wrong broker",
+        "It publishes nothing. Correct its broker URL, or move the outbox to that broker deliberately:",
     ),
     "access-refused": (
         "A server refuses the relay's login",
@@ -41,7 +47,9 @@ def in_trouble(facts: Facts) -> Iterator[Finding]:
     for one in living or [one for one in facts.relays[:1] if one.state == "refused"]:
         if OF_LOG.search(one.reason):
             continue
-        if REFUSED.search(one.reason):
+        if one.state == "wrong-broker":
+            groups["wrong-broker"].append(one)
+        elif REFUSED.search(one.reason):
             groups["access-refused"].append(one)
         elif one.state == "broker-away":
             groups["broker-away"].append(one)
@@ -50,7 +58,24 @@ def in_trouble(facts: Facts) -> Iterator[Finding]:
     for cause, relays in groups.items():
         evidence = [f"relay {one.relay_id}: {one.reason}" for one in relays[:3]]
         since = min(one.state_since for one in relays)
-        yield _sized(Finding(cause, "critical", *_TROUBLE[cause], ["pillarbox doctor"], evidence, since), facts)
+        command = _SWITCH_BROKER if cause == "wrong-broker" else "pillarbox doctor"
+        yield _sized(Finding(cause, "critical", *_TROUBLE[cause], [command], evidence, since), facts)
+
+
+def broker_changed(facts: Facts) -> Iterator[Finding]:
+    """The broker reported a new cluster ID. The finding remains until an operator closes it."""
+    closed = [note.noted_at for note in facts.notes if (note.kind, note.subject) == ("settled", "broker-changed")]
+    changes = [note for note in facts.notes if note.kind == "broker-changed"]
+    if changes := [note for note in changes if all(at < note.noted_at for at in closed)]:
+        yield Finding(
+            "broker-changed",
+            "warning",
+            "The broker's identity has changed",
+            "If the broker was re-created, its unconsumed messages are lost. Check for them, then close this finding:",
+            ["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --settled --reason TEXT"],
+            [f"relay {note.noted_by} {note.body}" for note in changes[:3]],
+            min(note.noted_at for note in changes),
+        )
 
 
 def missing(facts: Facts) -> Iterator[Finding]:

@@ -51,6 +51,7 @@ class Client:
         self._batch_size = url.batch_size
         self._most: int | None = None
         self._stamp = url.stamp
+        self.cluster_id = ""  # from the latest metadata response
         self.primed = Primed(by_murmur2=str(url.config["partitioner"]).startswith("murmur2"))
         self._errors: dict[int, str] = {}  # what the client said since the last successful look, by code
         self._told: set[int] = set()
@@ -139,7 +140,7 @@ class Client:
         until = time.monotonic() + seconds
         while True:
             try:
-                producer.list_topics(timeout=min(1.0, seconds))
+                self.cluster_id = producer.list_topics(timeout=min(1.0, seconds)).cluster_id or ""
                 self._errors.clear()
                 return
             except KafkaException as error:

@@ -14,7 +14,7 @@ from confluent_kafka import KafkaException
 from ...errors import UsedAfterFork
 from ...event.cloudevents import to_binary
 from ...event.message import Message, to_headers
-from ...ports import Outcome, PublisherCapabilities, Rejected, Unavailable, UnderWay, Unknown
+from ...ports import BrokerIdentity, Outcome, PublisherCapabilities, Rejected, Unavailable, UnderWay, Unknown
 from .batch import Failure, HeadersOf, KafkaBatch
 from .client import Client
 from .epochs import Epochs
@@ -65,6 +65,11 @@ class KafkaPublisher:
             self._client.connect(min(5.0, self._deadline / 2))
             self._client.producer("gapless")  # it takes half a second to get its id: no event is to wait for that
             self._topics.notice = Watch(self._client.new_admin).notice
+
+    def identity(self) -> BrokerIdentity:
+        """See ports.IdentifiesBroker."""
+        addresses = tuple(self._url.settings["bootstrap.servers"].lower().split(","))
+        return BrokerIdentity("kafka", addresses, cluster_id=self._client.cluster_id)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """By a producer that leaves no gaps; see :mod:`.epochs`. An ordering key is a topic and key."""

@@ -50,7 +50,9 @@ class Topics:
 
     def look_up(self, name: str, timeout: float) -> TopicState:
         """Ask the cluster about a topic. Raises KafkaException when no broker answers within ``timeout`` seconds."""
-        metadata = self._client.producer().list_topics(name, timeout=timeout).topics[name]
+        cluster = self._client.producer().list_topics(name, timeout=timeout)
+        self._client.cluster_id = cluster.cluster_id or self._client.cluster_id
+        metadata = cluster.topics[name]
         code = metadata.error.code() if metadata.error is not None else KafkaError.NO_ERROR
         if code in _REFUSED:
             self.forget(name)

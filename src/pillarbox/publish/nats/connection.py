@@ -64,6 +64,13 @@ class Connection(Client):
             self.abort()
             raise
 
+    def name_and_version(self) -> tuple[str, str]:
+        """Return the configured name of the cluster or server (empty if there is none) and the server's version."""
+        info = self._server_info
+        name = ("" if info.get("cluster_dynamic") else info.get("cluster")) or info.get("server_name", "")
+        # An unnamed server reports its server ID as its name, and that ID changes with every restart.
+        return "" if name == info.get("server_id") else name, info.get("version", "")
+
     async def ask(self, subject: str, question: object, seconds: float) -> dict[str, Any]:
         """Ask JetStream's API. The answer may hold an ``error``.
 

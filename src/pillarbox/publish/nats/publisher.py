@@ -9,8 +9,10 @@ from typing import Final
 
 from ...errors import BrokerUnavailable, UsedAfterFork
 from ...event.message import Message
-from ...ports import Outcome, PublisherCapabilities, UnderWay
+from ...ports import BrokerIdentity, Outcome, PublisherCapabilities, UnderWay
+from ..broker_url import format_addresses
 from ..loop_thread import LoopThread
+from .connection import Connection
 from .queue import NatsBatch
 from .session import Session
 from .url import NatsUrl, parse_nats_url
@@ -33,6 +35,7 @@ class NatsPublisher:
         self._url = url
         self._deadline = deadline
         self._pid = os.getpid()
+        self._identity = BrokerIdentity("nats", format_addresses(url.hosts))
         self._lock = threading.Lock()
         self._loop: LoopThread | None = None
         self._session: Session | None = None
@@ -51,6 +54,14 @@ class NatsPublisher:
             raise BrokerUnavailable(
                 f"NATS at {self._url.shown} does not answer within {self._deadline:g} s."
             ) from error
+
+    def identity(self) -> BrokerIdentity:
+        """See ports.IdentifiesBroker. The cluster ID is the configured name of the cluster or of the single server."""
+        return self._identity
+
+    def _on_connected(self, connection: Connection) -> None:
+        name, version = connection.name_and_version()
+        self._identity = self._identity._replace(cluster_id=name, version=version)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Send the next message of an ordering key only when the one before is acknowledged; keys are pipelined."""
@@ -84,5 +95,5 @@ class NatsPublisher:
         with self._lock:
             if self._loop is None or self._session is None:
                 self._loop = LoopThread("pillarbox-nats")
-                self._session = Session(self._url, deadline=self._deadline * _SPARE)
+                self._session = Session(self._url, deadline=self._deadline * _SPARE, on_connected=self._on_connected)
             return self._loop, self._session

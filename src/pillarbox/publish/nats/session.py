@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -42,7 +43,8 @@ class InFlight(NamedTuple):
 class Session:
     """One connection at a time, opened when it is needed and lost. ``deadline``: seconds that a batch may take."""
 
-    def __init__(self, url: NatsUrl, *, deadline: float) -> None:
+    def __init__(self, url: NatsUrl, *, deadline: float, on_connected: Callable[[Connection], None]) -> None:
+        self._on_connected = on_connected
         self._url = url
         self._deadline = deadline
         self._connect_seconds = min(5.0, deadline / (2 * len(url.hosts)))
@@ -266,6 +268,7 @@ class Session:
                 seconds=self._connect_seconds,
                 on_violation=self._on_violation,
             )
+            self._on_connected(connection)
             self._inbox = f"{connection.new_inbox()}."
             await connection.subscribe(f"{self._inbox}*", cb=self._on_answer)
             self._connection = connection

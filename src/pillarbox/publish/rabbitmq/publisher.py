@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from ...errors import BrokerUnavailable, UsedAfterFork
 from ...event.message import Message
-from ...ports import Outcome, PublisherCapabilities
+from ...ports import BrokerIdentity, Outcome, PublisherCapabilities
 from .batch import RabbitBatch
 from .refusals import explain
 from .session import Session
@@ -34,6 +34,7 @@ class RabbitPublisher:
         self._lock = threading.Lock()
         self._session: Session | None = None
         self._pid = os.getpid()
+        self._identity = BrokerIdentity("amqp", url.nodes.addresses, f"virtual host {url.nodes.virtual_host}")
 
     @classmethod
     def from_url(cls, url: str, *, deadline: float) -> RabbitPublisher:
@@ -56,6 +57,14 @@ class RabbitPublisher:
                 raise BrokerUnavailable(f"RabbitMQ at {self._url.shown} does not answer within {self._deadline:g} s.")
         if errors[0] is not None:
             raise explain(errors[0], self._url.shown) from errors[0]
+
+    def identity(self) -> BrokerIdentity:
+        """See ports.IdentifiesBroker. The cluster ID is RabbitMQ's ``cluster_name``."""
+        return self._identity
+
+    def _on_connected(self, server_properties: Mapping[str, object]) -> None:
+        name, version = (str(server_properties.get(key) or "") for key in ("cluster_name", "version"))
+        self._identity = self._identity._replace(cluster_id=name, version=version)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Send the next message of an ordering key (exchange and key) only when the one before is confirmed.
@@ -81,5 +90,10 @@ class RabbitPublisher:
             raise UsedAfterFork("This RabbitMQ publisher was made in another process (before a fork).")
         if self._session is None or not self._session.alive:
             # A little earlier than the caller gives up, so that every message gets its own reason.
-            self._session = Session(self._url, deadline=self._deadline * 0.95, patience=min(5.0, self._deadline / 4))
+            self._session = Session(
+                self._url,
+                deadline=self._deadline * 0.95,
+                patience=min(5.0, self._deadline / 4),
+                on_connected=self._on_connected,
+            )
         return self._session

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -36,7 +36,10 @@ class Session:
     the connection (memory or disk alarm). All methods with an underscore run on the session's own thread.
     """
 
-    def __init__(self, url: RabbitUrl, *, deadline: float, patience: float) -> None:
+    def __init__(
+        self, url: RabbitUrl, *, deadline: float, patience: float, on_connected: Callable[[Mapping[str, object]], None]
+    ) -> None:
+        self._on_connected = on_connected  # receives the server properties of each new connection
         self._url = url
         self._deadline = deadline
         self._patience = patience
@@ -199,6 +202,7 @@ class Session:
 
     def _on_open(self, connection: Any) -> None:
         self._connection = connection  # a batch that was given up in the meantime has forgotten it
+        self._on_connected(connection.server_properties or {})
         self._topology = Topology(connection, self._url.declare)
         connection.add_on_connection_blocked_callback(self._on_blocked)
         connection.add_on_connection_unblocked_callback(self._on_unblocked)

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 import pika
 
 from ...errors import BadUrl
-from ..broker_url import PASSWORD_FILE, TLS_OPTIONS, BrokerUrl, parse_broker_url, password_of, tls_of
+from ..broker_url import PASSWORD_FILE, TLS_OPTIONS, BrokerUrl, format_addresses, parse_broker_url, password_of, tls_of
 
 EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
 OPTIONS: Final = ("heartbeat", "declare", "management", PASSWORD_FILE, *TLS_OPTIONS)
@@ -23,6 +23,8 @@ class Nodes(Sequence[Any]):
 
     def __init__(self, parts: BrokerUrl, *, secure: bool, connect_timeout: float) -> None:
         self._parts = parts
+        self.addresses = format_addresses(parts.hosts)
+        self.virtual_host = parts.path or "/"
         self._tls = tls_of(parts) if secure else None
         self._password = password_of(parts)
         self._connect_timeout = connect_timeout
@@ -40,7 +42,7 @@ class Nodes(Sequence[Any]):
         return pika.ConnectionParameters(
             host,
             port,
-            virtual_host=self._parts.path or "/",
+            virtual_host=self.virtual_host,
             credentials=pika.PlainCredentials(self._parts.user or "guest", "guest" if password is None else password),
             heartbeat=self._heartbeat,
             ssl_options=pika.SSLOptions(context, host) if context else None,

@@ -31,6 +31,7 @@ from ..connections.server import Capabilities, look_at
 from ..connections.transactions import Transactions
 from ..prune.with_settlement import AtOnce
 from . import has_work, holds, moving, ownership
+from .broker_registry import DatabaseBrokerRegistry
 from .connection import Check, Database, KeptConnection, LastWords
 from .holds import Place, Unheld
 from .journal import DatabaseJournal
@@ -97,6 +98,7 @@ class DatabaseStore:
         self._database = _database(engine, pause, self._newest.check, self._say_refused)
         self._renewals = _database(engine, pause)
         self.journal = DatabaseJournal(self._renewals, relay_id, self._newest, sqlite=engine.dialect.name == "sqlite")
+        self.broker_registry = DatabaseBrokerRegistry(self._database, self._registration)
         self._statements = _statements(engine.dialect.name)
         self._reader = RowReader(engine.dialect.name, self._statements, relay_id)
         at_once = None if keep_sent else AtOnce()

@@ -1,0 +1,76 @@
+"""Prevents a relay from publishing to a broker other than the one recorded for its outbox."""
+
+from __future__ import annotations
+
+from ..errors import BrokerUnavailable, WrongBroker
+from ..logs import get_logger
+from ..ports import BrokerIdentity, BrokerRegistry, IdentifiesBroker, Publisher
+
+log = get_logger("pillarbox.relay")
+
+
+def identify_broker(publisher: Publisher) -> BrokerIdentity:
+    """Return the publisher's broker. A publisher without an ``identity`` method is known only by its scheme."""
+    if isinstance(publisher, IdentifiesBroker):
+        return publisher.identity()
+    return BrokerIdentity(publisher.capabilities.scheme)
+
+
+class BrokerGuard:
+    """Checks the broker at start-up, when its identity changes, and whenever the relay has acquired partitions.
+
+    A deliberate switch ends all leases, so a running relay notices the switch without polling for it. Without a
+    ``registry`` every broker is accepted. A refused relay checks again every ``interval`` seconds.
+    """
+
+    def __init__(self, registry: BrokerRegistry | None, publisher: Publisher, interval: float) -> None:
+        self._registry = registry
+        self._publisher = publisher
+        self._interval = interval
+        # Decided once, because isinstance() with a protocol is too slow for every step of the relay.
+        self._identity = publisher.identity if isinstance(publisher, IdentifiesBroker) else None
+        self._checked: tuple[BrokerIdentity, bool, int] | None = None
+        self._retry_at = 0.0
+        self._may_publish = registry is None
+        self.connected = self._identity is None
+        self.refusal: WrongBroker | None = None
+
+    def check(self, acquired: int, now: float) -> WrongBroker | None:
+        """Return the reason why the relay must not publish, or None. Called on the relay's main thread.
+
+        Args:
+            acquired: The number of partitions that the relay has acquired since it started.
+            now: The monotonic time in seconds.
+        """
+        if self._registry is None:
+            return None
+        connected = self.connected  # Read first: the identity is complete only after the publisher has connected.
+        broker = self._identity() if self._identity else BrokerIdentity(self._publisher.capabilities.scheme)
+        if (broker, connected, acquired) == self._checked and (self.refusal is None or now < self._retry_at):
+            return self.refusal
+        try:
+            self._registry.check(broker, connected=connected)
+        except WrongBroker as error:
+            if str(error) != str(self.refusal):
+                log.error("the relay refuses to publish: %s", error)
+            self.refusal, self._retry_at = error, now + self._interval
+        else:
+            if self.refusal is not None:
+                log.info("the outbox now publishes to %s; the relay resumes", broker)
+            self.refusal = None
+        self._checked = broker, connected, acquired
+        self._may_publish = connected and self.refusal is None
+        return self.refusal
+
+    def require_checked_broker(self) -> None:
+        """Raise BrokerUnavailable unless the broker has passed the check. Called on the sender thread for each batch.
+
+        If the broker was unreachable at start-up, this connects to it. The batch stays in the outbox, and the main
+        thread checks the broker before the next attempt.
+        """
+        if self._may_publish:
+            return
+        if not self.connected:
+            self._publisher.open()
+            self.connected = True
+        raise BrokerUnavailable("The broker is reachable, but its identity has not been accepted yet.")
