@@ -87,6 +87,19 @@ class AccessRefused(DatabaseUnavailable, BrokerUnavailable, code="PB-008"):
     fix = "Check user, password and grants of the URL that the message names."
 
 
+class UnorderedIds(DatabaseUnavailable, code="PB-156"):
+    """The database allocates event row IDs in blocks, so events would be published out of order."""
+
+
+class StatementRejected(DatabaseUnavailable, code="PB-157"):
+    """The database is reachable, but it rejected one of Pillarbox's statements."""
+
+    fix = (
+        "Resolve the cause that the server names. If it does not support the statement, connect directly to "
+        "PostgreSQL, MySQL, MariaDB or SQLite; compatible servers and sharding proxies are not supported."
+    )
+
+
 class InitBusy(PillarboxError, code="PB-009"):
     """Another process is creating or migrating the tables right now."""
 
@@ -389,6 +402,12 @@ class OutOfTime(PillarboxError, code="PB-075"):
     """The doctor's time was over before every server had been asked."""
 
     fix = "Raise --deadline, or run fewer checks with --only."
+
+
+class CheckError(PillarboxError, code="PB-158"):
+    """One of the doctor's checks raised an unexpected error, so its result is unknown."""
+
+    fix = "Run `pillarbox doctor --only CHECK` with PILLARBOX_LOG__LEVEL=debug, and report the traceback."
 
 
 class PrometheusUnavailable(PillarboxError, code="PB-076"):

@@ -74,7 +74,9 @@ class Connect:
             time.sleep(_PAUSE)
         code, text = answer
         if code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise ConnectUnavailable(f"{self.shown} refuses the login.", fix="Write http://user:password@host:8083.")
+            raise ConnectUnavailable(
+                f"{self.shown} refuses the login (HTTP {code}).", fix="Write http://user:password@host:8083."
+            )
         try:
             found = json.loads(text or "null")
         except ValueError as error:

@@ -52,6 +52,8 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.TablesMissing: ExitCode.TABLES,
     errors.SchemaMismatch: ExitCode.TABLES,
     errors.AccessRefused: ExitCode.REFUSED,
+    errors.UnorderedIds: ExitCode.CONFIG,
+    errors.StatementRejected: ExitCode.FAILED,
     errors.SourceMissing: ExitCode.FAILED,
     errors.DatabaseUnavailable: ExitCode.UNAVAILABLE,
     errors.BrokerUnavailable: ExitCode.UNAVAILABLE,

@@ -6,10 +6,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ..errors import BadUrl, CheckError, ConfigError, MissingDriver
+from ..logs import get_logger
 from .report import Evidence, Result, Skipped, Verdict
 
 if TYPE_CHECKING:
     from .installation import Installation
+
+log = get_logger("pillarbox.doctor")
 
 Seen = Iterator[Evidence]
 Look = Callable[["Installation"], Seen]
@@ -47,6 +51,12 @@ class Check:
             evidence.append(error.evidence)
         except DoesNotApply as error:
             return Skipped(self.name, self.points, str(error))
+        except (ConfigError, BadUrl, MissingDriver):
+            raise  # the arguments are wrong, which concerns every check
+        except Exception as error:  # an unfamiliar server may answer anything, and the other checks must still run
+            log.debug("the check %s raised an error", self.name, exc_info=True)
+            failure = CheckError(f"The check {self.name} raised {type(error).__name__}: {str(error)[:300]}")
+            evidence.append(installation.patience.no_answer(failure).evidence)
         evidence = sorted(evidence or [hidden("nothing was there to read")], key=lambda e: [*Verdict].index(e.verdict))
         return Result(self.name, self.points, self.title, self.why, evidence[0].verdict, tuple(evidence))
 

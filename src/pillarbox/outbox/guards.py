@@ -23,7 +23,8 @@ from ..errors import (
 from ..policy.partitions import HASH_NAME
 from ..store.connections.drivers import Driver, begins_by_itself, driver_of, is_autocommit
 from ..store.connections.engines import check_schema
-from ..store.connections.failures import Fault, connect_error, fault_of
+from ..store.connections.failures import Fault, connect_error, fault_of, server_message
+from ..store.connections.id_allocation import check_id_allocation
 from ..store.insert.insert import Executor, OverCore, Row, is_past
 from ..store.insert.writer import Writer
 from ..store.tables import modes
@@ -73,9 +74,10 @@ class TableFacts(NamedTuple):
 
 
 def read_tables(connection: Connection, naming: Naming) -> TableFacts:
-    """Check the tables, once for an engine: TablesMissing (PB-006), SchemaMismatch (PB-007)."""
+    """Check the tables, once for an engine: TablesMissing (PB-006), SchemaMismatch (PB-007), UnorderedIds (PB-156)."""
     check_schema(connection, naming=naming)
     naming = naming.on(connection.dialect)
+    check_id_allocation(connection, naming)
     sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE one = 1")
     found = connection.execute(text(sql)).one()
     if found.hash_name != HASH_NAME or found.mode not in modes.KNOWN:
@@ -203,11 +205,13 @@ def _explained(error: BaseException, connection: Connection) -> PillarboxError |
         )
     if error.orig is not None and error.orig.args[:1] == (_PACKET_TOO_LARGE,):
         return PayloadTooLarge(
-            "The server refuses a statement of this size.", fix="Raise max_allowed_packet, or send a reference."
+            f"The server refuses a statement of this size: {server_message(error, connection.engine.url)}.",
+            fix="Raise max_allowed_packet, or send a reference.",
         )
     if fault_of(error) is Fault.NO_TABLE:  # they were there when this engine was first used
         return TablesMissing(
-            "This connection looks for the outbox's tables elsewhere: its search_path was changed.",
-            fix='Outbox(schema="public"), or whichever has them, finds them whatever the path.',
+            f"The outbox's tables are no longer found: {server_message(error, connection.engine.url)}.",
+            fix='If the search_path was changed, name their schema: Outbox(schema="public"). '
+            "If they were dropped, run `pillarbox init`.",
         )
     return None if fault_of(error) is Fault.UNKNOWN else connect_error(error, connection.engine.url)

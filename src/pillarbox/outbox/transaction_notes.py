@@ -35,6 +35,7 @@ class Ledger:
     ``torn``: an add failed after its first statement, so an event may stand there without its delivery; or it took
     the transaction with it (PostgreSQL always, SQLite when the disk is full).
     ``ended_by``: the statement after which the server no longer had a transaction.
+    ``was_still_open``: the server reported that wrongly, and the transaction was then rolled back.
     ``shaken``: a statement failed in a way that may have ended the transaction (PostgreSQL: any; MySQL: a deadlock).
     ``undone``: MySQL has rolled it back, and goes on in a new one.
     ``loose_savepoint``: on SQLite a SAVEPOINT was set before any BEGIN, and its release commits.
@@ -50,6 +51,7 @@ class Ledger:
     size: int = 0
     torn: bool = False
     ended_by: str | None = None
+    was_still_open: bool = False
     shaken: bool = False
     undone: bool = False
     loose_savepoint: bool = False
@@ -92,14 +94,28 @@ class Ledger:
         """Why the transaction must not go on, or None."""
         if self.torn:
             return AddFailed("An add failed in this transaction, which can no longer commit as a whole.")
+        if self.was_still_open:
+            return ImplicitCommit(
+                "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "
+                f"commits on this connection, so it rolled the transaction back; {len(self.events)} of its events "
+                "were committed.",
+                fix="Connect directly to the database, or through a proxy that forwards the transaction status flag.",
+            )
         if self.ended_by is not None:
             return ImplicitCommit(self._what_stands())
         return None
 
     def end(self, by: str, connection: Connection) -> None:
-        """The server has no transaction any more: keep the ids of the events that stand committed. It asks once."""
+        """The server reports that no transaction is open: find out which of the events were committed.
+
+        The report can be wrong, for example behind a proxy, and a connection sees its own uncommitted rows. So only
+        the events that still exist after a rollback count as committed. The commit is refused in either case.
+        """
         self.ended_by = by
+        visible = self.standing(connection)
+        connection.dialect.do_rollback(connection.connection)
         self.events = self.standing(connection)
+        self.was_still_open = len(self.events) < len(visible)
         self.namings.clear()
 
     def standing(self, connection: Connection) -> list[str]:

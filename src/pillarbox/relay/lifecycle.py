@@ -18,6 +18,7 @@ from ..errors import (
     LogUnfit,
     SchemaMismatch,
     TablesMissing,
+    UnorderedIds,
     UsedAfterFork,
     WrongSource,
 )
@@ -211,7 +212,7 @@ class Lifecycle:
     def _note_outage(self, error: DatabaseUnavailable) -> float:
         """Seconds until the next attempt. A relay that is to end does not wait for tables or a login."""
         if self._is_drain and isinstance(
-            error, AccessRefused | TablesMissing | SchemaMismatch | LogUnfit | LogLost | WrongSource
+            error, AccessRefused | TablesMissing | SchemaMismatch | LogUnfit | LogLost | WrongSource | UnorderedIds
         ):
             raise error
         self.stats.database_errors += 1

@@ -160,7 +160,7 @@ def test_a_search_path_that_changes_with_each_request_finds_the_outbox_all_the_s
     own = Outbox(bind=engine)  # one for each tenant: the path chooses
     add(own, "Bolt-2")
     assert (count(engine), count(engine, '"Bolt-2".outbox_event')) == (3, 1)
-    with pytest.raises(TablesMissing, match=r"PB-006.*search_path was changed.*Outbox\(schema="):
+    with pytest.raises(TablesMissing, match=r"PB-006.*does not exist.*search_path was changed.*Outbox\(schema="):
         add(own, "acme")
     with pytest.raises(ConfigError, match=r"PB-001.*no schema 'nowhere'.*CREATE SCHEMA"):
         install(engine, schema="nowhere")

@@ -81,10 +81,12 @@ def test_transactions_that_stay_open_for_several_cycles_hold_up_nobody_and_lose_
 def test_ids_that_sessions_draw_fifty_at_once_lose_nothing(
     lab: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C014: no order is promised then (docs/ordering.md), but nothing may be missing."""
+    """C014: until a running relay notices the altered sequence and stops, order may be lost, but no event is."""
     monkeypatch.setattr(housekeeping, "SWEEP_SECONDS", 2.0)  # which finds what was committed below the mark
-    lab.execute("ALTER SEQUENCE outbox_event_id_seq CACHE 50")
+    monkeypatch.setattr("pillarbox.store.relay.connection.FRESH", 3600.0)  # the relay does not check again
     with relay(lab.url, broker) as one:
+        wait_until(lambda: one.stats.acquired)
+        lab.execute("ALTER SEQUENCE outbox_event_id_seq CACHE 50")
         with lab.world._writers.connect() as first, lab.world._writers.connect() as second:
             for _ in range(60):
                 for connection in (second, first):

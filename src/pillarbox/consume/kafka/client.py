@@ -106,5 +106,5 @@ def _existing_topics(producers: ProducerClient, url: KafkaUrl, sources: Sequence
     for name in sources:
         refused = topics[name].error if name in topics else None
         if refused is not None and refused.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-            raise AccessRefused(f"Kafka at {url.shown} refused access to the topic {name!r}.")
+            raise AccessRefused(f"Kafka at {url.shown} refused access to the topic {name!r}: {refused.str()}.")
     return {name for name, topic in topics.items() if topic.error is None or topic.error.code() not in MISSING}

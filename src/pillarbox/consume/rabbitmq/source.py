@@ -156,7 +156,9 @@ class RabbitSource(ThreadedSource):
         except ChannelClosedByBroker as error:
             queue = next((name for name in self._queues if f"'{name}'" in error.reply_text), queue)
             if error.reply_code == NOT_FOUND:
-                raise SourceMissing(f"RabbitMQ at {self._url.shown} has no queue {queue!r}.") from error
+                raise SourceMissing(
+                    f"RabbitMQ at {self._url.shown} has no queue {queue!r}: {error.reply_text}."
+                ) from error
             if error.reply_code == _ACCESS_REFUSED:
                 raise AccessRefused(f"RabbitMQ refused access to the queue {queue!r}: {error.reply_text}.") from error
             raise

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from sqlalchemy import Connection
+
+from ...errors import UnorderedIds
+from ...store.connections.id_allocation import check_id_allocation
 from ...store.doctor import settings
-from ..check import DoesNotApply, Seen, check, passed, warned
+from ..check import DoesNotApply, Seen, check, failed, passed, warned
 from ..installation import Installation
 
 _STEP: Final = "auto_increment_increment"
@@ -22,3 +26,13 @@ def auto_increment(at: Installation) -> Seen:
     step = at.outbox.ask(settings.variables, _STEP)[_STEP]
     fix = f"{at.outbox.setting(_STEP, 1)} -- only once all write to one primary"
     yield passed(f"{_STEP} = 1") if step == "1" else warned(f"{_STEP} = {step}", fix)
+    if error := at.outbox.read(_find_block_allocation):
+        yield failed(error.message, error.how_to_fix)
+
+
+def _find_block_allocation(connection: Connection) -> UnorderedIds | None:
+    try:
+        check_id_allocation(connection)
+    except UnorderedIds as error:
+        return error
+    return None

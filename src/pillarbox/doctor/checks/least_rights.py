@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import definitions, grants, rows
+from ...store.connections.id_allocation import read_sequence
+from ...store.doctor import grants, rows
 from ...store.tables.schema import inbox_metadata, outbox_metadata
 from ...wording import counted
 from ..check import NotVisible, Seen, check, failed, hidden, passed, warned
@@ -61,7 +62,7 @@ def _on_tables(database: Database, user: str, roles: list[str], tables: list[str
 
 
 def _on_sequence(database: Database, user: str) -> Seen:
-    found = database.read(definitions.sequence)
+    found = database.read(read_sequence)
     if found and not database.ask(grants.may_draw, user, found[0]):
         account = database.ask(grants.account, user)
         yield failed(f"{account} (writer) may not draw row ids", f"GRANT USAGE ON SEQUENCE {found[0]} TO {account};")

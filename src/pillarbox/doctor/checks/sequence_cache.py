@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...store.doctor import definitions
+from ...store.connections.id_allocation import read_sequence
 from ..check import DoesNotApply, NotVisible, Seen, check, failed, passed
 from ..installation import Installation
 
@@ -15,7 +15,7 @@ from ..installation import Installation
 def sequence_cache(at: Installation) -> Seen:
     if at.outbox.kind != "postgresql":
         raise DoesNotApply("only for PostgreSQL")
-    found = at.outbox.read(definitions.sequence)
+    found = at.outbox.read(read_sequence)
     if found is None:
         column = f"{at.outbox.table('outbox_event')}.id"
         raise NotVisible(f"no sequence belongs to {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")

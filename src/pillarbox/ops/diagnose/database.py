@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
+from ...errors import StatementRejected
 from ...ports.facts import Facts, Finding
 from .wording import REFUSED
 
@@ -18,6 +19,8 @@ def unreachable(error: str) -> Finding:
             "access-refused", "critical", "The database refuses this login", advice, ["pillarbox config show"], [error]
         )
     advice = "Bring the database back, or correct the URL. Relays go on by themselves."
+    if StatementRejected.code in error:
+        advice = "The database rejected a statement. Resolve the cause that its message names."
     return Finding("database-away", "critical", "The outbox cannot be read", advice, ["pillarbox config show"], [error])
 
 

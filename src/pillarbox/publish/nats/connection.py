@@ -157,7 +157,7 @@ def explain(error: BaseException, url: NatsUrl) -> PillarboxError:
     """Why no connection could be opened."""
     text = reason_of(error)
     if "authorization" in text.lower() or "authentication" in text.lower():
-        return AccessRefused(f"NATS at {url.shown} refused user and password, or the token.")
+        return AccessRefused(f"NATS at {url.shown} refused user and password, or the token: {text}.")
     if isinstance(error, nats.errors.SecureConnWantedError):
         return BrokerUnavailable(
             f"NATS at {url.shown} offers no TLS, and the URL asks for it; no password was sent.",

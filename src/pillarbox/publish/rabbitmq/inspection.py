@@ -201,7 +201,7 @@ class ManagementApi:
                 return None
             if error.code in (401, 403):
                 raise AccessRefused(
-                    f"RabbitMQ's management API at {self._shown} refused the user.",
+                    f"RabbitMQ's management API at {self._shown} refused the user: HTTP {error.code} {error.reason}.",
                     fix="Give the user the tag `management` (rabbitmqctl set_user_tags USER management).",
                 ) from error
             raise self._away(f"HTTP {error.code}") from error

@@ -69,10 +69,11 @@ _NO_TLS: Final = "Check that this is the port for TLS (usually 5671), and the UR
 def explain(error: BaseException, shown: str) -> PillarboxError:
     """Why no connection could be opened; ``shown`` is the URL without its password."""
     if isinstance(error, ProbableAuthenticationError):
-        return AccessRefused(f"RabbitMQ at {shown} refused the user name or password.")
+        return AccessRefused(f"RabbitMQ at {shown} refused the user name or password: {reason_of(error)}.")
     if isinstance(error, ProbableAccessDeniedError):
         return AccessRefused(
-            f"RabbitMQ at {shown} refused access to the virtual host, or there is none of that name.",
+            f"RabbitMQ at {shown} refused access to the virtual host, or there is none of that name: "
+            f"{reason_of(error)}.",
             fix="Check the path of the URL and the user's permissions (rabbitmqctl list_permissions -p VHOST).",
         )
     cause = _cause(error)

@@ -20,6 +20,7 @@ from ...errors import (
     MissingDriver,
     PillarboxError,
     SchemaMismatch,
+    StatementRejected,
     TablesMissing,
 )
 from ...masking import MASK, mask_url, mask_whole_url
@@ -53,6 +54,7 @@ _MYSQL: Final = {
     **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), Fault.LOST),
     **dict.fromkeys((9001, 9002, 9006), Fault.LOST),  # ProxySQL: no server behind it, or none in time
 }
+_MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
 _MYSQL_FULL: Final = (3, 1021, 1114)
 _POSTGRES_FULL: Final = "53100"
 _POSTGRES: Final = {
@@ -143,11 +145,11 @@ def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
     """The sentence for a user about an error met while using the database at ``url``; passwords are masked.
 
     BadUrl (PB-002), MissingDriver (PB-003), or a DatabaseUnavailable (PB-004): TablesMissing (PB-006), SchemaMismatch
-    (PB-007), AccessRefused (PB-008) and DatabaseBusy (PB-031) are kinds of it.
+    (PB-007), AccessRefused (PB-008), DatabaseBusy (PB-031) and StatementRejected (PB-157) are kinds of it.
     """
     if isinstance(error, PillarboxError):
         return error
-    where, reason = shown(url), _reason(error, url)
+    where, reason = shown(url), server_message(error, url)
     if isinstance(error, ImportError):
         return missing_driver(error.name or "", where)
     if isinstance(error, RuntimeError) and "cryptography" in str(error):
@@ -177,10 +179,37 @@ def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
                 fix="Point the URL at the primary; after a failover it recovers alone.",
             )
         case _:
-            pooled = getattr(getattr(error, "orig", error), "sqlstate", None) in _PREPARED_ELSEWHERE
-            return DatabaseUnavailable(
-                f"{where} does not answer as it should: {reason}.", fix=_PREPARE_NOTHING if pooled else None
-            )
+            return _other_error(error, where, reason)
+
+
+def _other_error(error: BaseException, where: str, reason: str) -> DatabaseUnavailable:
+    """Suggest checking the address only if the server did not answer."""
+    code = _server_code(error)
+    if code is None:
+        return DatabaseUnavailable(f"{where} does not answer as it should: {reason}.")
+    if fault_of(error) is Fault.LOST:
+        return DatabaseUnavailable(
+            f"{where} reported error {code}: {reason}.",
+            fix="Resolve the cause that the server names, then try again. Relays and consumers retry automatically.",
+        )
+    statement = " ".join((getattr(error, "statement", None) or "").split())
+    # Only the beginning: it identifies the statement, and values come later.
+    rejected = f"the statement `{statement[:60]}{'…' if statement[60:] else ''}`" if statement else "a statement"
+    return StatementRejected(
+        f"{where} rejected {rejected} with error {code}: {reason}.",
+        fix=_PREPARE_NOTHING if code in _PREPARED_ELSEWHERE else None,
+    )
+
+
+def _server_code(error: BaseException) -> int | str | None:
+    """Return the error code that the server sent, or None if the error arose in the client or the network."""
+    cause = getattr(error, "orig", None) or error
+    if isinstance(cause, OSError):
+        return None
+    if cause.args and isinstance(cause.args[0], int):
+        return None if cause.args[0] <= 0 or cause.args[0] in _MYSQL_CLIENT_ERRORS else cause.args[0]
+    codes = (getattr(cause, name, None) for name in ("sqlstate", "pgcode", "sqlite_errorname"))
+    return next(filter(None, codes), None)
 
 
 def _hidden(url: str | URL) -> str | None:
@@ -206,7 +235,8 @@ def shown(url: str | URL) -> str:
     return mask_whole_url(url if isinstance(url, str) else url.render_as_string(hide_password=False))
 
 
-def _reason(error: BaseException, url: str | URL) -> str:
+def server_message(error: BaseException, url: str | URL) -> str:
+    """Return the message of the server or driver on one line, without the URL's password."""
     found = error.orig if isinstance(error, exc.DBAPIError) and error.orig is not None else error
     arguments = found.args
     text = str(arguments[1]) if len(arguments) > 1 and isinstance(arguments[0], int) else str(found)

@@ -64,16 +64,6 @@ def unlogged(connection: Connection, tables: Collection[str]) -> list[str]:
     return [*connection.scalars(text(sql), {"of": [naming_of(connection).name(one) for one in tables]})]
 
 
-def sequence(connection: Connection) -> tuple[str, int] | None:
-    """PostgreSQL: the name of the sequence of row ids, and how many a session draws at once."""
-    sql = (
-        "SELECT seqrelid::regclass::text, seqcache FROM pg_sequence"
-        " WHERE seqrelid = to_regclass(pg_get_serial_sequence('outbox_event', 'id'))"
-    )
-    found = connection.execute(text(sql)).first()
-    return None if found is None else (found[0], found[1])
-
-
 def vacuuming(connection: Connection) -> tuple[bool, int]:
     """PostgreSQL: whether the ready table allows autovacuum, and its dead rows, estimated."""
     sql = (

@@ -12,6 +12,7 @@ from sqlalchemy import ColumnElement, Connection, Engine, inspect, select, text
 
 from ...errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
 from ..connections import clock
+from ..connections.id_allocation import check_id_allocation
 from ..prune import ranges
 from ..tables import view
 from ..tables.archive import archive_metadata
@@ -56,6 +57,8 @@ def install(
         for naming, together in _locked_together(parts, place.naming):
             with alone(place, deadline, naming) as connection:
                 done += [_install(connection, part, deadline, ours=place.is_ours) for part in together]
+                if "outbox" in together:
+                    check_id_allocation(connection)
         return done
 
     return run_on(database, work)

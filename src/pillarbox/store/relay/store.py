@@ -26,13 +26,14 @@ from ...ports import (
 )
 from ...ports.journal import RelayState
 from ..connections.failures import shown
+from ..connections.id_allocation import check_id_allocation
 from ..connections.lock_holders import silent_holder
 from ..connections.server import Capabilities, look_at
 from ..connections.transactions import Transactions
 from ..prune.with_settlement import AtOnce
 from . import has_work, holds, moving, ownership
 from .broker_registry import DatabaseBrokerRegistry
-from .connection import Check, Database, KeptConnection, LastWords
+from .connection import Check, Database, KeptConnection, LastWords, Run
 from .holds import Place, Unheld
 from .journal import DatabaseJournal
 from .lost_commits import NewestRead
@@ -95,7 +96,7 @@ class DatabaseStore:
         self._engine = engine
         self._registration = Registration(relay_id, version, host)
         self._newest = NewestRead(relay_id, keep_sent=keep_sent)
-        self._database = _database(engine, pause, self._newest.check, self._say_refused)
+        self._database = _database(engine, pause, self._check_connection, self._say_refused)
         self._renewals = _database(engine, pause)
         self.journal = DatabaseJournal(self._renewals, relay_id, self._newest, sqlite=engine.dialect.name == "sqlite")
         self.broker_registry = DatabaseBrokerRegistry(self._database, self._registration)
@@ -257,6 +258,11 @@ class DatabaseStore:
         if self._known is None:
             self._known = Transactions(self._engine).read(_first_look)
         return self._known
+
+    def _check_connection(self, run: Run, after_error: bool) -> None:
+        """Check a new connection. It is replaced every minute, so this also finds a sequence that was altered later."""
+        self._newest.check(run, after_error)
+        run(check_id_allocation)
 
     def _check_commits(self) -> None:
         """Without a new connection, too: a pooler hides a failover, and a restore may leave the sessions alone."""
