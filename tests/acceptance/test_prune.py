@@ -88,7 +88,7 @@ def test_dead_events_go_only_when_asked_for(shop: Shop, inline: Inline) -> None:
 class Refuses:
     """A publisher to whom no event is good enough."""
 
-    capabilities = PublisherCapabilities("test", positions=False, headers=True)
+    capabilities = PublisherCapabilities("embedded", positions=False, headers=True)  # the type of the shop's broker
 
     def open(self) -> None: ...
 

@@ -62,7 +62,7 @@ def check_refusal_and_switch(world: World, folder: Path) -> None:
     """A second relay with another broker gets no events until the outbox is switched, and then gets all of them."""
     old_path, new_path = folder / "old.db", folder / "new.db"
     with make_relay(world, f"embedded:{old_path}").started() as old:
-        until(lambda: old.health().owned == 16)
+        until(lambda: old.stats.partitions == 16)
         with make_relay(world, f"embedded:{new_path}").started() as new:
             until(lambda: "wrong-broker" in findings(world))
             add_to_many_partitions(world)
@@ -72,7 +72,7 @@ def check_refusal_and_switch(world: World, folder: Path) -> None:
             options = ["--database", world.url, "--table-prefix", world.prefix, "--broker", f"embedded:{new_path}"]
             command = [sys.executable, "-m", "pillarbox", "switch-broker", "--reason", "moving", "--by", "ada"]
             subprocess.run([*command, *options], check=True, timeout=60)
-            until(lambda: new.health().owned == 16)
+            until(lambda: new.stats.partitions == 16)
             add_to_many_partitions(world)
             until(lambda: world.states() == {"SENT": 80})
     assert (count_messages(old_path), count_messages(new_path)) == (40, 40)
@@ -163,7 +163,7 @@ def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_pu
         proxy = stack.enter_context(proxy_for(recorded if is_same_broker else other))
         proxy.refuse()
         relay = stack.enter_context(make_relay(world, proxy.through(recorded)).started())
-        until(lambda: relay.health().owned == 16)
+        until(lambda: relay.stats.partitions == 16)
         proxy.heal()
         if is_same_broker:  # RabbitMQ returns the message, because no queue is bound to the exchange
             until(lambda: "NO_ROUTE" in str(world.sql("SELECT error FROM outbox_parked")))
