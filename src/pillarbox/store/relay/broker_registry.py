@@ -10,11 +10,11 @@ from sqlalchemy import Connection, select, text
 
 from ...errors import WrongBroker
 from ...logs import get_logger
-from ...policy.broker_record import BrokerRecord, check_broker
 from ...ports import BrokerIdentity
 from ..connections import clock
 from ..operator import audit, notes
 from ..tables.schema import NEVER, outbox_note, outbox_partition
+from .broker_record import BrokerRecord, check_broker
 from .connection import Database
 from .ownership import Registration
 
