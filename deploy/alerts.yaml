@@ -98,7 +98,7 @@ groups:
         annotations:
           summary: The relays of outbox {{ $labels.outbox }} could not count its events for {{ $value | humanizeDuration }}
       - alert: OutboxLog
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"log-retention|log-incomplete|log-failover"}) >= 1
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"log-retention|log-incomplete|log-recovered|log-failover"}) >= 1
         labels: {severity: ticket}
         annotations:
           summary: The database's log of outbox {{ $labels.outbox }} needs a look ({{ $labels.cause }})

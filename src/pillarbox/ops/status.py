@@ -189,7 +189,14 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, set
 def _notes(connection: Connection) -> list[Note]:
     return [
         one
-        for kind in (notes.WENT_BACK, notes.LOG_INCOMPLETE, notes.BROKER_CHANGED, notes.SETTLED, notes.ACK)
+        for kind in (
+            notes.WENT_BACK,
+            notes.LOG_INCOMPLETE,
+            notes.LOG_RECOVERED,
+            notes.BROKER_CHANGED,
+            notes.SETTLED,
+            notes.ACK,
+        )
         for one in notes.newest(connection, kind, 200)
     ]
 

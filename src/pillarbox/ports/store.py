@@ -301,6 +301,10 @@ class Log(Protocol):
         """Call ``wake``, on any thread, when events have come."""
         ...
 
+    def note_delay(self) -> None:
+        """The broker is unavailable or slow: check that the events now in memory still exist before they are read."""
+        ...
+
     def is_drained(self) -> bool:
         """Whether nothing that is committed now still waits in the log. May take some seconds."""
         ...

@@ -40,6 +40,7 @@ log = get_logger("pillarbox.relay")
 
 _BUSY_POLL: Final = 0.05  # seconds between looks for more while a batch is under way
 _RAMP: Final = 8  # after an outage the batches grow by this factor: 1, 8, 64, …
+_DELAYED: Final = 1.0  # seconds without an answer from the broker
 _ONE_AT_A_TIME: Final = 0.25
 """Seconds that a trickle from the log waits for the batch before it. The log wakes the relay for single events; small
 batches would queue at the broker, each keeping its partitions from the next, and all would take twice as long."""
@@ -352,10 +353,12 @@ class Relay(Lifecycle):
     # Ending a batch -----------------------------------------------------------------------------------------------
 
     def _settle(self, finished: Sequence[Finished]) -> bool:
+        self._note_delay()
         for at, (batch, outcomes) in enumerate(finished):
             faultpoints.reach("relay.after-confirm")
             decided = decide(batch, outcomes, self._ordering_keys, self._rules)
             self._heed(decided, batch, outcomes)
+            self._note_delay()
             self._reporter.note(batch, decided)
             try:
                 self._finish(batch, decided)
@@ -365,6 +368,11 @@ class Relay(Lifecycle):
                 raise
             faultpoints.reach("relay.after-settle")
         return bool(finished)
+
+    def _note_delay(self) -> None:
+        """Events from the log wait in memory, and an operator may delete their rows in the meantime."""
+        if self._log is not None and (self._breaker.is_open or self._sender.unanswered_for > _DELAYED):
+            self._log.note_delay()
 
     def _finish(self, batch: Batch, decided: Decided) -> None:
         self._settling.settle(batch, decided)

@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox.relay import rebalancing
 from pillarbox.store.insert import writer
-from pillarbox.store.log import reader
+from pillarbox.store.log import reader, recovery
 from pillarbox.store.tables import modes
 from tests.integration.log.world import World, world_at
 from tests.own_mysql import OwnMySQL, own_mysql
@@ -19,6 +19,7 @@ from tests.services_fixtures import _need
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.3)
     monkeypatch.setattr(reader, "CHECKPOINT_SECONDS", 0.05)
+    monkeypatch.setattr(recovery, "MIN_INTERVAL", 0.1)
     monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.1)
     monkeypatch.setattr(modes, "TRUSTED_FOR", 0.3)
     monkeypatch.setattr(writer, "ASK_EVERY", 0.1)

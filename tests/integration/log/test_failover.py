@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox.store.log import reader
 from pillarbox.store.log.switching import use_log
 from services.mysql import MySQL, mariadb, mysql9, mysql57
 from services.place import Place
@@ -67,6 +68,42 @@ def test_a_replica_whose_log_lacks_the_position_is_a_finding(kind: Callable[[Pla
         new.add()
 
         check_loss_is_said_and_cured(new, "cannot give its log")
+
+
+@pytest.mark.parametrize(
+    ("kind", "case"),
+    [(mysql9, "tagged"), *((kind, case) for kind in (mysql9, mariadb) for case in ("short runs", "errant"))],
+)
+def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
+    kind: Callable[[Place], MySQL], case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if case == "short runs":
+        monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 600.0)
+    reset, change, start = FOLLOW[kind]
+    with own_mysql(kind=kind) as primary, own_mysql("--server-id=2", "--log-slave-updates", kind=kind) as replica:
+        primary.execute(reset)
+        replica.execute(reset, change.format(make_url(primary.url).port), start)
+        if case == "tagged":
+            primary.execute("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)")
+        if case == "errant":
+            replica.execute("DO 0" if kind is mysql9 else "SET gtid_domain_id = 7", "CREATE USER monitoring")
+        with world_at(primary.url) as old:
+            old.add(3)
+            old.drain()
+            new = after_failover(old, replica.url)
+            new.sql("FLUSH BINARY LOGS")
+            newest = new.sql("SHOW BINARY LOGS")[-1][0]
+            until(lambda: len(new.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+            old.add(2)
+            old.drain()
+            old.add()
+            until(lambda: new.count("outbox_event") == 6)
+        primary.kill()
+        new.added = 6
+        new.add()
+
+        assert new.drain() == [1, 2, 3, 4, 5, 6, 7]
+        assert ("log-recovered" in findings(new)) == (case == "errant")
 
 
 def test_without_gtids_the_log_is_read_but_not_on_another_server() -> None:

@@ -50,6 +50,19 @@ def test_another_file_of_the_same_name_is_not_read(world: World) -> None:
     check_loss_is_said_and_cured(world, "not the file that was read")
 
 
+def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_expired(world: World) -> None:
+    world.sql("SET gtid_next = 'AUTOMATIC:mysqlsh'", "CREATE TABLE long_ago (n INT)", "SET gtid_next = 'AUTOMATIC'")
+    newest = world.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
+    world.add()
+    world.drain()  # a short run, which has to store the GTIDs too
+    until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+    world.sql("UPDATE outbox_log SET read_to = JSON_SET(read_to, '$.server', 'the old primary')")
+    world.add()
+
+    assert world.drain() == [1, 2]
+    assert "log-recovered" not in findings(world)
+
+
 def test_a_position_half_as_old_as_the_log_is_kept_is_a_warning(world: World) -> None:
     assert "log-retention" not in findings(world)
     world.sql("UPDATE outbox_log SET read_at = read_at - INTERVAL 16 DAY")

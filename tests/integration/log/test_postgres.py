@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import create_engine, make_url
 
 from pillarbox import relay_for
-from pillarbox.errors import LogUnfit
+from pillarbox.errors import LogLost, LogUnfit
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.facts import drop_slot_over
 from pillarbox.store.log.postgres import source
@@ -127,7 +127,11 @@ def test_a_copy_of_the_database_leaves_the_originals_slot_alone(world: World, po
     try:
         with world_at(str(make_url(postgres.url).set(database="a_copy")), log=False) as copy:
             copy.added = 2
-            check_loss_is_said_and_cured(copy, "belongs to the database")
+            with pytest.raises(LogLost, match=r"belongs to the database.*copied or renamed"):
+                copy.drain()
+            assert "belongs to the database" in findings(copy)["log-lost"]
+            use_log(copy.engine)
+            assert copy.drain() == [1, 2]
             copy.sql("SELECT pg_terminate_backend(active_pid, 9000) FROM pg_replication_slots")
         assert world.drain() == [1, 2]
     finally:

@@ -7,11 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import pytest
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, RelaySettings, relay_for
-from pillarbox.errors import LogLost
 from pillarbox.ops.status import Monitor
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.publish.memory import MemoryPublisher
@@ -116,12 +114,10 @@ def findings(world: World) -> dict[str, str]:
 
 
 def check_loss_is_said_and_cured(world: World, words: str) -> None:
-    """The relay stops, status says why, and its command brings every event, in order."""
-    with pytest.raises(LogLost, match=words):
-        world.drain()
-    assert re.search(words, findings(world)["log-lost"])
-    use_log(world.engine)
+    """The relay recovers on its own and publishes every event in order, and status names the cause."""
+    world.drain()
+    assert re.search(words, findings(world)["log-recovered"])
     world.add()
     world.drain()
     world.check_all_arrived_in_order()
-    assert findings(world).keys() <= {"no-relay", "log-failover"}
+    assert findings(world).keys() <= {"no-relay", "log-failover", "log-recovered"}

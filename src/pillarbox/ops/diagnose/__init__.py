@@ -22,6 +22,7 @@ RULES: Final = (
     relays.broker_changed,
     log.retention,
     log.incomplete,
+    log.recovered,
     log.failover,
     events.destinations,
     events.orphans,
@@ -35,7 +36,7 @@ RULES: Final = (
 CAUSES: Final = (
     *("database-away", "access-refused", "partial-view", "lock", "went-back"),
     *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
-    *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-failover"),
+    *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-recovered", "log-failover"),
     *("destination-missing", "too-few-replicas", "destination-refuses", "orphans"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt"),
 )

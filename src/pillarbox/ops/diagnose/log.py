@@ -17,14 +17,14 @@ OF_LOG: Final = re.compile(r"PB-10[123]")
 
 
 def lost(facts: Facts) -> Iterator[Finding]:
-    """Nothing is sent until a person has had the gap closed."""
+    """Nothing is published until a relay or `init` has recovered."""
     if facts.log is None or not facts.log.lost:
         return
     yield Finding(
         "log-lost",
         "critical",
         "The log cannot be read on from its position",
-        "Every event is in the table. Queue what is unsent, and take a new position:",
+        "Every event is in the table. A running relay recovers automatically. If it cannot, run this command:",
         ["pillarbox init --source log"],
         [facts.log.lost],
         facts.now - timedelta(seconds=facts.log.age),
@@ -103,6 +103,22 @@ def incomplete(facts: Facts) -> Iterator[Finding]:
         )
 
 
+def recovered(facts: Facts) -> Iterator[Finding]:
+    """Reports the latest automatic recovery for a day. Publishing has resumed, so it is only a notice."""
+    for note in facts.notes:
+        if note.kind == "log-recovered" and facts.now - note.noted_at < timedelta(days=1):
+            yield Finding(
+                "log-recovered",
+                "notice",
+                "A relay recovered from a lost log position",
+                "It queued the unsent events from the table. If this happens repeatedly, remove the cause.",
+                ["pillarbox runbook log-recovered"],
+                [f"relay {note.noted_by}: {note.body}"],
+                note.noted_at,
+                int(note.subject),
+            )
+
+
 def failover(facts: Facts) -> Iterator[Finding]:
     """Nothing is wrong yet."""
     if facts.log is not None and facts.log.failover:
@@ -110,7 +126,7 @@ def failover(facts: Facts) -> Iterator[Finding]:
             "log-failover",
             "notice",
             "The position in the log may not survive a failover",
-            "Change that, or make `pillarbox init --source log` a step of each failover.",
+            "After a failover, publishing pauses while the relay recovers. The runbook explains how to avoid that:",
             ["pillarbox runbook log-failover"],
             [facts.log.failover],
         )

@@ -10,5 +10,6 @@
 :mod:`.reader`      these parts together, for as long as one relay owns all partitions
 :mod:`.store`       the ports.Store that follows the outbox's mode
 :mod:`.switching`   from polling to the log and back, and a new start after a lost position
+:mod:`.recovery`    runs that new start in the background of a relay
 ==================  ====================================================================================
 """

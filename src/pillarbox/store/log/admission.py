@@ -47,11 +47,11 @@ class Admission:
         if old and len(left := untouched(connection, self._dialect, old, len(self._fence.leases))) < len(old):
             unwanted |= set(old).difference(left)
         if not self._all_there(connection, events, ascending):
-            unseen = self._missing(connection, events)
+            unseen = missing(connection, self._dialect, events)
             self._source.await_commits(connection, unseen)
-            gone = {(one.id, one.message.event_id) for one in self._missing(connection, unseen)}
+            gone = {(one.id, one.message.event_id) for one in missing(connection, self._dialect, unseen)}
             self._fence.check(connection)
-            _tell_of([one for one in wanted if (one.id, one.message.event_id) in gone and one.id not in unwanted])
+            log_skipped([one for one in wanted if (one.id, one.message.event_id) in gone and one.id not in unwanted])
             wanted = [one for one in wanted if (one.id, one.message.event_id) not in gone]
         return [one for one in wanted if one.id not in unwanted] if unwanted else wanted
 
@@ -72,14 +72,17 @@ class Admission:
         found = fetch(connection, f"SELECT {self._fence.holds}, {counts or 0}{names}", values)
         return found[0] == (True, len(rows), *(one.message.event_id for one in ends))
 
-    def _missing(self, connection: Connection, events: Sequence[Logged]) -> list[Logged]:
-        sql = f"SELECT id, event_id FROM outbox_event{self._dialect.by_key} WHERE "
-        parts = in_parts([one.id for one in events], IDS_PER_STATEMENT)
-        there = {row for part in parts for row in fetch(connection, sql + self._dialect.among(part))}
-        return [one for one in events if (one.id, one.message.event_id) not in there]
+
+def missing(connection: Connection, dialect: PruneDialect, events: Sequence[Logged]) -> list[Logged]:
+    """Return the events that have no row in the table."""
+    sql = f"SELECT id, event_id FROM outbox_event{dialect.by_key} WHERE "
+    parts = in_parts(sorted(one.id for one in events), IDS_PER_STATEMENT)
+    there = {row for part in parts for row in fetch(connection, sql + dialect.among(part))}
+    return [one for one in events if (one.id, one.message.event_id) not in there]
 
 
-def _tell_of(gone: Sequence[Logged]) -> None:
+def log_skipped(gone: Sequence[Logged]) -> None:
+    """Log which events are not published because they have no row."""
     if ids := [one.id for one in gone]:
         text = "%d events of rows %d to %d (first: %s) are passed over: the table lacks them (deleted, or rolled back)"
         log.warning(text, len(ids), min(ids), max(ids), gone[0].message.event_id)

@@ -5,21 +5,16 @@ What the table shows before the end of the log is noted must have come by the ti
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy import Connection
 
-from ...logs import get_logger
 from ..connections.raw import fetch
-from ..operator import notes
 from ..prune.dialect import PruneDialect
 from ..prune.ranges import alone, untouched, waiting
 from .source import Source
-from .state import highest_id, queue_rows
-
-log = get_logger("pillarbox.store")
+from .state import highest_id
 
 NEWEST: Final = 2_000
 """The ids that each audit looks at, beside the gaps between ranges."""
@@ -61,12 +56,6 @@ class Auditor:
         """Once the stream is at its end. Whether they are there is asked last: they may just have been pruned."""
         ids = untouched(connection, self._dialect, sorted(audit.expected), self._partitions)
         return alone(connection, self._dialect, ids)
-
-    def mend(self, connection: Connection, missed: Sequence[int], by: str) -> None:
-        """Send them from the table, late, and leave word."""
-        queue_rows(connection, missed, self._partitions)
-        notes.write(connection, notes.LOG_INCOMPLETE, by=by, subject=str(len(missed)), ids=(missed[0], missed[-1]))
-        log.error("the log left out %d events of rows %d to %d: they are sent late", len(missed), missed[0], missed[-1])
 
     def _next_gaps(self, connection: Connection, highest: int) -> tuple[list[int], int]:
         """Ids that no range covers, and how far that leads. Ranges are jumped over, however long."""

@@ -50,6 +50,7 @@ class Buffer:
         self._queues: list[dict[int, Logged]] = [{} for _ in range(partitions)]
         self._pieces: deque[_Piece] = deque()
         self._events = self._bytes = 0
+        self._delayed_pieces = 0
         self._finished: list[Range] = []
 
     def __len__(self) -> int:
@@ -59,6 +60,19 @@ class Buffer:
     def is_full(self) -> bool:
         """True when no more should be added."""
         return self._events >= self._max_events or self._bytes >= self._max_bytes
+
+    @property
+    def has_delayed(self) -> bool:
+        """True until all events that were here at the last :meth:`mark_delayed` are gone."""
+        return self._delayed_pieces > 0
+
+    def mark_delayed(self) -> None:
+        """Note that the events that are here now have had to wait for the broker."""
+        self._delayed_pieces = len(self._pieces)
+
+    def waiting_in(self, partitions: Iterable[int]) -> list[Logged]:
+        """Return all unconfirmed events of these partitions."""
+        return [event for number in partitions for event in self._queues[number].values()]
 
     def has(self, key: WorkKey) -> bool:
         """Whether this delivery waits here."""
@@ -165,6 +179,7 @@ class Buffer:
     def _advance(self) -> None:
         while self._pieces and self._waiting.isdisjoint(self._pieces[0].unrecorded):
             piece = self._pieces.popleft()
+            self._delayed_pieces = max(0, self._delayed_pieces - 1)
             self._events -= piece.count
             self._bytes -= piece.size
             self._finish(piece.unrecorded)

@@ -17,19 +17,20 @@ from ... import faultpoints
 from ...errors import DatabaseUnavailable, LogLost, PillarboxError
 from ...logs import get_logger
 from ...memory_limit import within_memory
-from ...ports import Delivery, WorkKey
+from ...ports import Delivery, Reading, WorkKey
 from ..connections.failures import connect_error
+from ..operator import notes
 from ..prune.dialect import PruneDialect
 from ..prune.ranges import Range
 from ..relay.connection import Database
 from . import state
-from .admission import Admission
+from .admission import Admission, log_skipped, missing
 from .audit import Audit, Auditor
 from .buffer import BYTES, Buffer, Mark
 from .feed import Feed
 from .source import Logged, Piece
 from .sources import source_of
-from .state import Fence
+from .state import Deposed, Fence
 
 log = get_logger("pillarbox.store")
 
@@ -73,7 +74,7 @@ class LogReader:
         self.newest: Delivery | None = None  # of those admitted last: with it gone, the database has lost commits
         self._engine, self._database, self._dialect = engine, database, dialect
         self._wake, self._beside, self._by_table = wake, beside, by_table
-        self._stored, self._lost = stored, stored.lost
+        self._stored = stored
         self._source = source_of(engine)
         self._auditor = Auditor(self._source, dialect, self._partitions, stored.first_id, stored.seen_id)
         self._open: tuple[Feed, Admission] | None = None
@@ -90,10 +91,11 @@ class LogReader:
             self._advance(seconds)
         except BaseException as error:
             self.hang_up()  # what was taken and not admitted comes again
-            if isinstance(error, LogLost) and not self._lost:
+            if isinstance(error, LogLost):
                 reason = error.message
                 self._checkpoint_with(lambda connection: state.store_loss(connection, reason), None)
-                self._lost = reason
+                log.error("the log position is lost, starting recovery: %s", reason)
+                raise Deposed from error  # the next owner of the partitions recovers, with nothing in memory
             raise
 
     def catch_up(self, seconds: float) -> bool:
@@ -116,6 +118,25 @@ class LogReader:
         self._checkpoint_with(lambda connection: state.queue(connection, moving, self._partitions), last)
         faultpoints.reach("log.after-hand-over")
         self.buffer.remove(moving)
+
+    def drop_deleted(self, reading: Reading, partitions: Sequence[int]) -> bool:
+        """If an event in ``reading`` was deleted from the table, drop all deleted ones of these partitions from memory.
+
+        Returns whether any were dropped. It asks the database only while the buffer has delayed events.
+        """
+
+        def deleted(connection: Connection) -> list[Logged]:
+            if not missing(connection, self._dialect, self.buffer.get([one.key for one in reading.deliveries])):
+                return []
+            gone = missing(connection, self._dialect, self.buffer.waiting_in(partitions))
+            self.fence.check(connection)
+            return gone
+
+        if not self.buffer.has_delayed or not (gone := self._database.read(deleted)):
+            return False
+        log_skipped(gone)
+        self.buffer.remove(gone)
+        return True
 
     def checkpoint(self) -> None:
         """Record all that was confirmed, and the position."""
@@ -146,9 +167,6 @@ class LogReader:
         return self.buffer.has_sent or bool(self._unwritten) or self.buffer.mark.seen_id != self._checkpoint.seen_id
 
     def _connect(self) -> tuple[Feed, Admission]:
-        if self._lost:
-            self._database.read(self.fence.check)
-            raise LogLost(self._lost)
         self._database.read(self._source.check)
         pool = self._engine.pool
         self.checkpoint()
@@ -229,8 +247,12 @@ class LogReader:
 
     def _end_audit(self, audit: Audit) -> None:
         if missed := self._database.read(lambda connection: self._auditor.missed(connection, audit)):
-            self.unread.update(range(self._partitions))
-            self._checkpoint_with(lambda connection: self._auditor.mend(connection, missed, self.fence.owner), ())
+            # An audit sees only some ids. Older events may be missing too, and a recovery queues them all in order.
+            count, ids = str(len(missed)), (missed[0], missed[-1])
+            self._checkpoint_with(
+                lambda c: notes.write(c, notes.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids), ()
+            )
+            raise LogLost(f"The log does not contain {count} events of rows {ids[0]} to {ids[1]}.")
         self._audit, self._passed, self.seen_id = None, audit, max(self.seen_id, audit.highest)
 
     def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:

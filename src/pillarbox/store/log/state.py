@@ -92,7 +92,7 @@ def store_mark(connection: Connection, mark: Mark) -> None:
 
 
 def store_loss(connection: Connection, reason: str) -> None:
-    """No reader goes on until `init` has closed the gap."""
+    """No reader goes on until a relay or `init` has queued the unsent events and taken a new position."""
     connection.exec_driver_sql("UPDATE outbox_log SET lost = %s WHERE one = 1 AND lost = ''", (storable_error(reason),))
 
 

@@ -26,7 +26,8 @@ from ..relay.store import DatabaseStore
 from ..tables import modes
 from .buffer import merged
 from .reader import LogReader
-from .state import Deposed, Fence, mode_of
+from .recovery import Recovery
+from .state import Deposed, Fence, load, mode_of
 
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}
@@ -53,7 +54,8 @@ class LogStore(DatabaseStore):
         self._claimed: dict[int, Partition] = {}  # since the last reader, while the log is the source
         self._log: LogReader | None = None
         self._progress: dict[int, Progress] = {}  # of batches that were settled in memory
-        self._after_crash = self._stands_aside = False
+        self._after_crash = self._stands_aside = self._is_recovering = False
+        self._recovery = Recovery(engine)
 
     # ports.Log ------------------------------------------------------------------------------------------------------
 
@@ -65,11 +67,19 @@ class LogStore(DatabaseStore):
         """See ports.Log.wakes."""
         self._wake = wake
 
+    def note_delay(self) -> None:
+        """See ports.Log.note_delay."""
+        if self._log is not None:
+            self._log.buffer.mark_delayed()
+
     def is_drained(self) -> bool:
         """See ports.Log.is_drained."""
         with self._fenced():
             if (reader := self._current()) is not None:
                 return reader.catch_up(_CATCH_UP) and not len(reader.buffer)
+            if self._is_recovering:
+                self._recovery.is_running(_CATCH_UP)
+                return False
         return not self._by_log or not self._database.read(in_log).events
 
     # ports.Ownership ------------------------------------------------------------------------------------------------
@@ -118,7 +128,11 @@ class LogStore(DatabaseStore):
             return super().read(spans, limit, max_bytes, held)
         with self._fenced():
             if (reader := self._current()) is not None:
-                return self._read_both(reader, sorted({span.partition_no for span in spans}), limit, max_bytes)
+                numbers = sorted({span.partition_no for span in spans})
+                reading = self._read_both(reader, numbers, limit, max_bytes)
+                if reader.drop_deleted(reading, numbers):
+                    return self._read_both(reader, numbers, limit, max_bytes)
+                return reading
         return _NOTHING
 
     def has_work(self, spans: Sequence[Span]) -> HasWork:
@@ -194,11 +208,13 @@ class LogStore(DatabaseStore):
         return mode in modes.BY_LOG
 
     def _current(self) -> LogReader | None:
-        """The reader, with all that the log has brought; None unless all partitions are ours."""
+        """The reader, with all that the log has brought; None during a recovery, or unless all partitions are ours."""
         if not self._by_log or len(self._claimed) < self._look()[1]:
             return None
         if self._log is None:
             fence = Fence(self.relay_id, frozenset(one.lease for one in self._claimed.values()))
+            if self._recovers(fence):
+                return None
             parts = (self._engine, self._database, dialect_of(self._look()[0]), fence, self._wake, self._write_progress)
             self._log = LogReader(*parts, by_table=not self._keep_sent)
             self._after_crash = any(one.crashes for one in self._claimed.values())
@@ -210,6 +226,17 @@ class LogStore(DatabaseStore):
             self._newest.note(Reading([self._log.newest], (), False))
             self._log.newest = None
         return self._log
+
+    def _recovers(self, fence: Fence) -> bool:
+        """Return True while the stored position is lost, and start a recovery if none is running."""
+        if self._recovery.is_running():
+            self._database.read(fence.check)
+            return True
+        stored = self._database.read(load)
+        self._is_recovering = bool(stored and stored.read_to and stored.lost)  # without read_to, `init` is recovering
+        if self._is_recovering:
+            self._recovery.start(fence, self._wake)
+        return self._is_recovering
 
     def _read_both(self, reader: LogReader, numbers: list[int], limit: int, max_bytes: int) -> Reading:
         if unread := [number for number in numbers if number in reader.unread]:
@@ -259,6 +286,6 @@ class LogStore(DatabaseStore):
             raise
 
     def _resign(self) -> None:
-        self._claimed = {}
+        self._claimed, self._is_recovering = {}, False
         if self._log is not None:
             self._log.hang_up()

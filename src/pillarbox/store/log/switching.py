@@ -16,11 +16,13 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from ... import faultpoints
-from ...errors import DatabaseBusy, InitBusy, LogUnfit, WrongSource
+from ...errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, WrongSource
+from ...logs import get_logger
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import look_at
 from ..connections.transactions import Transactions
+from ..operator import notes
 from ..prune.dialect import dialect_of
 from ..prune.ranges import drop_stale, waiting
 from ..relay.connection import KeptConnection
@@ -29,9 +31,11 @@ from . import state
 from .buffer import Mark
 from .sources import retained, source_of
 
+log = get_logger("pillarbox.store")
 T = TypeVar("T")
 
 _PAGE: Final = 10_000
+_RELAY_DEADLINE: Final = 10.0  # seconds until a recovering relay reports an open transaction
 _PAUSE: Final = 1.0  # seconds for those who queued behind a lock that was waited for in vain
 
 
@@ -61,17 +65,32 @@ def use_connector(engine: Engine, name: str) -> None:
         switch.to_connector(name)
 
 
+def recover(engine: Engine, fence: state.Fence) -> None:
+    """Do what :func:`use_log` does after a lost position, on behalf of the relay that holds ``fence``.
+
+    ``outbox_log.lost`` stays set until the last step, so no relay publishes before all unsent events are queued.
+
+    Raises:
+        Deposed: The relay no longer owns all partitions.
+        LogLost: The database is a copy, so an operator has to decide (PB-102).
+        InitBusy: A transaction stays open for too long (PB-009).
+    """
+    with _switch(engine, _RELAY_DEADLINE, fence) as switch:
+        switch.recover(fence.owner)
+
+
 @contextmanager
-def _switch(engine: Engine, deadline: float) -> Iterator[_Switch]:
+def _switch(engine: Engine, deadline: float, fence: state.Fence | None = None) -> Iterator[_Switch]:
     try:
         with closing(KeptConnection(engine, Transactions(engine, tries=2))) as database:
-            yield _Switch(engine, database, deadline)
+            yield _Switch(engine, database, deadline, fence)
     finally:
         engine.dispose()  # with its session's settings
 
 
 class _Switch:
-    def __init__(self, engine: Engine, database: KeptConnection, deadline: float) -> None:
+    def __init__(self, engine: Engine, database: KeptConnection, deadline: float, fence: state.Fence | None) -> None:
+        self._fence = fence
         self._source = source_of(engine)
         self._dialect = dialect_of(Transactions(engine).read(look_at))
         self._database = database
@@ -97,6 +116,34 @@ class _Switch:
         queued, highest = self._close_gap()
         self._step(lambda connection: _begin(connection, Mark(position, highest)))
         return [lost, f"Queued {queued:,} unsent events from the table; relays read the log again."]
+
+    def recover(self, relay_id: str) -> None:
+        self._read(self._source.check)
+        stored = self._step(state.load)
+        if stored is None or not stored.lost:
+            return
+        if self._read(self._source.slot_name) != stored.slot:
+            raise LogLost(
+                f"{stored.lost} The relay does not create a slot for a database that was copied or renamed.",
+                fix="Run `pillarbox init --source log` if the events of this database should be published.",
+            )
+
+        def finish(connection: Connection) -> None:
+            state.store_mark(connection, Mark(position, highest))
+            connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE one = 1")
+            kind = notes.LOG_RECOVERED
+            notes.remove(connection, kind)  # only the latest is kept
+            notes.write(connection, kind, by=relay_id, subject=str(queued), body=stored.lost, note_id=kind)
+
+        try:
+            position = self._new_position(stored)
+            queued, highest = self._close_gap()
+            self._step(finish)
+        except state.Deposed:
+            if self._read(state.mode_of) not in modes.BY_LOG:  # `init` may have dropped the slot before we created it
+                self._read(lambda connection: self._source.remove(connection, stored.slot))
+            raise
+        log.warning("recovered the log position, and queued %d unsent events from the table", queued)
 
     def to_polling(self) -> list[str]:
         before, stored = self._write(self._claim)
@@ -140,6 +187,9 @@ class _Switch:
 
     def _step(self, work: Callable[[Connection], T]) -> T:
         def fenced(connection: Connection) -> T:
+            if self._fence is not None:
+                self._fence.lock(connection)
+                return work(connection)
             _lock_partitions(connection)
             if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
                 raise InitBusy("Another `pillarbox init --source …` has taken over.")

@@ -6,11 +6,17 @@ import re
 import struct
 import zlib
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ....errors import LogLost
 from ..source import Logged
 from .rows import BROKEN, Layout
+
+if TYPE_CHECKING:
+    from .compressed import CompressedTransaction
+
+HEAD: Final = 1 << 16
+"""Bytes at the start of a binary log event that are enough to tell whether it concerns the outbox."""
 
 _QUERY, _ROTATE, _FORMAT, _XID, _TABLE_MAP, _ROWS_V1, _INCIDENT, _ROWS, _COMPRESSED = 2, 4, 15, 16, 19, 23, 26, 30, 40
 _COMPRESSED_ROWS: Final = (166, 169)  # MariaDB's log_bin_compress
@@ -31,11 +37,12 @@ class Decoder:
 
     In ``file``, begun at the time ``born``, it has read up to ``offset``; a transaction may begin at ``boundary``.
     ``altered``: ALTER TABLE was seen, and ``places`` may be wrong until somebody has looked.
+    ``missing``: bytes of a large event that still have to be passed to :meth:`resume`.
     """
 
     def __init__(self, database: str, table: str, places: Sequence[int]) -> None:
         self.file = ""
-        self.born = self.offset = self.boundary = 0
+        self.born = self.offset = self.boundary = self.missing = 0
         self.altered = False
         self.places = places
         self._names = (database.encode(), table.encode())
@@ -43,16 +50,26 @@ class Decoder:
         self._tail = 0  # bytes of the checksum
         self._table = self._map = b""
         self._layout: Layout | None = None
+        self._parts: list[bytes] = []
+        self._keeps_parts = False
+        self._compressed: CompressedTransaction | None = None
 
-    def decode(self, data: bytes) -> Sequence[Logged]:
-        """The events in one event of the log. LogLost (PB-102) for what cannot be read, or may hide some."""
+    def decode(self, data: bytes, *, is_resumed: bool = False) -> Sequence[Logged]:
+        """Return the outbox events in one binary log event. Of a large one, ``data`` may be the first HEAD bytes.
+
+        Raises:
+            LogLost: The event cannot be read, or may hide outbox events (PB-102).
+        """
         try:
             time, kind, size, end = _header(data)
-            if size != len(data):
-                raise ValueError("length")
+            if kind == _COMPRESSED and not is_resumed:
+                self._compressed = self._search(data)
+            if size != len(data) and not is_resumed:
+                self._begin_large(kind, size, data)
+                return ()
             if end > self.offset:  # 0 in what the server makes up, and it wraps in a file beyond 4 GiB
                 self.offset = end
-                if kind == _XID:
+                if kind in (_XID, _COMPRESSED):
                     self.boundary = end
             if kind in _INSERTS:
                 return self._rows(kind, data) if data[_BODY : _BODY + 6] == self._table else ()
@@ -65,6 +82,40 @@ class Decoder:
         except BROKEN as error:
             raise LogLost(f"The event before {self._place} cannot be read ({type(error).__name__}).") from error
         return ()
+
+    def resume(self, data: bytes) -> Sequence[Logged]:
+        """Take the next part of a large event. Only events of the outbox table are kept in memory."""
+        self.missing -= len(data)
+        if self._keeps_parts:
+            self._parts.append(data)
+        elif self._compressed is not None:
+            self._compressed.feed(data)
+        if self.missing < 0:
+            raise LogLost(f"The event after {self._place} is longer than its header says.")
+        if self.missing:
+            return ()
+        data, self._parts = b"".join(self._parts), []
+        return self.decode(data, is_resumed=True)
+
+    def _begin_large(self, kind: int, size: int, data: bytes) -> None:
+        if not HEAD <= len(data) < size:
+            raise ValueError("length")
+        self.missing, self._parts = size - len(data), [data]
+        if kind == _TABLE_MAP:
+            self._keeps_parts = data.startswith(self._key, _BODY + 8)
+        else:
+            self._keeps_parts = kind in _INSERTS and data[_BODY : _BODY + 6] == self._table
+
+    def _search(self, data: bytes) -> CompressedTransaction:
+        """A compressed transaction has only row events, so it names each table that it changes in a table map."""
+        try:
+            from .compressed import CompressedTransaction
+        except ImportError as error:
+            raise LogLost(
+                f"A transaction after {self._place} is compressed, and {error.name} is not installed:"
+                " install pillarbox[mysql]."
+            ) from error
+        return CompressedTransaction(data[_BODY:], self._key)
 
     @property
     def _place(self) -> str:
@@ -116,6 +167,11 @@ class Decoder:
         elif kind == _FORMAT:
             self.born, self._tail = time, 4 * (data[-5] == 1)
         elif kind == _COMPRESSED:
-            raise LogLost(f"A transaction before {self._place} is compressed: turn binlog_transaction_compression off.")
+            transaction, self._compressed = self._compressed, None
+            if transaction is None or not transaction.can_be_skipped:
+                raise LogLost(
+                    f"A transaction before {self._place} is compressed and may contain events:"
+                    " turn binlog_transaction_compression off in the sessions that write to the outbox."
+                )
         else:
             raise LogLost(f"The server says that changes before {self._place} are missing in its log.")

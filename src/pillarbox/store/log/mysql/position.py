@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import struct
-from itertools import takewhile
 from typing import NamedTuple
 
 from sqlalchemy import Connection
@@ -67,11 +66,25 @@ def current(connection: Connection) -> Position:
 
 
 def encoded(gtids: str) -> bytes:
-    """MySQL's ``uuid:1-5:7,uuid:1-3`` for COM_BINLOG_DUMP_GTID. Tagged ones are left out, and so are read again."""
-    servers = []
-    for one in gtids.split(","):
-        uuid, *parts = one.strip().split(":")
-        spans = [part.split("-") for part in takewhile(lambda part: part[0].isdigit(), parts)]
-        packed = b"".join(struct.pack("<QQ", int(span[0]), int(span[-1]) + 1) for span in spans)
-        servers.append(bytes.fromhex(uuid.replace("-", "")) + struct.pack("<Q", len(spans)) + packed)
-    return struct.pack("<Q", len(servers)) + b"".join(servers)
+    """Encode a GTID set such as ``uuid:1-5:7:tag:1-2,uuid:1-3`` for COM_BINLOG_DUMP_GTID.
+
+    A set with tags needs the format of MySQL 8.3 and newer. Older servers have no tags.
+    """
+    intervals: dict[tuple[str, str], list[bytes]] = {}
+    for server in gtids.split(","):
+        uuid, *parts = server.strip().split(":")
+        tag = ""
+        for part in parts:
+            if part[0].isdigit():
+                first, _, last = part.partition("-")
+                intervals.setdefault((uuid, tag), []).append(struct.pack("<QQ", int(first), int(last or first) + 1))
+            else:
+                tag = part
+    has_tags = any(tag for _, tag in intervals)
+    data = struct.pack("<Q", 1 << 56 | len(intervals) << 8 | 1 if has_tags else len(intervals))
+    for (uuid, tag), packed in intervals.items():
+        data += bytes.fromhex(uuid.replace("-", ""))
+        if has_tags:
+            data += bytes([len(tag) << 1]) + tag.encode()  # a tag has at most 32 characters
+        data += struct.pack("<Q", len(packed)) + b"".join(packed)
+    return data

@@ -77,12 +77,12 @@ class MysqlSource:
         decoder = Decoder(database, naming_of(engine).name("outbox_event"), _places(connection))
         with _rights(connection):
             with by_pymysql(engine).connect() as own:
-                server, driver = current(own).server, own.connection.driver_connection
+                end, driver = current(own), own.connection.driver_connection
                 own.rollback()
                 own.detach()
                 own.connection.dbapi_connection = None  # type: ignore[misc]  # it is the stream's, and stays open
             places = Transactions(engine).read
-            return MysqlStream(driver, server, Position.parse(position), decoder, lambda: places(_places))
+            return MysqlStream(driver, end, Position.parse(position), decoder, lambda: places(_places))
 
     def end(self, connection: Connection) -> int:
         """See Source.end."""

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from ....errors import LogLost
 from ..source import Logged, Piece
-from .binlog import Decoder
+from .binlog import HEAD, Decoder
 from .position import Position, as_number, current, encoded
 
 _SILENCE: Final = 20.0  # seconds; the server says something every second
@@ -30,54 +30,56 @@ _length = struct.Struct("<I").unpack_from  # three bytes of it; the fourth count
 
 
 class Packets:
-    """Cuts what a socket gives into MySQL's packets."""
+    """Removes MySQL's packet framing from the bytes of a socket."""
 
     def __init__(self) -> None:
-        self._rest = bytearray()
-        self._parts: list[bytes] = []
+        self._rest = b""
+        self._missing = 0  # bytes of a large packet that have not arrived yet
 
     def feed(self, more: bytes) -> list[bytes]:
-        """Those that are whole now."""
-        self._rest += more
-        if len(self._rest) < 4 + int.from_bytes(self._rest[:3], "little"):
-            return []
-        data, size, at, found = bytes(self._rest), len(self._rest), 0, []
-        while (start := at + 4) <= size and (end := start + (_length(data, at)[0] & _FULL)) <= size:
-            packet, at = data[start:end], end
-            if end - start == _FULL:
-                self._parts.append(packet)
-            elif self._parts:
-                found.append(b"".join([*self._parts, packet]))
-                self._parts = []
-            else:
-                found.append(packet)
-        del self._rest[:at]
-        return found
+        """Return complete packets. A large packet is returned in parts, and the first has more than HEAD bytes."""
+        data, at, parts = self._rest + more, 0, []
+        size = len(data)
+        if self._missing and size:
+            at = min(size, self._missing)
+            self._missing -= at
+            parts.append(data[:at])
+        while (start := at + 4) <= size:
+            if (end := start + (_length(data, at)[0] & _FULL)) > size:
+                if size - start <= HEAD:
+                    break
+                self._missing, end = end - size, size
+            if end > start:  # an empty packet follows an event that fills its last packet exactly
+                parts.append(data[start:end])
+            at = end
+        self._rest = data[at:]
+        return parts
 
 
 class MysqlStream:
-    """See :class:`..source.Stream`. ``driver`` is PyMySQL's connection to ``server``, and this stream's from now on.
+    """See :class:`..source.Stream`. ``driver`` is a PyMySQL connection, which this stream owns from now on.
 
+    ``end`` is the current end of that server's log.
     ``places`` asks where our columns are. It has read the beginning of its first file when it is made.
     """
 
     def __init__(
-        self, driver: Any, server: str, start: Position, decoder: Decoder, places: Callable[[], Sequence[int]]
+        self, driver: Any, end: Position, start: Position, decoder: Decoder, places: Callable[[], Sequence[int]]
     ) -> None:
         self._driver = driver
-        self._server = server
+        self._server = end.server
         self._position = start
         self._decoder = decoder
         self._places = places
         self._packets = Packets()
         self._events: list[Logged] = []
-        self._coming: Position | None = None  # its GTIDs are ours once its offset is
+        self._coming: Position | None = end  # its GTIDs are ours once its offset is
         self._heard_at = time.monotonic()
         try:
             self._ask(start)
             while not decoder.born:
                 self._receive(1.0, 64)
-            if start.server == server and start.born not in (0, decoder.born):
+            if start.server == end.server and start.born not in (0, decoder.born):
                 raise LogLost(f"{start.file} is not the file that was read: the log was reset, or the server restored.")
         except BaseException:
             self.close()
@@ -129,9 +131,12 @@ class MysqlStream:
     def _receive(self, seconds: float, most: int) -> None:
         decoder = self._decoder
         for packet in self._packets.feed(self._arrived(seconds, most)):
-            if packet[0]:
+            if decoder.missing:
+                self._events += decoder.resume(packet)
+            elif packet[0]:
                 raise _refusal(packet)
-            self._events += decoder.decode(packet[1:])
+            else:
+                self._events += decoder.decode(packet[1:])
             if decoder.altered:
                 if self._places() != decoder.places:
                     raise LogLost("ALTER TABLE has moved the columns of outbox_event.")
