@@ -18,7 +18,7 @@ groups:
           summary: Events of outbox {{ $labels.outbox }} are taken up by no relay
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|wrong-broker|access-refused|database-away|lock|log-lost|log-unreadable"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|wrong-broker|access-refused|database-away|lock|log-lost|log-unreadable|cdc-skipped"})
         for: 1m
         labels: {severity: page}
         annotations:

@@ -482,6 +482,12 @@ class NotForDebezium(PillarboxError, code="PB-114"):
     fix = "Add one event for each topic, when it is due; or keep such events in a second outbox, with a relay."
 
 
+class EventsSkipped(PillarboxError, code="PB-135"):
+    """Debezium has passed events in the database's log that are not in Kafka."""
+
+    fix = "Remove the cause, then run `pillarbox cdc register --snapshot` and `pillarbox cdc settle`."
+
+
 # The lab ----------------------------------------------------------------------------------------------------------
 
 

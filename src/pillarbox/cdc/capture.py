@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 
 from sqlalchemy import Connection, Engine
 
-from ..errors import ConfigError, ConnectorFailed, LogLost, LogUnfit, NotForDebezium, WrongSource
+from ..errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
+from ..ports.browsing import Browser
 from ..store.connections.transactions import Transactions
 from ..store.log import capture, state
 from ..store.log.sources import source_of
 from ..store.log.switching import use_connector, use_polling
 from ..store.tables import modes
 from . import plugin
-from .checks import Problem, Status, problems
+from .checks import OVERDUE, Problem, Status, events_overdue, events_skipped, problems
 from .connect import Connect, Connector
+from .receipts import missing_from_kafka, write_receipts
 from .settings import Choices, connector_name, connector_settings, essential
 
 
@@ -76,17 +79,34 @@ class Capture:
             log = capture.LogKept() if unfit else capture.log_kept(connection, self.name, offset)
             unsettled = max(0, state.highest_id(connection) - stored.first_id) if stored else 0
             mode, needs_relay = state.mode_of(connection), capture.needs_relay(connection)
-            return Status(self.name, mode, running, offset, log, unsettled, changed, needs_relay, unfit)
+            skipped = capture.load_skipped(connection)
+            return Status(self.name, mode, running, offset, log, unsettled, changed, needs_relay, unfit, skipped)
 
         return self._outside(look)
 
-    def settle(self, seconds: float) -> int:
-        """Wait until the broker has every event that is committed now, and write their receipts. Returns how many."""
+    def check(self, browser: Browser) -> list[Problem]:
+        """List the problems, the fatal ones first. If none is fatal, also look for the newest events in Kafka."""
+        found = problems(self.status())
+        if not any(problem.fatal for problem in found):
+            sample = self._tables.read(partial(capture.overdue_sample, seconds=OVERDUE))
+            if missing := missing_from_kafka(browser, sample):
+                found.append(events_overdue(missing))
+        return found
+
+    def settle(self, browser: Browser, seconds: float) -> int:
+        """Wait for the connector to pass all events committed so far, and write receipts for those that are in Kafka.
+
+        Returns the number of new receipts. Raises EventsSkipped (PB-135) after writing them if events are missing.
+        """
         self._trusted_offset()
         highest = self._tables.read(state.highest_id)
         self._outside(lambda connection: self._source.await_writers(connection, seconds))  # they may have lower ids
         self._await_offset(self._outside(self._source.end), seconds)
-        return sum(iter(lambda: self._tables.write(partial(capture.settle_page, highest=highest)), None))
+        written, skipped = write_receipts(self._tables, browser, highest)
+        if skipped:
+            problem = events_skipped(skipped)
+            raise EventsSkipped(problem.message, fix=problem.fix)
+        return written
 
     def remove(self) -> list[str]:
         """Delete connector, offset and slot; events without a receipt are queued for relays. Says what it did."""
@@ -111,7 +131,7 @@ class Capture:
 
     def _trusted_offset(self) -> capture.Offset | None:
         status = self.status()
-        if problem := _fatal(status):
+        if problem := _fatal(replace(status, skipped=None)):  # settling is how skipped events are cleared
             raise ConnectorFailed(problem.message, fix=problem.fix)
         return status.offset
 

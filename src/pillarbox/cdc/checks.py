@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ..store.log.capture import LogKept, Offset
+from ..store.log.capture import LogKept, Offset, Skipped
 from ..store.tables import modes
+from ..wording import counted
 from .connect import State
 
 FAR_BEHIND: Final = 2**30
 """Bytes of log."""
 
+OVERDUE: Final = 10.0
+"""Seconds after which `cdc check` expects an event to be in Kafka."""
+
 _REGISTER: Final = "Run `pillarbox cdc register`."
 _SNAPSHOT: Final = "Run `pillarbox cdc register --snapshot`: it sends every event without a receipt, some again."
+_SKIP_CAUSES: Final = (
+    "Debezium skips events of a MySQL or MariaDB session whose binlog_format is not ROW or whose sql_log_bin is 0, and"
+    " events that were written while a PostgreSQL publication lacked the table or before its slot was re-created."
+)
 _FIXES: Final = {
     "no longer available on the server": _SNAPSHOT,
     "history topic is missing": _SNAPSHOT,
@@ -29,7 +37,7 @@ class Status:
     """``state`` is None for a connector that Connect does not know.
 
     ``unsettled``: about so many events have no receipt. ``changed`` has what settings should be that are not.
-    ``unfit``: what the database server lacks.
+    ``unfit``: what the database server lacks. ``skipped``: the events that the last settlement did not find in Kafka.
     """
 
     name: str
@@ -41,6 +49,7 @@ class Status:
     changed: Mapping[str, str]
     needs_relay: bool
     unfit: str
+    skipped: Skipped | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +64,30 @@ class Problem:
 
 def problems(status: Status) -> list[Problem]:
     """The fatal ones first, and among them causes before their effects."""
-    return sorted((*_of_database(status), *_of_connector(status)), key=lambda one: not one.fatal)
+    skipped = [events_skipped(status.skipped)] if status.skipped and status.mode == modes.CDC else []
+    return sorted((*_of_database(status), *_of_connector(status), *skipped), key=lambda one: not one.fatal)
+
+
+def events_skipped(skipped: Skipped) -> Problem:
+    """Describe events that the connector has passed without publishing them."""
+    return Problem(
+        "events-skipped",
+        f"The connector has passed {counted(skipped.events, 'event')} that Kafka does not have (rows {skipped.first_id}"
+        f" to {skipped.last_id}). They stay PENDING and are not pruned. {_SKIP_CAUSES}",
+        "Remove the cause (`pillarbox runbook cdc-skipped`). Then run `pillarbox cdc register --snapshot` to publish"
+        " the events, and `pillarbox cdc settle`.",
+    )
+
+
+def events_overdue(event_ids: Sequence[str]) -> Problem:
+    """Describe events that should be in Kafka by now. The connector may only be slow, so this is a warning."""
+    return Problem(
+        "events-overdue",
+        f"Kafka does not have at least {counted(len(event_ids), 'event')} written more than {OVERDUE:g} s ago, for"
+        f" example {event_ids[0]}. The connector is behind, or it has skipped them. {_SKIP_CAUSES}",
+        "Run `pillarbox cdc settle`. It waits for the connector and reports the events that were skipped.",
+        fatal=False,
+    )
 
 
 def _of_database(status: Status) -> Iterator[Problem]:

@@ -194,6 +194,7 @@ def _notes(connection: Connection) -> list[Note]:
             notes.LOG_INCOMPLETE,
             notes.LOG_RECOVERED,
             notes.BROKER_CHANGED,
+            notes.CDC_SKIPPED,
             notes.SETTLED,
             notes.ACK,
         )

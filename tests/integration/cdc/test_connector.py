@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, relay_for
 from tests.kafka_connect import delete_topics_of
@@ -185,3 +186,61 @@ def test_a_deleted_schema_history_is_found(shop_on: OpenShop, mysql_url: str) ->
         shop.register("--snapshot")
         shop.cdc("settle")
         assert shop.sent() == added
+
+
+def assert_skipped_events_are_reported_and_recovered(shop: Shop, skipped: list[str]) -> None:
+    later = shop.add()
+    shop.cdc("settle", code=1).says("PB-135", f"{len(skipped)} events")
+    assert "--snapshot" in shop.problems()["events-skipped"]
+    assert shop.run("prune", "--keep", "0s").code == 0
+    assert shop.sql("SELECT event_id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == skipped
+
+    shop.register("--snapshot")
+    assert shop.cdc("settle").json == {"settled": len(skipped)}
+    assert shop.problems() == {}
+    assert set(shop.sent()) >= {*skipped, *later}
+
+
+@pytest.mark.parametrize(
+    ("database_name", "setting"),
+    [("mariadb", "binlog_format = 'MIXED'"), ("mysql", "sql_log_bin = 0")],
+    indirect=["database_name"],
+)
+def test_events_of_a_session_that_logs_no_rows_get_no_receipt(shop: Shop, setting: str) -> None:
+    shop.register()
+    shop.cdc("settle")
+    application = create_engine(shop.url, connect_args={"init_command": f"SET SESSION {setting}"})
+    with application.begin() as connection:
+        skipped = [str(event.id) for event in Outbox().add_all(connection, [Event({}, type="t")] * 2, shop.topic)]
+    application.dispose()
+    until(lambda: "events-overdue" in shop.problems(), seconds=40)
+    assert_skipped_events_are_reported_and_recovered(shop, skipped)
+
+
+@pytest.mark.parametrize("change", ["DROP TABLE outbox_event", "SET TABLE outbox_event WHERE (id < 0)"])
+def test_events_that_a_publication_left_out_for_a_while_get_no_receipt(
+    shop_on: OpenShop, postgres_url: str, change: str
+) -> None:
+    with shop_on(postgres_url) as shop:
+        shop.register()
+        shop.cdc("settle")
+        shop.sql(f"ALTER PUBLICATION {shop.connector.name} {change}")
+        skipped = shop.add(2)
+        assert "position-lost" in shop.problems()
+        shop.sql(f"ALTER PUBLICATION {shop.connector.name} SET TABLE outbox_event")
+        assert_skipped_events_are_reported_and_recovered(shop, skipped)
+
+
+def test_events_from_before_a_re_created_slot_get_no_receipt(shop_on: OpenShop, postgres_url: str) -> None:
+    with shop_on(postgres_url) as shop:
+        settled_and_stopped(shop)
+        skipped = shop.add(2)
+        until(
+            lambda: (
+                not shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = '{shop.connector.name}'")
+            )
+        )
+        shop.sql(f"SELECT pg_drop_replication_slot('{shop.connector.name}')")
+        shop.sql(f"SELECT pg_create_logical_replication_slot('{shop.connector.name}', 'pgoutput')")
+        shop.register()
+        assert_skipped_events_are_reported_and_recovered(shop, skipped)

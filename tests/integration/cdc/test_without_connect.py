@@ -1,19 +1,27 @@
 """An outbox in Debezium's hands, as applications, relays and commands see it. No Kafka Connect runs here."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Producer
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox, relay_for
+from pillarbox.cdc.receipts import missing_from_kafka, write_receipts
+from pillarbox.consume.kafka.browser import KafkaBrowser
 from pillarbox.errors import NotForDebezium, WrongSource
 from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.log import capture
 from pillarbox.store.log.switching import use_connector, use_log
 from pillarbox.store.migrations.install import install
 from tests.acceptance.processes import Inline
+from tests.servers import bootstrap_of
+from tests.services_fixtures import MakeTopic
 
 pytestmark = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 EVENT = Event({}, type="t")
@@ -44,18 +52,45 @@ def test_what_debezium_cannot_do_is_refused_and_no_relay_is_missed(
     assert inline.run("status", "--database", database_url, "--json").json["findings"] == []
 
 
-def test_a_snapshot_has_exactly_the_events_that_are_not_settled(engine: Engine) -> None:
+def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recoverable(
+    engine: Engine, database_url: str, kafka_url: str, make_topic: MakeTopic, inline: Inline
+) -> None:
+    topic, other_topic, tables = make_topic(1), make_topic(1), Transactions(engine)
+    producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
+
+    def publish(to: str, *event_ids: str) -> None:
+        for event_id in event_ids:
+            producer.produce(to, b"", headers={"id": event_id})
+        assert producer.flush(60) == 0
+
+    def column(sql: str) -> list[object]:
+        return tables.read(lambda connection: list(connection.exec_driver_sql(sql).scalars()))
+
+    def causes() -> list[str]:
+        return [found["cause"] for found in inline.run("status", "--database", database_url, "--json").json["findings"]]
+
     with engine.begin() as connection:
-        Outbox().add(connection, EVENT, "a")
+        added = [Outbox().add(connection, EVENT, topic)]  # with a ready row
     use_connector(engine, "shop")
     with engine.begin() as connection:
-        Outbox().add_all(connection, [EVENT] * 3, "a")
-        assert [capture.settle_page(connection, 2), capture.settle_page(connection, 2)] == [2, None]
+        added += Outbox().add_all(connection, [EVENT] * 3, topic)
+    first, skipped, third, newest = (str(event.id) for event in added)
+    publish(topic, first, "☃\x00", third, third, newest)
+    publish(other_topic, skipped)
 
-        assert connection.exec_driver_sql(capture.captured_table(connection).snapshot).scalars().all() == [3, 4]
-        states = connection.exec_driver_sql("SELECT status FROM outbox_status ORDER BY id").scalars().all()
-        assert states == ["SENT", "SENT", "PENDING", "PENDING"]
-        assert connection.exec_driver_sql("SELECT * FROM outbox_ready").all() == []
+    with closing(KafkaBrowser(kafka_url, deadline=60)) as browser:
+        assert missing_from_kafka(browser, tables.read(partial(capture.overdue_sample, seconds=0))) == [skipped]
+        assert write_receipts(tables, browser, highest=3) == (2, capture.Skipped(1, 2, 2))
+        assert column("SELECT broker_offset FROM outbox_receipt ORDER BY id") == [0, 2]
+        assert column("SELECT id FROM outbox_ready") == []
+        assert inline.run("prune", "--database", database_url, "--keep", "0s").code == 0
+        assert column("SELECT id FROM outbox_status WHERE status = 'PENDING' ORDER BY id") == [2, 4]
+        assert column(tables.read(capture.captured_table).snapshot) == [2, 4]
+        assert causes() == ["cdc-skipped"]
+
+        publish(topic, skipped)
+        assert write_receipts(tables, browser, highest=4) == (2, None)
+        assert causes() == []
 
 
 def test_config_masks_secrets_and_bad_input_is_named(engine: Engine, database_url: str, inline: Inline) -> None:

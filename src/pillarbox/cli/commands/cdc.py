@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -19,6 +19,7 @@ from ..output import counted, table
 if TYPE_CHECKING:
     from ...cdc.capture import Capture
     from ...cdc.settings import Choices
+    from ...ports.browsing import Browser
 
 app = group("Change data capture: let Debezium on Kafka Connect send the events, in place of a relay.")
 
@@ -100,28 +101,26 @@ def status(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
 
 
 @app.command("check")
-@command(*ONE_OUTBOX)
+@command(*ONE_OUTBOX, "broker")
 def check(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
-    """Ask Connect and the database what is wrong, and say what to do. Exit 1 if events do not flow, 7 for warnings."""
-    from ...cdc.checks import problems
-
-    with _capture(given, connect, name) as capture:
-        found = problems(capture.status())
+    """Check Connect, the database and Kafka, and say what to do. Exit 1 if events do not flow, 7 for warnings."""
+    with _capture(given, connect, name) as capture, closing(_open_browser(given)) as browser:
+        found = capture.check(browser)
     lines = [line for one in found for line in (f"{one.cause}: {one.message}", f"  fix: {one.fix}")]
     code = ExitCode.OK if not found else ExitCode.FAILED if found[0].fatal else ExitCode.WARNED
     return Result({"problems": [asdict(one) for one in found]}, lambda: lines or "No problems found.", code)
 
 
 @app.command("settle")
-@command(*ONE_OUTBOX)
+@command(*ONE_OUTBOX, "broker")
 def settle(
     given: Given,
     connect: ConnectUrl,
     timeout: Annotated[float, option("--timeout SECONDS", "For it to catch up.", callback=positive_seconds)] = 180,
 ) -> Result:
-    """Wait until Kafka has all events committed so far, and write their receipts: only then can they be pruned."""
-    with _capture(given, connect) as capture:
-        settled = capture.settle(timeout)
+    """Write receipts for the events that are found in Kafka, so that they can be pruned. Exit 1 if any is missing."""
+    with _capture(given, connect) as capture, closing(_open_browser(given)) as browser:
+        settled = capture.settle(browser, timeout)
     return Result({"settled": settled}, lambda: f"Settled {counted(settled, 'event')}.")
 
 
@@ -144,6 +143,18 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
     connect = Connect(url)
     with open_checked_engine(given.settings(), timeouts=Timeouts(lock=1)) as engine:  # writers may queue behind it
         yield Capture(engine, connect, name)
+
+
+def _open_browser(given: Given) -> Browser:
+    from ...cdc.settings import bootstrap_servers
+    from ...consume.brokers import browser_class
+    from ...wiring import broker_url
+
+    url = broker_url(given.settings())
+    bootstrap_servers(url)  # refuses brokers other than Kafka
+    browser = browser_class(url)
+    assert browser is not None
+    return browser(url, deadline=30.0)
 
 
 def _choices(untuned: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Final
 
@@ -18,11 +18,13 @@ from sqlalchemy import Engine
 from ...cdc import plugin
 from ...cdc.capture import Capture
 from ...cdc.connect import Connect, Connector
+from ...cdc.receipts import write_receipts
 from ...cdc.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
 from ...cdc.worker import LocalWorker
+from ...consume.brokers import browser_class
 from ...errors import LabError
 from ...store.connections.engines import relay_engine
-from ...store.log.capture import settle_page
+from ...store.connections.transactions import Transactions
 from ...store.log.state import highest_id
 from ..links import Link
 from ..model import EventId, Freeze, Kill, Lane, LoseAnswer
@@ -107,9 +109,12 @@ class _Workers:
         self.deliver([after_restart])
 
     def settle(self, engine: Engine) -> None:
-        """Give receipts to all that the connector has passed: what it has not sent by now counts as lost."""
-        with engine.begin() as connection:
-            settle_page(connection, highest_id(connection))
+        """Write receipts for the events that are in Kafka, as `pillarbox cdc settle` does."""
+        url, tables = self._cell.broker.url, Transactions(engine)
+        open_browser = browser_class(url)
+        assert open_browser is not None
+        with closing(open_browser(url)) as browser:
+            write_receipts(tables, browser, tables.read(highest_id))
 
     def deliver(self, alarms: Sequence[ScheduledAlarm]) -> None:
         """Have them committed, and wait until the broker has them."""

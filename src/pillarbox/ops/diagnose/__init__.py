@@ -16,6 +16,7 @@ RULES: Final = (
     database.went_back,
     log.lost,
     log.unreadable,
+    log.skipped_by_debezium,
     relays.crash_loop,
     relays.in_trouble,
     relays.missing,
@@ -36,7 +37,7 @@ RULES: Final = (
 CAUSES: Final = (
     *("database-away", "access-refused", "partial-view", "lock", "went-back"),
     *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
-    *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-recovered", "log-failover"),
+    *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-recovered", "log-failover", "cdc-skipped"),
     *("destination-missing", "too-few-replicas", "destination-refuses", "orphans"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt"),
 )

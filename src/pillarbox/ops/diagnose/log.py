@@ -119,6 +119,22 @@ def recovered(facts: Facts) -> Iterator[Finding]:
             )
 
 
+def skipped_by_debezium(facts: Facts) -> Iterator[Finding]:
+    """Reported until `cdc settle` finds the events in Kafka, or the outbox goes back to relays."""
+    for note in facts.notes:
+        if note.kind == "cdc-skipped" and facts.mode == "cdc":
+            yield Finding(
+                "cdc-skipped",
+                "critical",
+                "Debezium skipped events that are not in Kafka",
+                "The events are still in the outbox. Remove the cause, then publish them with a snapshot:",
+                ["pillarbox cdc register --snapshot --connect URL", "pillarbox cdc settle --connect URL"],
+                [f"the events are in rows {note.first_id:,} to {note.last_id:,}"],
+                note.noted_at,
+                int(note.subject),
+            )
+
+
 def failover(facts: Facts) -> Iterator[Finding]:
     """Nothing is wrong yet."""
     if facts.log is not None and facts.log.failover:

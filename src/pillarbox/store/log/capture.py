@@ -5,16 +5,20 @@ In this mode ``outbox_log.slot`` is the connector's name, and ``first_id`` the i
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from datetime import datetime
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
 from ...errors import BadUrl, WrongSource
+from ...ports.browsing import Stored
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import detect
+from ..operator import notes
 from ..tables import modes
 from ..tables.naming import naming_of, translated
 from ..tables.view import of_range
@@ -27,6 +31,7 @@ Offset = Mapping[str, Any]
 """As Kafka Connect stores it for Debezium."""
 
 _PAGE: Final = 2_000
+_EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 _UNSENT: Final = (
     f"NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id) AND ({of_range('last_id')}) IS NULL"
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
@@ -40,7 +45,8 @@ _PLACE_ON_POSTGRES: Final = (
 _SLOT: Final = (
     "SELECT active, wal_status, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn), EXISTS (SELECT 1"
     " FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid"
-    " WHERE p.pubname = slot_name AND p.pubinsert AND r.prrelid = 'outbox_event'::regclass)"
+    " WHERE p.pubname = slot_name AND p.pubinsert AND r.prrelid = 'outbox_event'::regclass"
+    " AND to_jsonb(r) ->> 'prqual' IS NULL)"
     " FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()"
 )
 
@@ -63,6 +69,24 @@ class LogKept:
     lost: str = ""
     behind: int | None = None
     read: bool | None = None
+
+
+class Unsettled(NamedTuple):
+    """An event without a receipt. ``id`` is its row ID."""
+
+    id: int
+    event_id: str
+    topic: str
+    recorded_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Skipped:
+    """The number of events that the connector has passed but that are not in Kafka, and the range of their row IDs."""
+
+    events: int
+    first_id: int
+    last_id: int
 
 
 def captured_table(connection: Connection) -> CapturedTable:
@@ -90,7 +114,7 @@ def needs_relay(connection: Connection) -> bool:
 
 
 def position_of(offset: Offset | None) -> int | None:
-    """The broker has all that was committed before this place in the log. None until a snapshot is over."""
+    """The connector has passed all that was committed before this position. None until a snapshot is over."""
     if offset is None or offset.get("snapshot"):
         return None
     return as_number(offset["file"], offset["pos"]) if "file" in offset else offset.get("lsn_commit")
@@ -124,27 +148,87 @@ def stir(connection: Connection) -> None:
     connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE one = 1")
 
 
-def settle_page(connection: Connection, highest: int) -> int | None:
-    """Write receipts for the next events up to the id ``highest``. Returns how many; None when all have one."""
+def unsettled_page(connection: Connection, after: int, highest: int) -> tuple[list[Unsettled], int | None]:
+    """The events without a receipt among the next rows up to ``highest``, and the ``after`` of the following page."""
+    after = max(after, _registered(connection).first_id)
+    page = f"SELECT id FROM outbox_event WHERE id > {after:d} AND id <= {highest:d} ORDER BY id LIMIT {_PAGE}"
+    ((last,),) = fetch(connection, f"SELECT MAX(id) FROM ({page}) p")
+    return ([], None) if last is None else (_unsettled(connection, f"e.id > {after:d} AND e.id <= {last:d}"), last)
+
+
+def overdue_sample(connection: Connection, seconds: float) -> list[Unsettled]:
+    """The newest events without a receipt that were written more than ``seconds`` ago; at most one page of them."""
+    after = _registered(connection).first_id
+    old = f"SELECT id FROM outbox_event WHERE id > {after:d} AND {clock.age(connection, 'recorded_at')} > {seconds:f}"
+    ((first, last),) = fetch(connection, f"SELECT MIN(id), MAX(id) FROM ({old} ORDER BY id DESC LIMIT {_PAGE}) p")
+    return [] if last is None else _unsettled(connection, f"e.id BETWEEN {first:d} AND {last:d}")
+
+
+def store_receipts(connection: Connection, topic: str, records: Sequence[Stored], highest: int) -> int:
+    """Write a receipt for each unsettled event up to ``highest`` that is among these records. Returns how many."""
+    _lock_registration(connection)
+    # Other producers may write to the topic, with IDs that the database cannot compare with its ASCII column.
+    by_id = {record.event_id: record for record in reversed(records) if _EVENT_ID.fullmatch(record.event_id)}
+    if not by_id:
+        return 0
+    rows = fetch(
+        connection,
+        f"SELECT e.id, e.event_id, e.destination FROM outbox_event e"
+        f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {_UNSENT}",
+        tuple(by_id),
+    )
+    found = {row: by_id[event_id] for row, event_id, destination in rows if destination == topic and row <= highest}
+    if not found:
+        return 0
+    values = ", ".join(
+        f"({row:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
+        for row, record in sorted(found.items())
+    )
+    connection.exec_driver_sql(  # ready rows of applications that had not yet followed the switch
+        "DELETE FROM outbox_ready WHERE partition_no IN (SELECT partition_no FROM outbox_partition) AND dest = 0"
+        f" AND id IN ({', '.join(map(str, found))})"
+    )
+    connection.exec_driver_sql(
+        f"INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset) VALUES {values}"
+    )
+    return len(found)
+
+
+def store_progress(connection: Connection, highest: int, skipped: Skipped | None) -> None:
+    """Record the result of a settlement. ``first_id`` stays below skipped events, so they remain PENDING."""
+    _lock_registration(connection)
+    settled = skipped.first_id - 1 if skipped else highest
+    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {settled:d} WHERE first_id < {settled:d}")
+    if skipped is None:
+        forget_skipped(connection)
+    else:
+        kind, ids = notes.CDC_SKIPPED, (skipped.first_id, skipped.last_id)
+        notes.write(connection, kind, by="cdc settle", subject=str(skipped.events), ids=ids, note_id=kind)
+
+
+def load_skipped(connection: Connection) -> Skipped | None:
+    """The events that the last settlement did not find in Kafka."""
+    found = notes.newest(connection, notes.CDC_SKIPPED, 1)
+    return Skipped(int(found[0].subject), found[0].first_id, found[0].last_id) if found else None
+
+
+def forget_skipped(connection: Connection) -> None:
+    """Delete the record of skipped events."""
+    notes.remove(connection, notes.CDC_SKIPPED)
+
+
+def _unsettled(connection: Connection, condition: str) -> list[Unsettled]:
+    columns = "e.id, e.event_id, e.destination, e.recorded_at"
+    rows = fetch(connection, f"SELECT {columns} FROM outbox_event e WHERE {condition} AND {_UNSENT} ORDER BY e.id")
+    return [Unsettled(row, event_id, topic, clock.aware(recorded_at)) for row, event_id, topic, recorded_at in rows]
+
+
+def _lock_registration(connection: Connection) -> None:
     fetch(connection, "SELECT 1 FROM outbox_log FOR UPDATE")
+    _registered(connection)
+
+
+def _registered(connection: Connection) -> state.State:
     if (stored := registered(connection)) is None:
         raise WrongSource("The outbox went back to relays meanwhile.", fix="Nothing to do: they send what is left.")
-    within = f"e.id > {stored.first_id:d} AND e.id <= {highest:d}"
-    page = fetch(connection, f"SELECT e.id FROM outbox_event e WHERE {within} ORDER BY e.id LIMIT {_PAGE}")
-    if not page:
-        return None
-    (first,), (last,) = page[0], page[-1]
-    # A replayed event may have been parked while the snapshot was taken.
-    settled = connection.exec_driver_sql(
-        f"INSERT INTO outbox_receipt (id, dest, sent_at, relay, token) SELECT e.id, 0, {clock.now(connection)},"
-        f" 'debezium', 0 FROM outbox_event e WHERE e.id BETWEEN {first:d} AND {last:d} AND {_UNSENT}"
-        " AND NOT EXISTS (SELECT 1 FROM outbox_replay y WHERE y.id = e.id)",
-        execution_options={"preserve_rowcount": True},
-    ).rowcount
-    connection.exec_driver_sql(  # of applications that had not yet followed the switch
-        "DELETE FROM outbox_ready WHERE partition_no IN (SELECT partition_no FROM outbox_partition) AND dest = 0"
-        f" AND id BETWEEN {first:d} AND {last:d} AND EXISTS"
-        " (SELECT 1 FROM outbox_receipt r WHERE r.id = outbox_ready.id AND r.relay = 'debezium')"
-    )
-    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {last:d} WHERE one = 1")
-    return settled
+    return stored

@@ -29,6 +29,7 @@ from ..relay.connection import KeptConnection
 from ..tables import modes
 from . import state
 from .buffer import Mark
+from .capture import forget_skipped
 from .sources import retained, source_of
 
 log = get_logger("pillarbox.store")
@@ -161,6 +162,7 @@ class _Switch:
     def to_connector(self, name: str) -> None:
         def begin(connection: Connection) -> None:
             connection.exec_driver_sql("UPDATE outbox_log SET slot = %s, first_id = 0, read_to = ''", (name,))
+            forget_skipped(connection)  # of an earlier connector
             _set_mode(connection, modes.CDC)
 
         before, stored = self._write(self._claim)
