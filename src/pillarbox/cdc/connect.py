@@ -16,6 +16,8 @@ from urllib.parse import quote, unquote, urlsplit
 
 from ..errors import BadUrl, ConnectorFailed, ConnectUnavailable
 from ..masking import mask_url, mask_whole_url
+from ..publish.broker_url import TLS_OPTIONS, parse_broker_url, refuse_tls_options, tls_of
+from ..publish.https import open_url
 
 DEADLINE: Final = 90.0
 """Seconds for an answer, and for a connector to start or stop."""
@@ -39,6 +41,8 @@ class State:
 class Connect:
     """A cluster at ``http[s]://[user:password@]host:port``. Raises BadUrl (PB-002).
 
+    An https URL takes the options ``ca``, ``cert``, ``key`` and ``verify``, as broker URLs do.
+
     Calls raise ConnectUnavailable (PB-112), or ConnectorFailed (PB-113) with Connect's own words.
     """
 
@@ -50,6 +54,12 @@ class Connect:
                 raise ValueError("no scheme or no host")
         except ValueError as error:
             raise BadUrl(f"{self.shown!r} is no URL of Kafka Connect.", fix="Write http://host:8083.") from error
+        options = parse_broker_url(url, example="http://host:8083", default_port=8083)
+        if unknown := sorted(options.options.keys() - TLS_OPTIONS):
+            raise BadUrl(f"{options.shown} has an unknown option {unknown[0]!r}.", fix=f"Use {', '.join(TLS_OPTIONS)}.")
+        if parts.scheme == "http":
+            refuse_tls_options(options, fix="Write https://, or remove the option.")
+        self._tls = tls_of(options).now() if parts.scheme == "https" else None
         self._base = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
         self._login = parts.username and unquote(f"{parts.username}:{parts.password or ''}").encode()
 
@@ -94,7 +104,7 @@ class Connect:
         if self._login:
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(self._login).decode()}")
         try:
-            with urllib.request.urlopen(request, timeout=DEADLINE) as answer:
+            with open_url(request, timeout=DEADLINE, context=self._tls) as answer:
                 return answer.status, answer.read()
         except urllib.error.HTTPError as refusal:
             with refusal:

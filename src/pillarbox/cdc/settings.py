@@ -15,6 +15,7 @@ from ..event import message
 from ..masking import MASK, mask_whole_url
 from ..store.log.capture import HEARTBEAT, CapturedTable
 from . import plugin
+from .tls import database_tls_settings, history_tls_settings
 
 CONNECTORS: Final = {
     "PostgreSQL": "io.debezium.connector.postgresql.PostgresConnector",
@@ -121,6 +122,8 @@ def connector_settings(name: str, table: CapturedTable, url: URL, broker: str, c
         "database.user": url.username or "",
         "database.password": url.password or "",
         **(_postgres(table, url) if table.server == "PostgreSQL" else _mysql(name, table, url, bootstrap)),
+        **database_tls_settings(table.server, table.tls, choices.overrides),
+        **({} if table.server == "PostgreSQL" else history_tls_settings(broker, choices.overrides)),
     }
     transforms = {"transforms": "outbox"}
     if choices.plugin:
@@ -164,7 +167,6 @@ def _postgres(table: CapturedTable, url: URL) -> dict[str, str]:
     return {
         "database.port": str(url.port or 5432),
         "database.dbname": table.database,
-        "database.sslmode": str(url.query.get("sslmode", "prefer")),
         "plugin.name": "pgoutput",
         "publication.autocreate.mode": "filtered",
         "publish.via.partition.root": "true",
@@ -175,7 +177,7 @@ def _postgres(table: CapturedTable, url: URL) -> dict[str, str]:
 
 
 def _mysql(name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[str, str]:
-    found = {
+    return {
         "database.port": str(url.port or 3306),
         "database.include.list": re.escape(table.database),
         # To the server it is a replica, and two of one id throw each other out.
@@ -190,6 +192,3 @@ def _mysql(name: str, table: CapturedTable, url: URL, bootstrap: str) -> dict[st
         "schema.history.internal.store.only.captured.tables.ddl": "true",
         "schema.history.internal.store.only.captured.databases.ddl": "true",
     }
-    if "ssl_ca" in url.query:  # never weaker than the application's own connection
-        found["database.ssl.mode"] = "verify_identity" if table.server == "MySQL" else "verify-full"
-    return found

@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from ..store.connections.engines import sqlite_engine, use_explicit_begin
 from ..store.connections.failures import connect_error
 from ..store.connections.pooler import bear_poolers
+from ..store.connections.tls import enforce_tls
 
 E = TypeVar("E", Engine, AsyncEngine)
 
@@ -94,8 +95,10 @@ def _made(url: str, for_sqlite: Callable[[URL], E], create: Callable[..., E], co
         engine = create(parsed, connect_args=own, **pool)
     except (ArgumentError, ImportError) as error:
         raise connect_error(error, url) from error
+    sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
+    enforce_tls(sync_engine)
     if parsed.get_backend_name() == "postgresql":
-        bear_poolers(engine if isinstance(engine, Engine) else engine.sync_engine)
+        bear_poolers(sync_engine)
     return engine
 
 

@@ -22,6 +22,7 @@ from ..embedded import EmbeddedLog
 from ..errors import BrokerUnavailable, DemoFailed
 from ..event.destination import Destination, Topic
 from ..store.connections.engines import sqlite_engine
+from ..store.connections.tls import enforce_tls
 from .options import DemoOptions
 
 PREFIX = "pillarbox_demo_"
@@ -70,7 +71,11 @@ def new_world(options: DemoOptions) -> Iterator[World]:
 
 def engine_for(url: str) -> Engine:
     """An engine as a user would make it."""
-    return sqlite_engine(url) if url.startswith("sqlite") else create_engine(url, pool_pre_ping=True)
+    if url.startswith("sqlite"):
+        return sqlite_engine(url)
+    engine = create_engine(url, pool_pre_ping=True)
+    enforce_tls(engine)
+    return engine
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import urllib.request
 from http.client import HTTPException
 from typing import Final, Generic, NamedTuple, TypeVar
 from urllib.parse import urlencode
@@ -11,6 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from ..errors import PrometheusUnavailable
+from ..publish.https import open_url
 from .check import NotVisible, Seen, passed, warned
 from .installation import Installation
 from .patience import ANSWER_SECONDS
@@ -74,7 +74,7 @@ def _get(at: Installation, path: str, kind: type[_Answer[T]]) -> T:
         raise NotVisible("whether an alert would ring is not known", "pillarbox doctor --prometheus http://HOST:9090")
     at.patience.before_asking(address)
     try:
-        with urllib.request.urlopen(f"{address.rstrip('/')}/api/v1/{path}", timeout=ANSWER_SECONDS) as answer:
+        with open_url(f"{address.rstrip('/')}/api/v1/{path}", timeout=ANSWER_SECONDS) as answer:
             return msgspec.json.decode(answer.read(_MOST_BYTES), type=kind).data
     except (OSError, ValueError, HTTPException, msgspec.DecodeError) as error:
         away = PrometheusUnavailable(f"Prometheus at {address} does not answer as it should: {error}.")

@@ -29,6 +29,7 @@ from sqlalchemy.schema import DefaultClause
 
 from ..event.event import Event
 from ..event.types import event_type
+from ..store.connections.tls import enforce_tls
 
 ALARM_RAISED: Final = "lab.alarm-raised"
 
@@ -128,4 +129,7 @@ def plain_engine(url: str, *, connections: int = 1) -> Engine:
     SQLite's driver is left as it comes, too: it begins a transaction before the first write and not before a read.
     """
     backend = make_url(url).get_backend_name()
-    return create_engine(url, connect_args=dict(_ARGUMENTS[backend]), pool_size=max(1, connections), max_overflow=1)
+    engine = create_engine(url, connect_args=dict(_ARGUMENTS[backend]), pool_size=max(1, connections), max_overflow=1)
+    if backend != "sqlite":
+        enforce_tls(engine)
+    return engine

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import time
-import urllib.request
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from ..errors import MetricsUnavailable
+from ..publish.https import open_url
 from ..store.connections import clock
 from ..store.connections.transactions import Transactions
 from ..store.operator import facts, marks, notes
@@ -99,7 +99,7 @@ def of_process(url: str) -> list[tuple[str, str, float]]:
     """Metric, consumer and value from the ``/metrics`` of ``pillarbox consume --http``. MetricsUnavailable (PB-083)."""
     body, deadline = b"", time.monotonic() + _SECONDS
     try:
-        with urllib.request.urlopen(url, timeout=_SECONDS) as answer:
+        with open_url(url, timeout=_SECONDS) as answer:
             while part := answer.read1(_MOST_BYTES):
                 body += part
                 if len(body) > _MOST_BYTES or time.monotonic() > deadline:

@@ -57,13 +57,16 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
     user, colon, password = login.partition(":")
     if not places:
         raise BadUrl(f"The {scheme}: URL names no host.", fix=fix)
+    options = parse_qsl(query or "", keep_blank_values=True)
+    if repeated := [name for name in (*TLS_OPTIONS, "tls", "security.protocol") if _count_values(options, name) > 1]:
+        raise BadUrl(f"The {scheme}: URL gives {repeated[0]} different values.", fix="Give the option once.")
     return BrokerUrl(
         scheme,
         unquote(user) if login else None,
         unquote(password) if colon else None,
         tuple(_host(place, scheme, fix, default_port) for place in places.split(",")),
         unquote(path.removeprefix("/")),
-        dict(parse_qsl(query or "", keep_blank_values=True)),
+        dict(options),
         f"{scheme}://{places}{path}",
     )
 
@@ -95,7 +98,20 @@ def password_of(parts: BrokerUrl) -> Renewed[str | None]:
 
 def tls_of(parts: BrokerUrl) -> Renewed[ssl.SSLContext]:
     """The context for connections. Raises BadUrl (PB-002) for files that cannot be read."""
+    options = parts.options
+    if empty := [name for name in TLS_OPTIONS if options.get(name) == ""]:
+        raise BadUrl(f"{parts.shown}: {empty[0]} is empty.", fix=f"Give {empty[0]} a value, or remove it.")
+    if "key" in options and "cert" not in options:
+        raise BadUrl(f"{parts.shown} has key but no cert.", fix="Add cert, the file of the client's certificate.")
+    if "ca" in options and not yes_or_no(parts, "verify", default=True):
+        raise BadUrl(f"{parts.shown} has ca, which verify=no would ignore.", fix="Remove one of them.")
     return Renewed([parts.options[name] for name in TLS_OPTIONS[:3] if name in parts.options], lambda: _context(parts))
+
+
+def refuse_tls_options(parts: BrokerUrl, *, fix: str) -> None:
+    """Raise BadUrl (PB-002) if the URL of a plain-text connection has a TLS option."""
+    if given := [name for name in TLS_OPTIONS if name in parts.options]:
+        raise BadUrl(f"{parts.shown} has the TLS option {given[0]}, but would connect without TLS.", fix=fix)
 
 
 def _context(parts: BrokerUrl) -> ssl.SSLContext:
@@ -124,6 +140,10 @@ def yes_or_no(parts: BrokerUrl, option: str, *, default: bool) -> bool:
             f"{parts.shown}: {option} is {said!r}.", fix=f"Write {option}={usual} (the default) or {option}={other}."
         )
     return said == "yes"
+
+
+def _count_values(options: list[tuple[str, str]], wanted: str) -> int:
+    return len({value for name, value in options if name == wanted})
 
 
 def _host(place: str, scheme: str, fix: str, default_port: int) -> tuple[str, int]:

@@ -47,8 +47,8 @@ _NOT_YOURS: Final = {
 
 def read_url(url: str, config: Mapping[str, Setting], *, deadline: float) -> KafkaUrl:
     """The settings of the URL and of ``config``, which wins. Raises BadUrl (PB-002) for those that are ours."""
-    parsed = parse_kafka_url(url, deadline=deadline)
-    settings = {**parsed.settings, **config}
+    parsed = parse_kafka_url(url, deadline=deadline, config=config)
+    settings = parsed.settings
     for name in sorted(settings.keys() & _NOT_YOURS):
         raise BadUrl(f"{parsed.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
     return KafkaUrl(settings, parsed.shown, password=parsed.password)

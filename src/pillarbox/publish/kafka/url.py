@@ -109,7 +109,19 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
             "sasl.password": password.now() or "",
         }
     file = password if PASSWORD_FILE in parts.options else None
-    return KafkaUrl({**ours, **options, **config}, parts.shown, source, file)
+    settings = {**ours, **options, **config}
+    _refuse_unused_tls_options(settings, parts.shown)
+    return KafkaUrl(settings, parts.shown, source, file)
+
+
+def _refuse_unused_tls_options(settings: Mapping[str, Any], shown: str) -> None:
+    """librdkafka ignores its TLS options unless the security protocol is SSL or SASL_SSL."""
+    given = sorted(name for name in settings if name.startswith(("ssl.", "ssl_", "enable.ssl.")))
+    if given and str(settings.get("security.protocol")).upper() not in ("SSL", "SASL_SSL"):
+        raise BadUrl(
+            f"{shown} has the TLS option {given[0]}, but would connect without TLS.",
+            fix="Set security.protocol=SSL (SASL_SSL with a user and password), or remove the option.",
+        )
 
 
 def alone(url: KafkaUrl) -> dict[str, Any]:

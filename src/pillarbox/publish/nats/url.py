@@ -6,7 +6,15 @@ import ssl
 from typing import Final, NamedTuple
 
 from ...errors import BadUrl
-from ..broker_url import PASSWORD_FILE, TLS_OPTIONS, parse_broker_url, password_of, tls_of, yes_or_no
+from ..broker_url import (
+    PASSWORD_FILE,
+    TLS_OPTIONS,
+    parse_broker_url,
+    password_of,
+    refuse_tls_options,
+    tls_of,
+    yes_or_no,
+)
 from ..renewed import Renewed
 
 EXAMPLE: Final = "nats://user:password@host:4222"
@@ -58,6 +66,8 @@ def parse_nats_url(url: str) -> NatsUrl:
     if stream is not None and (not stream or not _NO_NAME.isdisjoint(stream)):
         raise BadUrl(f"{parts.shown}: {stream!r} cannot be a stream's name.", fix="Name it as `nats stream ls` does.")
     secure = yes_or_no(parts, "tls", default=any(name in parts.options for name in TLS_OPTIONS))
+    if not secure:
+        refuse_tls_options(parts, fix="Remove tls=no, or remove the option.")
     secret = password_of(parts)
     has_password = secret.now() is not None
     return NatsUrl(

@@ -17,6 +17,7 @@ from urllib.parse import quote, urlsplit
 
 from ...errors import AccessRefused, BrokerUnavailable
 from ...event.destination import Destination
+from ..https import open_url
 from .delivery_limit import delivery_limit
 from .url import RabbitUrl, parse_rabbitmq_url
 
@@ -166,7 +167,7 @@ class ManagementApi:
         node = url.nodes[0]
         address = urlsplit(url.management or _usual_address(node))
         login = f"{node.credentials.username}:{node.credentials.password}"
-        self._headers = {"Authorization": f"Basic {b64encode(login.encode()).decode()}"}
+        self._authorization = f"Basic {b64encode(login.encode()).decode()}"
         self._shown = f"{address.scheme}://{address.netloc.rpartition('@')[2]}"
         self._vhost = quote(node.virtual_host, safe="")
         self._tls = node.ssl_options.context if node.ssl_options and address.scheme == "https" else None
@@ -192,9 +193,10 @@ class ManagementApi:
         left = self._until - time.monotonic()
         if left <= 0:
             raise self._away("no time is left")
-        request = urllib.request.Request(f"{self._shown}/api/{path}", headers=self._headers)
+        request = urllib.request.Request(f"{self._shown}/api/{path}")
+        request.add_unredirected_header("Authorization", self._authorization)
         try:
-            with urllib.request.urlopen(request, timeout=left, context=self._tls) as response:
+            with open_url(request, timeout=left, context=self._tls) as response:
                 return json.load(response)
         except urllib.error.HTTPError as error:
             if error.code == 404:

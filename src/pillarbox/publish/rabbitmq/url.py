@@ -9,7 +9,16 @@ from typing import Any, Final, NamedTuple
 import pika
 
 from ...errors import BadUrl
-from ..broker_url import PASSWORD_FILE, TLS_OPTIONS, BrokerUrl, format_addresses, parse_broker_url, password_of, tls_of
+from ..broker_url import (
+    PASSWORD_FILE,
+    TLS_OPTIONS,
+    BrokerUrl,
+    format_addresses,
+    parse_broker_url,
+    password_of,
+    refuse_tls_options,
+    tls_of,
+)
 
 EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
 OPTIONS: Final = ("heartbeat", "declare", "management", PASSWORD_FILE, *TLS_OPTIONS)
@@ -74,6 +83,8 @@ def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
     unknown = sorted(set(parts.options) - set(OPTIONS))
     if unknown:
         raise BadUrl(f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}.")
+    if not secure:
+        refuse_tls_options(parts, fix="Write amqps:// (usually port 5671), or remove the option.")
     nodes = Nodes(parts, secure=secure, connect_timeout=connect_timeout)
     return RabbitUrl(nodes, parts.shown, _declare(parts), _management(parts))
 
@@ -101,4 +112,14 @@ def _management(parts: BrokerUrl) -> str | None:
     address = parts.options.get("management")
     if address is not None and not address.startswith(("http://", "https://")):
         raise BadUrl(f"{parts.shown}: management is no http address.", fix="Write e.g. management=http://host:15672.")
+    if address is not None and "?" in address:
+        raise BadUrl(
+            f"{parts.shown}: the management address has options of its own.",
+            fix="Remove them. An https address uses the ca, cert, key and verify options of the amqps:// URL.",
+        )
+    if address is not None and parts.scheme == "amqps" and not address.startswith("https://"):
+        raise BadUrl(
+            f"{parts.shown} uses TLS, but its management address would receive the same password in plain text.",
+            fix="Write management=https://host:15671.",
+        )
     return address

@@ -22,6 +22,7 @@ from .failures import connect_error, missing_driver, shown
 from .logins import Database, for_sync_driver, log_in_like, url_of
 from .pooler import bear_poolers
 from .row_security import check_rows_seen
+from .tls import enforce_tls
 
 __all__ = ["Timeouts", "check_schema", "connect_error", "relay_engine", "sqlite_engine", "use_explicit_begin"]
 
@@ -109,6 +110,7 @@ def _relay_engine(database: Database, pool_size: int, limits: Timeouts) -> Engin
     )
     if not isinstance(database, (str, URL)):
         log_in_like(engine, database, own)  # before the listener that connects
+    enforce_tls(engine)
     if parsed.get_backend_name() == "postgresql":
         bear_poolers(engine, _with_limited_answers(limits.statement + 1) if engine.driver == "psycopg" else None)
     return engine

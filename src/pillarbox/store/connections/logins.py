@@ -50,7 +50,7 @@ def for_sync_driver(url: URL) -> URL:
         return url
     if driver == "asyncpg":
         known = {name: url.query[name] for name in ("host", "port") if name in url.query}
-        url = url.set(query=known | ({"sslmode": url.query["ssl"]} if "ssl" in url.query else {}))
+        url = url.set(query=known | _libpq_tls(url.query))
     return url.set(drivername=_SYNC[driver])
 
 
@@ -129,11 +129,22 @@ def _for_libpq(given: Mapping[str, Any]) -> dict[str, Any]:
         found["options"] = " ".join(
             f"-c {name}={str(value).replace(' ', chr(92) + ' ')}" for name, value in settings.items()
         )
-    if isinstance(given.get("ssl"), ssl.SSLContext):
+    return found | _libpq_tls(given)
+
+
+def _libpq_tls(given: Mapping[str, Any]) -> dict[str, Any]:
+    """The TLS options among asyncpg's arguments, by libpq's names. libpq refuses those that it does not know."""
+    if isinstance(given.get("ssl"), ssl.SSLContext) or "dsn" in given:
         raise ConfigError(
-            "The AsyncEngine has an SSLContext, which asyncpg takes and psycopg does not.",
+            "The AsyncEngine has an SSLContext or a dsn, which asyncpg takes and psycopg does not.",
             fix="Give the relay an Engine or a URL with sslmode=verify-full&sslrootcert=FILE.",
         )
-    if "ssl" in given:
-        found["sslmode"] = _SSL_MODES.get(given["ssl"], given["ssl"])
-    return found
+    prefixes = ("ssl", "tls", "channel_binding", "gssencmode")
+    options = {name: value for name, value in given.items() if name.startswith(prefixes) and value is not None}
+    if (mode := options.pop("ssl", None)) is not None:
+        mode = _SSL_MODES.get(mode, mode)
+        if options.setdefault("sslmode", mode) != mode:
+            raise ConfigError("The database's options ssl and sslmode differ.", fix="Remove one of them.")
+    if str(given.get("direct_tls")).lower() in ("true", "1"):
+        options["sslnegotiation"] = "direct"
+    return options

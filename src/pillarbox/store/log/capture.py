@@ -18,6 +18,7 @@ from ...ports.browsing import Stored
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import detect
+from ..connections.tls import Tls, tls_in_use
 from ..operator import notes
 from ..tables import modes
 from ..tables.naming import naming_of, translated
@@ -53,13 +54,17 @@ _SLOT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class CapturedTable:
-    """On MySQL and MariaDB ``schema`` is the database. ``snapshot`` selects what a connector without offset sends."""
+    """On MySQL and MariaDB ``schema`` is the database. ``snapshot`` selects what a connector without offset sends.
+
+    ``tls``: the options of the application's connections; None if they are unknown.
+    """
 
     server: str
     database: str
     schema: str
     name: str
     snapshot: str
+    tls: Tls | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +102,8 @@ def captured_table(connection: Connection) -> CapturedTable:
     place = _PLACE_ON_POSTGRES if server == "PostgreSQL" else "SELECT DATABASE(), DATABASE()"
     ((database, schema),) = fetch(connection, place)
     front = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.prefix}"
-    return CapturedTable(server, database, schema, naming.name("outbox_event"), translated(_SNAPSHOT, front))
+    snapshot = translated(_SNAPSHOT, front)
+    return CapturedTable(server, database, schema, naming.name("outbox_event"), snapshot, tls_in_use(connection))
 
 
 def registered(connection: Connection) -> state.State | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -12,8 +11,9 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from ....errors import LogUnfit
 from ...connections.engines import relay_engine
 from ...connections.logins import login_beyond_url
+from ...connections.tls import MYSQL_MODES, read_mysql_tls
 
-_SAME: Final = ("host", "port", "unix_socket", "user", "password", "database", "ssl", "ssl_mode")
+_SAME: Final = ("host", "port", "unix_socket", "user", "password", "database")
 _FILES: Final = ("read_default_file", "read_default_group")
 _NAMES: Final = {name: name for name in (*_SAME, *_FILES)} | {"passwd": "password", "db": "database"}
 
@@ -29,27 +29,13 @@ def by_pymysql(engine: Engine) -> Engine:
         found = login_beyond_url(engine, record)
         if isinstance(found, Mapping):
             parameters |= {_NAMES[name]: value for name, value in found.items() if name in _NAMES}
+            parameters |= {name: value for name, value in found.items() if name.startswith("ssl")}
         else:
             found.close()
             raise LogUnfit(
                 "This engine makes its connections by a function of its own, and not with PyMySQL.",
                 fix="Give the relay a URL, or have that function use PyMySQL.",
             )
-        if mode := parameters.pop("ssl_mode", None):
-            parameters |= _tls(mode.upper(), parameters.get("ssl") or {})
+        parameters["ssl_mode"] = MYSQL_MODES[read_mysql_tls(parameters, engine.driver).mode]  # by mysqlclient's rules
 
     return ours
-
-
-def _tls(mode: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """mysqlclient's ``ssl_mode`` for PyMySQL, which checks no name unless it is told of an authority.
-
-    >>> _tls("VERIFY_CA", {"ca": "ca.pem"})
-    {'ssl': {'ca': 'ca.pem', 'verify_mode': True, 'check_hostname': False}}
-    """
-    if mode in ("DISABLED", "PREFERRED"):
-        return {"ssl_disabled": mode == "DISABLED"}
-    if not given.keys() & {"ca", "capath"}:
-        system = ssl.get_default_verify_paths()
-        given = {**given, "ca": system.cafile, "capath": system.capath or system.openssl_capath}
-    return {"ssl": {**given, "verify_mode": mode != "REQUIRED", "check_hostname": mode == "VERIFY_IDENTITY"}}

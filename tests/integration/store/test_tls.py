@@ -1,0 +1,199 @@
+"""TLS options of database connections take effect, for every driver and wherever they are given."""
+
+import asyncio
+import shutil
+import ssl
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, create_engine, exc, make_url
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pillarbox import install, relay_for
+from pillarbox.cdc.capture import identify
+from pillarbox.cdc.settings import Choices, connector_settings
+from pillarbox.consume.engine import consumer_async_engine, consumer_engine
+from pillarbox.errors import ConfigError
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.mysql.login import by_pymysql
+from pillarbox.store.log.switching import use_log
+from services.place import user_for
+from tests.certificates import Authority
+from tests.crash.relay_lab import wait_until
+from tests.own_mysql import own_mysql
+from tests.own_postgres import own_postgres
+
+pytestmark = pytest.mark.services
+CIPHER = "SHOW SESSION STATUS LIKE 'Ssl_cipher'"
+
+
+@pytest.fixture(scope="module")
+def certificates() -> Iterator[Path]:
+    """The server's certificate is for ``localhost``. ``other/ca.pem`` has not signed it."""
+    with tempfile.TemporaryDirectory() as name:
+        Path(name).chmod(0o755)
+        folder = Path(name) / "tls"
+        authority = Authority(folder)
+        Authority(folder / "other", "another authority")
+        for server, user in (("mysql", "nobody"), ("postgres", "postgres")):
+            authority.issue(server, "localhost")
+            (folder / f"{server}.key").chmod(0o600)
+            if (owner := user_for(user)) is not None:
+                shutil.chown(folder / f"{server}.key", owner)
+        yield folder
+
+
+@pytest.fixture(scope="module")
+def mysql_with_tls(certificates: Path) -> Iterator[str]:
+    with own_mysql(f"--ssl-cert={certificates}/mysql.pem", f"--ssl-key={certificates}/mysql.key") as server:
+        install(relay_engine(server.url))
+        yield server.url
+
+
+def with_driver(url: str, driver: str, query: str = "") -> str:
+    return f"{make_url(url).get_backend_name()}+{driver}://{url.partition('://')[2]}?{query}"
+
+
+def first_row(engine: Engine, sql: str = "SELECT 1") -> Any:
+    try:
+        with engine.connect() as connection:
+            return connection.exec_driver_sql(sql).one()
+    finally:
+        engine.dispose()
+
+
+def first_row_as_async_consumer(url: str, sql: str = "SELECT 1") -> Any:
+    async def query() -> Any:
+        engine = consumer_async_engine(url)
+        try:
+            async with engine.connect() as connection:
+                return (await connection.exec_driver_sql(sql)).one()
+        finally:
+            await engine.dispose()
+
+    return asyncio.run(query())
+
+
+def settings_for(database: Engine | str, broker: str = "kafka://host", **overrides: str) -> dict[str, str]:
+    engine = relay_engine(database)
+    with engine.connect() as connection:
+        table, name = identify(connection, None)
+    engine.dispose()
+    return connector_settings(name, table, engine.url, broker, Choices(overrides=overrides))
+
+
+@pytest.mark.parametrize(
+    ("driver", "query"),
+    [("asyncpg", "sslmode=verify-full"), ("asyncpg", "sslrootcert=ca.pem"), ("psycopg", "sslrootcert=ca.pem")],
+)
+def test_postgres_without_tls_is_refused(postgres_url: str, driver: str, query: str) -> None:
+    with pytest.raises(exc.OperationalError, match="server does not support SSL"):
+        first_row(relay_engine(with_driver(postgres_url, driver, query)))
+
+
+def test_consumers_and_async_engines_refuse_postgres_without_tls(postgres_url: str) -> None:
+    with pytest.raises(exc.OperationalError, match="server does not support SSL"):
+        first_row(consumer_engine(with_driver(postgres_url, "psycopg2", "sslrootcert=ca.pem")))
+    with pytest.raises(ConnectionError, match="rejected SSL"):
+        first_row_as_async_consumer(with_driver(postgres_url, "asyncpg", "sslmode=require"))
+    engine = create_async_engine(
+        with_driver(postgres_url, "asyncpg"), connect_args={"dsn": "postgres://?sslmode=require"}
+    )
+    with pytest.raises(ConfigError, match="dsn"):
+        first_row(relay_engine(engine))
+
+
+def test_the_replication_connection_and_debezium_get_the_tls_of_connect_args(certificates: Path) -> None:
+    files = {"ssl_cert_file": f"{certificates}/postgres.pem", "ssl_key_file": f"{certificates}/postgres.key"}
+    tls = {"sslmode": "verify-ca", "sslrootcert": f"{certificates}/ca.pem"}
+    with own_postgres(wal_level="logical", ssl="on", **files) as server:
+        application = create_engine(server.url, connect_args=tls)
+        engine = relay_engine(application)
+        install(engine)
+        use_log(engine)
+        with relay_for(application, "memory:").started():
+            encrypted = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_replication USING (pid)"
+            wait_until(lambda: first_row(engine, encrypted)[0])
+
+        assert settings_for(application).items() >= {f"database.{name}": value for name, value in tls.items()}.items()
+        assert settings_for(with_driver(server.url, "psycopg2", "sslmode=require"))["database.sslmode"] == "require"
+        with pytest.raises(ConfigError, match="ssl_min_protocol_version"):
+            settings_for(f"{server.url}?sslmode=require&ssl_min_protocol_version=TLSv1.3")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "query"),
+    [
+        ({"ssl_ca": "{other}"}, ""),
+        ({"ssl": {"check_hostname": True}}, ""),
+        ({}, "ssl_ca={other}&ssl_verify_cert=true"),
+        ({}, "ssl_ca={ca}&ssl_verify_identity=true"),
+        ({}, "ssl_ca={other}&ssl_disabled=false"),
+        ({}, "ssl_ca={ca}&ssl_mode=VERIFY_IDENTITY"),
+        ({"read_default_file": "{option_file}"}, ""),
+    ],
+)
+def test_mysql_rejects_a_certificate_of_another_authority_or_host(
+    mysql_with_tls: str, certificates: Path, tmp_path: Path, arguments: dict[str, Any], query: str
+) -> None:
+    paths = {"ca": certificates / "ca.pem", "other": certificates / "other/ca.pem", "option_file": tmp_path / "my.cnf"}
+    paths["option_file"].write_text("[client]\nssl-mode = VERIFY_CA\n")
+    arguments = {name: value.format(**paths) if isinstance(value, str) else value for name, value in arguments.items()}
+    application = create_engine(f"{mysql_with_tls}?{query.format(**paths)}", connect_args=arguments)
+    with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
+        first_row(relay_engine(application))
+
+
+@pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
+def test_mysql_accepts_a_certificate_of_the_given_ca(mysql_with_tls: str, certificates: Path, driver: str) -> None:
+    query = f"ssl_ca={certificates}/ca.pem&ssl_verify_identity=true"
+    url = with_driver(mysql_with_tls.replace("127.0.0.1", "localhost"), driver, query)
+    assert first_row(relay_engine(url), CIPHER)[1]
+    assert first_row_as_async_consumer(url, CIPHER)[1]
+
+
+def test_the_binlog_connection_keeps_the_tls_options_of_mysqlclient(
+    mysql_with_tls: str, certificates: Path, mysqldb: object
+) -> None:
+    url = with_driver(mysql_with_tls, "mysqldb")
+    trusting = create_engine(url, connect_args={"ssl": {"ca": f"{certificates}/ca.pem"}})
+    assert first_row(by_pymysql(relay_engine(trusting)), CIPHER)[1]
+    distrusting = create_engine(url, connect_args={"ssl_ca": f"{certificates}/other/ca.pem"})
+    with pytest.raises(exc.OperationalError, match="CERTIFICATE_VERIFY_FAILED"):
+        first_row(by_pymysql(relay_engine(distrusting)))
+
+
+@pytest.mark.parametrize("database_name", ["mariadb"], indirect=True)
+def test_mysql_drivers_refuse_a_server_without_tls(database_url: str) -> None:
+    with pytest.raises(exc.OperationalError, match="SSL is required"):
+        first_row(relay_engine(f"{database_url}?ssl=true"))
+    with pytest.raises(exc.OperationalError, match="SSL is required"):
+        first_row_as_async_consumer(with_driver(database_url, "aiomysql", "ssl_check_hostname=false"))
+    with pytest.raises((exc.OperationalError, ssl.SSLError, ConnectionError)):
+        first_row_as_async_consumer(with_driver(database_url, "asyncmy", "ssl_check_hostname=false"))
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"ssl": {"ssl-ca": "ca.pem"}}, {"ssl_disabled": True, "ssl_ca": "ca.pem"}, {"ssl": {"key": "client.key"}}],
+)
+def test_mysql_options_that_would_be_ignored_are_refused(mysql_url: str, arguments: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="TLS"):
+        first_row(relay_engine(create_engine(mysql_url, connect_args=arguments)))
+
+
+def test_debezium_gets_the_tls_of_mysql_and_kafka_or_is_refused(mysql_with_tls: str, certificates: Path) -> None:
+    encrypting = create_engine(mysql_with_tls, connect_args={"ssl": {"check_hostname": False}})
+    settings = settings_for(encrypting, "kafka://host?security.protocol=SSL")
+    assert settings["database.ssl.mode"] == "required"
+    assert settings["schema.history.internal.producer.security.protocol"] == "SSL"
+
+    verifying = create_engine(mysql_with_tls, connect_args={"ssl_ca": f"{certificates}/ca.pem"})
+    with pytest.raises(ConfigError, match="cannot be translated"):
+        settings_for(verifying)
+    assert settings_for(verifying, **{"database.ssl.mode": "verify_ca"})["database.ssl.mode"] == "verify_ca"
+    with pytest.raises(ConfigError, match=r"ssl\.ca\.location"):
+        settings_for(encrypting, "kafka://host?security.protocol=SSL&ssl.ca.location=ca.pem")
