@@ -62,7 +62,8 @@ class Shop:
             return list(result.scalars()) if result.returns_rows else []
 
     def sent(self) -> list[str]:
-        return [dict(one.headers())["id"].decode() for one in records(self.kafka, self.topic)]
+        """Event IDs in the order of their first records. Debezium delivers at least once, so it may repeat some."""
+        return [*dict.fromkeys(map(event_id_of, records(self.kafka, self.topic)))]
 
 
 OpenShop = Callable[..., AbstractContextManager[Shop]]
@@ -109,6 +110,10 @@ def records(kafka: str, topic: str) -> list[Message]:
                 assert record.error().code() == KafkaError._PARTITION_EOF
                 unread.discard(record.partition())
     return found
+
+
+def event_id_of(record: Message) -> str:
+    return str(dict(record.headers())["id"].decode())
 
 
 def until(condition: Callable[[], object], seconds: float = 120) -> None:

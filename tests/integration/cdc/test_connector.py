@@ -37,7 +37,7 @@ def assert_a_snapshot_closes_the_gap(shop: Shop, added: list[str]) -> None:
 
 
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "mariadb"], indirect=True)
-def test_from_polling_to_debezium_and_back_each_event_is_sent_once(shop_on: OpenShop, database_url: str) -> None:
+def test_from_polling_to_debezium_and_back_every_event_arrives_in_order(shop_on: OpenShop, database_url: str) -> None:
     with shop_on(database_url, "shop_") as shop:
         added = shop.add(2)
         relay_for(shop.url, shop.kafka, table_prefix="shop_").run(until_empty=True)
@@ -91,7 +91,7 @@ def there_and_back_beside_a_writer(shop: Shop, *, lock: bool) -> None:
             done.set()
         writer.result()
     relay_for(shop.url, shop.kafka).run(until_empty=True)
-    assert [*dict.fromkeys(shop.sent())] == added
+    assert shop.sent() == added
 
 
 @BOTH
@@ -110,7 +110,7 @@ def test_a_connector_that_has_lost_its_offset_sends_what_has_no_receipt(shop: Sh
     shop.connector.forget_offset()
     shop.connector.start()
     shop.cdc("settle")
-    assert [*dict.fromkeys(shop.sent())] == added
+    assert shop.sent() == added
 
 
 @BOTH

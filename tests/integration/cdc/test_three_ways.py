@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from confluent_kafka import Message as Record
+from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
@@ -22,10 +24,10 @@ from pillarbox.testing.conformance.consumer import DeliveryConformance
 from pillarbox.testing.conformance.consumer_world import a_message
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
-from tests.servers import DATABASES, fresh_database
+from tests.servers import DATABASES, bootstrap_of, fresh_database
 from tests.services_fixtures import MakeTopic, _need
 
-from .shop import captured, records, until
+from .shop import captured, event_id_of, records, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -46,13 +48,10 @@ ODD: list[dict[str, Any]] = [
 
 @contextmanager
 def sending(way: str, server: str, kafka: str, connect: str, waiting: Sequence[Message] = ()) -> Iterator[Engine]:
-    """A new outbox that is sent this way. It takes an event id twice, which stands for a repeated delivery."""
+    """A new outbox that is sent this way."""
     with fresh_database(server) as url:
         engine = relay_engine(url)
         install(engine, ["outbox"])
-        with engine.begin() as connection:
-            kind = "CONSTRAINT" if engine.dialect.name == "postgresql" else "INDEX"
-            connection.exec_driver_sql(f"ALTER TABLE outbox_event DROP {kind} outbox_event_event_id")
         if way == "log":
             use_log(engine)
         write(engine, waiting)
@@ -73,21 +72,42 @@ def write(engine: Engine, messages: Sequence[Message]) -> None:
             insert(connection, [row_of(message)], mode_of(connection))
 
 
+def content_of(record: Record) -> tuple[Any, ...]:
+    return tuple(record.headers()), record.key(), record.value(), record.key() and record.partition()
+
+
+def first_records(kafka: str, topic: str, messages: Sequence[Message]) -> dict[str, Record]:
+    """Wait for the messages, assert at-least-once delivery, and return the first record of each by its event ID.
+
+    Debezium may repeat an event: a snapshot without a lock overlaps the stream, and a restarted task resumes from its
+    stored offset. Every repetition must equal the first record, and the first records of a key must be in order.
+    """
+    event_ids = {message.event_id for message in messages}
+    until(lambda: event_ids <= set(map(event_id_of, records(kafka, topic))))
+    first: dict[str, Record] = {}
+    for record in records(kafka, topic):
+        assert content_of(first.setdefault(event_id_of(record), record)) == content_of(record)
+    assert first.keys() == event_ids
+    for key in {message.key for message in messages} - {None}:
+        written = [message.event_id for message in messages if message.key == key]
+        assert [event_id for event_id in first if event_id in written] == written
+    return first
+
+
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)
 def test_key_headers_body_and_partition_are_the_same_from_snapshot_and_stream(
     database_url: str, kafka_url: str, connect_url: str, make_topic: MakeTopic
 ) -> None:
     events = [a_message("", **changes) for changes in ODD * 2]
 
-    def sent(way: str) -> list[tuple[Any, ...]]:
+    def sent(way: str) -> dict[str, tuple[Any, ...]]:
         topic = make_topic(3)
         messages = [one._replace(destination=topic) for one in events]
         with sending(way, database_url, kafka_url, connect_url, messages[: len(ODD)]) as engine:
-            until(lambda: len(records(kafka_url, topic)) >= len(ODD))
+            first_records(kafka_url, topic, messages[: len(ODD)])
             write(engine, messages[len(ODD) :])
-            until(lambda: len(records(kafka_url, topic)) >= len(events))
-        found = records(kafka_url, topic)
-        return sorted((one.headers(), one.key(), one.value(), one.key() and one.partition()) for one in found)
+            first = first_records(kafka_url, topic, messages)
+        return {event_id: content_of(record) for event_id, record in first.items()}
 
     by_polling = sent("polling")
     assert sent("log") == by_polling
@@ -98,14 +118,21 @@ class ThroughOutbox(Kafka):
     outbox: Engine
 
     def send(self, messages: Sequence[Message]) -> None:
-        def count() -> int:
-            return sum(len(records(self.broker, topic)) for topic in {one.destination for one in messages})
-
-        before = count()
+        """The suite counts deliveries, so the outbox publishes to another topic and each record is copied once."""
         if unstorable := [one for one in messages if len(one.event_id) > 36]:
             super().send(unstorable)
-        write(self.outbox, [one for one in messages if one not in unstorable])
-        until(lambda: count() >= before + len(messages))
+        storable = [message for message in messages if message not in unstorable]
+        staging = self.new_source()
+        distinct = [*{message.event_id: message._replace(destination=staging) for message in storable}.values()]
+        write(self.outbox, distinct)
+        first = first_records(self.broker, staging, distinct)
+        producer = Producer({"bootstrap.servers": bootstrap_of(self.broker), "enable.idempotence": True})
+        for message in storable:
+            record = first[message.event_id]
+            producer.produce(
+                message.destination, record.value(), record.key(), record.partition(), headers=record.headers()
+            )
+        assert producer.flush(60) == 0
 
 
 WAYS = [(way, server) for way in ("polling", "log", "debezium", "debezium_stock") for server in ("postgres", "mysql")]
