@@ -86,12 +86,12 @@ class Capture:
 
     def check(self, browser: Browser) -> list[Problem]:
         """List the problems, the fatal ones first. If none is fatal, also look for the newest events in Kafka."""
-        found = problems(self.status())
-        if not any(problem.fatal for problem in found):
+        reported = problems(self.status())
+        if not any(problem.fatal for problem in reported):
             sample = self._tables.read(partial(capture.overdue_sample, seconds=OVERDUE))
             if missing := missing_from_kafka(browser, sample):
-                found.append(events_overdue(missing))
-        return found
+                reported.append(events_overdue(missing))
+        return reported
 
     def settle(self, browser: Browser, seconds: float) -> int:
         """Wait for the connector to pass all events committed so far, and write receipts for those that are in Kafka.

@@ -108,7 +108,7 @@ def tls_in_use(connection: Connection) -> Tls | None:
             or (name, value) == ("channel_binding", "require")
         }
         return Tls(options.pop("sslmode", "prefer"), options)
-    login = login_beyond_url(engine, connection.connection._connection_record)  # type: ignore[attr-defined]
+    login = login_beyond_url(engine, connection.connection._connection_record)
     if isinstance(login, Mapping):
         return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **login}, engine.driver)
     with closing(login):
@@ -193,7 +193,7 @@ def _from_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
         raise ConfigError(f"{path} is not a valid MySQL option file.", fix="Correct read_default_file.") from None
     return {
         option.replace("-", "_").removeprefix("ssl_"): True if value is None else value.strip("'\"")
-        for group in ("client", parameters.get("read_default_group"))
+        for group in ("client", parameters.get("read_default_group", "client"))
         if group in file
         for option, value in file.items(group)
         if _is_tls_option(option)

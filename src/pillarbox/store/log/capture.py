@@ -183,21 +183,21 @@ def store_receipts(connection: Connection, topic: str, records: Sequence[Stored]
         f" WHERE e.event_id IN ({', '.join(['%s'] * len(by_id))}) AND {_UNSENT}",
         tuple(by_id),
     )
-    found = {row: by_id[event_id] for row, event_id, destination in rows if destination == topic and row <= highest}
-    if not found:
+    matches = {row: by_id[event_id] for row, event_id, destination in rows if destination == topic and row <= highest}
+    if not matches:
         return 0
     values = ", ".join(
         f"({row:d}, 0, {clock.now(connection)}, 'debezium', 0, {record.partition:d}, {record.offset:d})"
-        for row, record in sorted(found.items())
+        for row, record in sorted(matches.items())
     )
     connection.exec_driver_sql(  # ready rows of applications that had not yet followed the switch
         "DELETE FROM outbox_ready WHERE partition_no IN (SELECT partition_no FROM outbox_partition) AND dest = 0"
-        f" AND id IN ({', '.join(map(str, found))})"
+        f" AND id IN ({', '.join(map(str, matches))})"
     )
     connection.exec_driver_sql(
         f"INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset) VALUES {values}"
     )
-    return len(found)
+    return len(matches)
 
 
 def store_progress(connection: Connection, highest: int, skipped: Skipped | None) -> None:
@@ -214,8 +214,8 @@ def store_progress(connection: Connection, highest: int, skipped: Skipped | None
 
 def load_skipped(connection: Connection) -> Skipped | None:
     """The events that the last settlement did not find in Kafka."""
-    found = notes.newest(connection, notes.CDC_SKIPPED, 1)
-    return Skipped(int(found[0].subject), found[0].first_id, found[0].last_id) if found else None
+    rows = notes.newest(connection, notes.CDC_SKIPPED, 1)
+    return Skipped(int(rows[0].subject), rows[0].first_id, rows[0].last_id) if rows else None
 
 
 def forget_skipped(connection: Connection) -> None:
