@@ -21,7 +21,7 @@ _REGISTER: Final = "Run `pillarbox cdc register`."
 _SNAPSHOT: Final = "Run `pillarbox cdc register --snapshot`: it sends every event without a receipt, some again."
 _SKIP_CAUSES: Final = (
     "Debezium skips events of a MySQL or MariaDB session whose binlog_format is not ROW or whose sql_log_bin is 0, and"
-    " events that were written while a PostgreSQL publication lacked the table or before its slot was re-created."
+    " events that were written while a PostgreSQL publication lacked the table or had a row filter."
 )
 _FIXES: Final = {
     "no longer available on the server": _SNAPSHOT,

@@ -233,8 +233,7 @@ def test_events_that_a_publication_left_out_for_a_while_get_no_receipt(
 
 def test_events_from_before_a_re_created_slot_get_no_receipt(shop_on: OpenShop, postgres_url: str) -> None:
     with shop_on(postgres_url) as shop:
-        settled_and_stopped(shop)
-        skipped = shop.add(2)
+        added = settled_and_stopped(shop) + shop.add(2)
         until(
             lambda: (
                 not shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = '{shop.connector.name}'")
@@ -242,5 +241,9 @@ def test_events_from_before_a_re_created_slot_get_no_receipt(shop_on: OpenShop, 
         )
         shop.sql(f"SELECT pg_drop_replication_slot('{shop.connector.name}')")
         shop.sql(f"SELECT pg_create_logical_replication_slot('{shop.connector.name}', 'pgoutput')")
-        shop.register()
-        assert_skipped_events_are_reported_and_recovered(shop, skipped)
+        shop.register(code=1).says("PB-113")
+        assert "--snapshot" in shop.problems()["task-failed"]
+        shop.cdc("settle", code=1).says("PB-113")
+        shop.register("--snapshot")
+        assert shop.cdc("settle").json == {"settled": 2}
+        assert shop.sent() == added
