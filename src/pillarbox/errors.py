@@ -47,6 +47,12 @@ class ConfigError(PillarboxError, code="PB-001"):
     fix = "Correct the setting; `pillarbox config show` prints each value and where it came from."
 
 
+class UntrustedConfigFile(ConfigError, code="PB-150"):
+    """The ``pillarbox.toml`` in the working directory would run code, or another user can change it."""
+
+    fix = "If you trust the file, name it: pass --config pillarbox.toml, or set PILLARBOX_CONFIG=pillarbox.toml."
+
+
 class BadUrl(PillarboxError, code="PB-002"):
     """A database or broker URL cannot be understood."""
 

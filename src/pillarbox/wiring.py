@@ -11,13 +11,14 @@ from inspect import signature
 from typing import TYPE_CHECKING, Any, cast
 
 from sqlalchemy import URL, Engine, event, make_url
-from sqlalchemy.exc import ArgumentError, SQLAlchemyError
+from sqlalchemy.exc import SQLAlchemyError
 
 from . import __version__
-from .errors import BadUrl, ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
+from .errors import ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
 from .masking import mask_whole_url
 from .memory_limit import within_memory
 from .store.connections.engines import Timeouts, check_schema, connect_error, relay_engine
+from .store.connections.failures import parse_url
 from .store.connections.logins import Database, url_of
 from .store.connections.transactions import Transactions
 
@@ -324,11 +325,7 @@ def _is_database(found: object) -> bool:
 
 def dialect_name(database: Database) -> str:
     """The SQL dialect of a database, without connecting or importing a driver."""
-    url = url_of(database)
-    try:
-        return make_url(url).get_backend_name()
-    except (ArgumentError, ValueError) as error:  # a port that is no number is a ValueError
-        raise BadUrl(f"{mask_whole_url(str(url))!r} is no database URL.") from error
+    return parse_url(url_of(database)).get_backend_name()
 
 
 def _needed(value: str | None, key: str, example: str) -> str:

@@ -104,6 +104,18 @@ def test_an_address_works_once_and_its_session_ends(office: Office, seconds: int
         assert client.get(urls[1]).status_code == status
 
 
+def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Office) -> None:
+    urls, address = list[str](), ListenAddress("127.0.0.1", 0)
+    with (
+        serving(config_for(office.engine), PageOptions(), User("ann"), address, urls.append),
+        httpx.Client(timeout=60, trust_env=False) as client,
+    ):
+        for host in ("evil.example", "localhost.evil.example:9470", "127.0.0.1@evil.example", "[", ""):
+            assert client.get(urls[0], headers={"Host": host}).status_code == 400
+        # The token is still unused, and an SSH tunnel may have another port.
+        assert client.get(urls[0], headers={"Host": "localhost:8000"}).status_code == 303
+
+
 def test_nothing_is_open_by_default(office: Office, inline: Inline) -> None:
     inline.run("web", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
     with pytest.raises(LoginMissing):

@@ -87,9 +87,28 @@ _RUNNING: Final = {
     "producer.override.max.request.size": "33554432",
 }
 
-_KAFKA: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@]+)")
+_KAFKA: Final = re.compile(r"kafka://(?:[^/?]*@)?([^/?@#]+)/?(?:\?[^=@]*=|\??\Z)")
 _NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
-_SECRET: Final = re.compile(r"password|secret|token|jaas|credential|keystore\.key")
+_REFERENCE: Final = re.compile(r"\$\{[^{}]+\}")
+
+# `cdc config` prints the values of these settings only. Any other name given with --set may hold a secret.
+_SAFE_SETTINGS: Final = frozenset(
+    {
+        *RECORDS,
+        *NO_LOSS,
+        *TUNED,
+        *NO_LOCK,
+        *_RUNNING,
+        *("connector.class", "topic.prefix", "slot.name", "publication.name", "transforms", "transforms.headers.type"),
+        *("database.hostname", "database.port", "database.user", "database.dbname", "database.server.id"),
+        *("database.sslmode", "database.ssl.mode", "database.sslfactory", "database.sslrootcert", "database.sslcert"),
+        *("database.include.list", "table.include.list", "message.prefix.exclude.list", "include.schema.changes"),
+        *("plugin.name", "publication.autocreate.mode", "publish.via.partition.root", "heartbeat.action.query"),
+        *("database.initial.statements", "schema.history.internal.kafka.topic"),
+    }
+)
+_SAFE_PREFIXES: Final = ("snapshot.select.statement.overrides", "schema.history.internal.store.only.")
+_SAFE_SUFFIXES: Final = (".security.protocol", ".sasl.mechanism", ".bootstrap.servers", "store.location")
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +117,7 @@ class Choices:
 
     tuned: bool = True
     plugin: bool = True
-    overrides: Mapping[str, str] = field(default_factory=dict)
+    overrides: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
 def connector_name(table: CapturedTable, url: URL, chosen: str | None = None) -> str:
@@ -158,9 +177,13 @@ def bootstrap_servers(broker: str) -> str:
 
 
 def masked(settings: Mapping[str, str]) -> dict[str, str]:
-    """Without secrets; a reference to one (``${file:…}``) stays."""
-    secret = (key for key, value in settings.items() if _SECRET.search(key) and value and not value.startswith("${"))
-    return {**settings, **dict.fromkeys(secret, MASK)}
+    """Hide each value that is not known to be safe. A reference to a secret (``${file:…}``) is safe."""
+    return {name: value if _is_safe(name, value) else MASK for name, value in settings.items()}
+
+
+def _is_safe(name: str, value: str) -> bool:
+    is_known = name in _SAFE_SETTINGS or name.startswith(_SAFE_PREFIXES) or name.endswith(_SAFE_SUFFIXES)
+    return is_known or not value or _REFERENCE.fullmatch(value) is not None
 
 
 def _postgres(table: CapturedTable, url: URL) -> dict[str, str]:

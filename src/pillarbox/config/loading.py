@@ -15,8 +15,9 @@ from typing import Any, Final, NamedTuple
 from pydantic import BaseModel, ValidationError
 
 from ..errors import ConfigError
-from ..masking import mask_url, mask_whole_url
+from ..masking import MASK, mask_url, mask_whole_url
 from .models import FILE_NAME, FILE_VARIABLE, FLAGS, NOT_SETTINGS, PREFIX, REMOVED, Config, OutboxConfig, variable
+from .trust import check_owner, check_runs_no_code
 
 _APPLICATION: Final = "the application's settings"
 
@@ -39,12 +40,17 @@ class Loaded:
     file: Path | None
 
     def settings(self) -> list[Setting]:
-        """Every setting in the order of the tree, passwords masked."""
-        values = dict(_flat(self.config.model_dump()))
+        """Every setting in the order of the tree. URLs show only the parts that are known to be safe."""
         return [
-            Setting(key, mask_whole_url(value) if isinstance(value, str) else value, self.origins.get(key, "default"))
-            for key, value in values.items()
+            Setting(key, _masked(key, value), self.origins.get(key, "default"))
+            for key, value in _flat(self.config.model_dump())
         ]
+
+
+def _masked(key: str, value: object) -> object:
+    if key.rpartition(".")[2] in ("database", "broker") and value is not None:
+        return mask_whole_url(value) if isinstance(value, str) else MASK
+    return mask_url(value) if isinstance(value, str) else value
 
 
 def load(
@@ -60,9 +66,11 @@ def load(
     ``flags`` has dotted keys (``relay.batch``); a None is a flag that was not given. The file is ``file``, else
     the one that ``PILLARBOX_CONFIG`` names, else ``pillarbox.toml`` in ``folder`` (default: the working directory).
     ``application`` is a tree like the file's, from the application that runs the command; only flags win over it.
-    Raises ConfigError (PB-001) for unknown keys and unusable values, DeadlineTooLong (PB-030).
+    Raises ConfigError (PB-001) for unknown keys and unusable values, DeadlineTooLong (PB-030), and
+    UntrustedConfigFile (PB-150) for a file in ``folder`` that another user controls or that would run code.
     """
-    path = _find_file(file, environ, folder or Path())
+    named = file or (Path(environ[FILE_VARIABLE]) if environ.get(FILE_VARIABLE) else None)
+    path = named or _find_file(folder or Path())
     given = {key: value for key, value in flags.items() if value is not None}
     _check_keys(application or {}, Config, _APPLICATION)
     layers: list[tuple[str, Mapping[str, Any]]] = [
@@ -76,6 +84,8 @@ def load(
     for name, layer in layers:
         _merge(merged, layer)
         origins.update({key: _origin(name, key) for key, _ in _flat(layer)})
+    if path and not named:
+        check_runs_no_code(path, {key: value for key, value in _flat(merged) if origins.get(key) == f"file {path}"})
     return Loaded(_validated(merged, origins), origins, tuple(_unknown_names(environ)), path)
 
 
@@ -86,7 +96,7 @@ def _validated(merged: dict[str, Any], origins: Mapping[str, str]) -> Config:
         first = error.errors(include_url=False)[0]
         key = ".".join(str(part) for part in first["loc"])
         said = first["msg"].removeprefix("Value error, ")
-        shown = "" if isinstance(first["input"], Mapping) else f" (got {mask_url(repr(first['input']))})"
+        shown = "" if isinstance(first["input"], Mapping) else f" (got {_masked(key, first['input'])!r})"
         raise ConfigError(f"{key}, from {origins.get(key, 'several settings together')}: {said}{shown}.") from error
 
 
@@ -121,13 +131,12 @@ def keys() -> list[str]:
     return [key for key, _ in _flat(Config().model_dump())]
 
 
-def _find_file(file: Path | None, environ: Mapping[str, str], folder: Path) -> Path | None:
-    if file is not None:
-        return file
-    if named := environ.get(FILE_VARIABLE):
-        return Path(named)
-    usual = folder / FILE_NAME
-    return usual if usual.is_file() else None
+def _find_file(folder: Path) -> Path | None:
+    path = folder / FILE_NAME
+    if not path.is_file():
+        return None
+    check_owner(path)
+    return path
 
 
 def _read_file(path: Path) -> dict[str, Any]:

@@ -91,7 +91,7 @@ Rate = Annotated[float, Field(ge=0, allow_inf_nan=False), BeforeValidator(_rate)
 
 class _Section(BaseModel):
     # Unknown keys: refused by `_check_keys` for the file (with a suggestion), warned about for the environment.
-    model_config = ConfigDict(frozen=True, extra="ignore")
+    model_config = ConfigDict(frozen=True, extra="ignore", hide_input_in_errors=True)
 
 
 class RetryConfig(_Section):
@@ -160,8 +160,8 @@ class OutboxConfig(_Section):
     """One of several outboxes that a relay process serves. Without a broker or a table prefix of its own it uses the
     common one."""
 
-    database: Annotated[str, Field(min_length=1)]
-    broker: str | None = None
+    database: Annotated[str, Field(min_length=1, repr=False)]
+    broker: str | None = Field(default=None, repr=False)
     table_prefix: str | None = None
 
 
@@ -175,8 +175,8 @@ class LogConfig(_Section):
 class Config(_Section):
     """Every setting of the command line."""
 
-    database: str | None = None
-    broker: str | None = None
+    database: str | None = Field(default=None, repr=False)
+    broker: str | None = Field(default=None, repr=False)
     table_prefix: str = ""
     outboxes: dict[Annotated[str, Field(pattern=OUTBOX_NAME)], OutboxConfig] = {}
     relay: RelayConfig = RelayConfig()

@@ -99,7 +99,9 @@ def open_dead_letters(broker: str | Broker, consumer: str, source: str, **option
     elif isinstance(broker, KeepsDeadLetters):
         queue = broker.dead_letters(consumer, source)
     else:
-        raise BadConsumer(f"{broker!r} has no method dead_letters(consumer, source).", fix="Give the broker's URL.")
+        raise BadConsumer(
+            f"{type(broker).__name__} has no method dead_letters(consumer, source).", fix="Give the broker's URL."
+        )
     try:
         queue.open()
         yield queue

@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from sqlalchemy import URL, Engine, create_engine, make_url
+from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from ..store.connections.engines import sqlite_engine, use_explicit_begin
-from ..store.connections.failures import connect_error
+from ..store.connections.failures import connect_error, parse_url
 from ..store.connections.pooler import bear_poolers
 from ..store.connections.tls import enforce_tls
 
@@ -84,8 +84,8 @@ def consumer_async_engine(url: str, *, connections: int = 1) -> AsyncEngine:
 
 
 def _made(url: str, for_sqlite: Callable[[URL], E], create: Callable[..., E], connections: int) -> E:
+    parsed = parse_url(url)
     try:
-        parsed = make_url(url.rstrip())  # read from a secret's file, it ends with a newline
         parsed = parsed.set(drivername=_DRIVERS.get(parsed.drivername, parsed.drivername))
         if parsed.get_backend_name() == "sqlite":
             return for_sqlite(parsed)

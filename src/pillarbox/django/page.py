@@ -25,6 +25,7 @@ def first(request: HttpRequest) -> HttpResponse:
 
 @csrf_exempt  # each form has a ticket, signed for its user
 def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
+    request.get_host()  # checks ALLOWED_HOSTS, which Django does only if some middleware asks for the host
     if not request.user.has_perm("pillarbox.view_overview"):
         raise PermissionDenied
     if alias not in conf.current().databases:

@@ -21,7 +21,7 @@ class Options:
     """
 
     only: Sequence[str] = ()  # names or points of checks; none: all
-    inbox: Database | None = None  # the consumers' database, where that is not the outbox's
+    inbox: Database | None = field(default=None, repr=False)  # the consumers' database, if not the outbox's
     inbox_keep: float = 30 * 86_400
     destinations: Sequence[str] = ()  # instead of those of the newest events
     tables: Mapping[str, str] = field(default_factory=dict)  # by aggregate type

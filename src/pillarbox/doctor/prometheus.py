@@ -30,7 +30,7 @@ class Alert(NamedTuple):
 
 LATE: Final = Alert("the age of events", "pillarbox_outbox_oldest_seconds", "pillarbox_outbox_oldest_seconds")
 DEAD: Final = Alert(
-    "dead letters", r'pillarbox_outbox_\w+\{[^}]*["|](DEAD|dead-letters)', "pillarbox_outbox_deliveries"
+    "dead letters", r'pillarbox_outbox_\w{1,60}\{[^}]{0,500}["|](DEAD|dead-letters)', "pillarbox_outbox_deliveries"
 )
 
 

@@ -39,6 +39,9 @@ class BrokerUrl(NamedTuple):
     options: Mapping[str, str]
     shown: str
 
+    def __repr__(self) -> str:
+        return f"<BrokerUrl {self.shown}>"
+
 
 def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
     """Take the URL apart; BadUrl (PB-002) says what is wrong and shows ``example``."""
@@ -47,7 +50,7 @@ def parse_broker_url(url: str, *, example: str, default_port: int) -> BrokerUrl:
     parts = PARTS.fullmatch(url.rstrip())  # read from a secret's file, it ends with a newline
     assert parts is not None  # each part may be empty, so any text matches
     netloc, path, query, fragment = parts.group("netloc", "path", "query", "fragment")
-    if fragment or "@" in path:
+    if fragment or "@" in path or "@" in (query or "").partition("=")[0]:
         # What is left of it here may be half a password: none of it is shown.
         raise BadUrl(
             f"The {scheme}: URL has a '#', or an '@' after its hosts.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
@@ -24,12 +25,12 @@ EXTRAS: Final[Mapping[str, tuple[str, str]]] = MappingProxyType(
 def known_scheme(url: object, known: Mapping[str, str]) -> str:
     """The scheme of a broker URL, one of ``known``; BadUrl (PB-002) lists them otherwise."""
     names = ", ".join(sorted(known))
-    if not isinstance(url, str) or ":" not in url:
+    if not isinstance(url, str) or not re.match(r"[\w.+-]{1,40}:", url):
         # The text itself stays out of the message: it may be a password pasted in the wrong place.
         raise BadUrl("The broker URL has no scheme.", fix=f"Begin it with one of: {names}.")
     scheme = url.split(":", 1)[0].lower()
     if scheme not in known:
-        raise BadUrl(f"No broker is known under {scheme[:40]!r}.", fix=f"Use one of: {names}.")
+        raise BadUrl(f"No broker is known under {scheme!r}.", fix=f"Use one of: {names}.")
     return scheme
 
 

@@ -13,9 +13,9 @@ from ..wording import counted
 from .payloads import harmless
 
 _ASKED: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
-_FIELD: Final = re.compile(r"\{(\w+)(?::([^|}]+)\|?([^}]*))?\}")
+_FIELD: Final = re.compile(r"\{(\w++)(?::([^|{}]++)\|?+([^{}]*+))?\}")
 _COMMAND: Final = re.compile(r"`pillarbox [^`]+`")
-_CODE: Final = re.compile(r"`([^`]+)`|(?<![A-Za-z])&#39;(.+?)&#39;(?![A-Za-z])")
+_CODE: Final = re.compile(r"`([^`]+)`|(?<![A-Za-z])&#39;(.{1,300}?)&#39;(?![A-Za-z])")
 
 
 def preferred(accept_language: str) -> str:
@@ -79,7 +79,10 @@ class Language:
 
 
 def _pattern(english: str) -> re.Pattern[str]:
-    return re.compile(re.escape(english).replace(r"\{\}", "(.*?)").replace(r"\(s\)", "s?"), re.S)
+    # Atomic groups take the first occurrence of each fixed part. Trying every combination would take cubic time.
+    first, *rest = re.escape(english).replace(r"\(s\)", "s?").split(r"\{\}")
+    middle = "".join(f"(?>(.*?){fixed})" for fixed in rest[:-1])
+    return re.compile(first + middle + (f"(.*){rest[-1]}" if rest else ""), re.S)
 
 
 def _with_code(text: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, get_args
 
 from ..errors import ConfigError
@@ -22,7 +22,7 @@ class PageOptions:
     """
 
     name: str = "Pillarbox"  # in the corner, and in the browser's tab
-    inboxes: Sequence[Database] = ()  # the consumers' databases, if not the outbox's
+    inboxes: Sequence[Database] = field(default=(), repr=False)  # the consumers' databases, if not the outbox's
     metrics: Sequence[str] = ()  # the /metrics of consumers
     mask: Sequence[str] = ()  # parts of field names whose values are hidden, beside the usual ones
     payloads: Payloads = "operators"  # who sees payloads and headers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import re
 import secrets
 import socket
 import threading
@@ -19,13 +20,14 @@ from ..config import Config
 from ..errors import CannotListen, LoginMissing
 from ..observe.server import ListenAddress
 from .asgi import Adapter, outgoing
-from .messages import User, redirect
+from .messages import Response, User, redirect
 from .options import PageOptions
 from .site import Site
 
 SESSION_SECONDS: Final = 8 * 3600
 _MOST_SESSIONS: Final = 50
 _LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
+_LOOPBACK_HOST: Final = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?", re.I)  # a tunnel has any port
 _HOW_TO_ENTER: Final = "Open the newest address that the command has printed in its terminal. Each works once."
 
 
@@ -45,7 +47,10 @@ class TokenLogin:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = requests.Request({**scope, "root_path": self._root}, receive)
         token = request.query_params.get("token", "").encode()
-        if request.method == "GET" and hmac.compare_digest(token, self._token.encode()):
+        if not _LOOPBACK_HOST.fullmatch(request.headers.get("host", "")):
+            # DNS rebinding: another site's name can resolve to 127.0.0.1, and its scripts could then read our answers.
+            response = outgoing(Response(400, b"Invalid Host header. Use localhost, 127.0.0.1 or [::1]."))
+        elif request.method == "GET" and hmac.compare_digest(token, self._token.encode()):
             response = self._enter()
         else:
             known = time.time() < self._sessions.get(request.cookies.get("pillarbox", ""), 0.0)

@@ -96,9 +96,13 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
 def test_config_masks_secrets_and_bad_input_is_named(engine: Engine, database_url: str, inline: Inline) -> None:
     where = {"PILLARBOX_DATABASE": database_url, "PILLARBOX_BROKER": "kafka://a,b:1"}
 
-    found = inline.run("cdc", "config", "--set", "database.password=s3cret", env=where).json["config"]
+    secrets = {"database.password": "s3cret", "producer.override.ssl.key.pem": "s3cret", "x.auth": "${a}s3cret"}
+    overrides = [f"--set={name}={value}" for name, value in secrets.items()]
 
-    assert found["database.password"] == "***"
+    found = inline.run("cdc", "config", *overrides, env=where).json["config"]
+
+    assert {name for name, value in found.items() if value == "***"} == secrets.keys()
+    assert "s3cret" not in inline.run("cdc", "config", "--broker", "kafka://u:s3cret/x@h", env=where).says("PB-002").err
     assert found["table.include.list"].endswith(r"\.outbox_event")
     inline.run("cdc", "config", "--set", "snapshot.mode=no_data", env=where).says("PB-001", "snapshot.mode")
     inline.run("cdc", "config", "--name", "a'b", env=where).says("PB-001")

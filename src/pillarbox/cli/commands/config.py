@@ -11,7 +11,7 @@ app = group("Look at the settings.")
 @app.command("show")
 @command("database", "broker")
 def show_settings(given: Given) -> Result:
-    """Print each setting, its value and where it came from; passwords are masked."""
+    """Print each setting, its value and where it came from; URLs show only their safe parts."""
     loaded = given.load()
     settings = [(one.key, one.value, one.source) for one in loaded.settings()]
     value = {

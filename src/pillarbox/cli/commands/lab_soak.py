@@ -91,7 +91,7 @@ def soak(
         split(one)
     screen = console(stderr=given.json)
     # A URL is masked before it is quoted: its password may have a space.
-    words = [mask_whole_url(one) if re.match(r"[a-z0-9+]+://", one) else mask_url(one) for one in sys.argv[1:]]
+    words = [_mask_argument(argument) for argument in sys.argv[1:]]
     command_line = shlex.join(["pillarbox", *words])
     if out is not None:
         make(out)
@@ -118,6 +118,11 @@ def _live(screen: Console) -> Iterator[Callable[[SoakProgress], None]]:
         return
     with screen.status("The servers are made ready …") as status:
         yield lambda progress: status.update(_line(progress))
+
+
+def _mask_argument(argument: str) -> str:
+    url = re.fullmatch(r"(--[a-z-]+=|)([a-z0-9+]+://.*)", argument, re.DOTALL)
+    return url[1] + mask_whole_url(url[2]) if url else mask_url(argument)
 
 
 def _line(now: SoakProgress) -> str:

@@ -147,7 +147,7 @@ def _spawn() -> subprocess.Popen[bytes]:
     """A new interpreter, not a fork: the supervisor may have threads, and broker clients do not survive one."""
     found_here = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}  # the folder of a manage.py, for one
     return subprocess.Popen(
-        [sys.executable, "-m", "pillarbox.cli.relays.worker"],
+        [sys.executable, "-P", "-m", "pillarbox.cli.relays.worker"],  # -P: no imports from the working directory
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env=found_here,

@@ -36,7 +36,7 @@ _WARNING: Final = (
     "restart of a consumer gives back what it had fetched%s. "
     "Set the policy delivery-limit = -1 for the queue, see docs/rabbitmq.md"
 )
-_UNSAID: Final = re.compile(rf"'{ARGUMENT}' for queue .* but current is none")
+_UNSAID: Final = re.compile(rf"'{ARGUMENT}' for queue .{{1,600}} but current is none")
 
 
 async def warn_of_limits(connection: Connection, url: RabbitUrl, consumer: str, queues: Iterable[str]) -> None:

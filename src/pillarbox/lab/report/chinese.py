@@ -208,6 +208,8 @@ def said_in_chinese(english: str) -> str | None:
     """The Chinese for a sentence of the lab's, or None."""
     if english in SAID:
         return SAID[english]
+    if len(english) > 2_000:  # it may quote a server's error, and some patterns are applied recursively
+        return None
     return _matched(_PATTERNS, english) or _verdict(english)
 
 

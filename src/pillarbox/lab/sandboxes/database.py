@@ -16,7 +16,7 @@ from sqlalchemy.engine import URL
 from ...errors import BadUrl
 from ...store.connections.drivers import is_autocommit
 from ...store.connections.engines import BEGIN_OPTION, relay_engine
-from ...store.connections.failures import Fault, connect_error, fault_of
+from ...store.connections.failures import Fault, connect_error, fault_of, parse_url
 from ...store.connections.server import detect
 from ...store.migrations.install import install
 from ...store.operator.inspect import overview
@@ -251,7 +251,7 @@ def _administration(url: URL) -> Iterator[Callable[[Callable[[Connection], Any]]
 def _server_url(url: str) -> URL:
     """The URL as SQLAlchemy has it; BadUrl (PB-002) for SQLite, whose files the lab makes itself."""
     try:
-        parsed = make_url(url)
+        parsed = parse_url(url)
         backend = parsed.get_backend_name()
     except (exc.ArgumentError, ImportError, ValueError) as error:
         raise connect_error(error, url) from error

@@ -35,6 +35,9 @@ class KafkaUrl(NamedTuple):
     cloudevents: str | None = None  # the source of the CloudEvents to be sent; None: plain headers
     password: Renewed[str | None] | None = None  # where it is in a file
 
+    def __repr__(self) -> str:
+        return f"<KafkaUrl {self.shown}>"
+
     @property
     def config(self) -> dict[str, Any]:
         """The settings for a client that is made now."""

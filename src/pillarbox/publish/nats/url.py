@@ -38,6 +38,9 @@ class NatsUrl(NamedTuple):
     deduplicate: bool
     shown: str
 
+    def __repr__(self) -> str:
+        return f"<NatsUrl {self.shown}>"
+
     @property
     def password(self) -> str | None:
         """As it is now."""

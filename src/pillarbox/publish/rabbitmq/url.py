@@ -74,6 +74,9 @@ class RabbitUrl(NamedTuple):
     declare: str | None = None
     management: str | None = None
 
+    def __repr__(self) -> str:
+        return f"<RabbitUrl {self.shown}>"
+
 
 def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
     """Read the URL. Options: ``heartbeat`` in seconds; ``declare=quorum`` or ``classic``; ``management=http://host:port``;

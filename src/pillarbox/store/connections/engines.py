@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, create_engine, event, exc, make_url, text
+from sqlalchemy import Connection, Engine, create_engine, event, exc, text
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -18,7 +18,7 @@ from ...errors import BadUrl, SchemaMismatch, TablesMissing
 from ..tables.catalog import has_table, unseen_schemas
 from ..tables.naming import Naming, dedicate, naming_of
 from ..tables.schema import SCHEMA_VERSION, inbox_event, inbox_metadata, outbox_meta, outbox_metadata
-from .failures import connect_error, missing_driver, shown
+from .failures import connect_error, missing_driver, parse_url, shown
 from .logins import Database, for_sync_driver, log_in_like, url_of
 from .pooler import bear_poolers
 from .row_security import check_rows_seen
@@ -199,7 +199,7 @@ def _init(part: str, naming: Naming) -> str:
 
 def _with_driver(url: str | URL) -> URL:
     try:
-        parsed = make_url(url.rstrip() if isinstance(url, str) else url)  # a secret's file ends with a newline
+        parsed = parse_url(url)
         parsed = for_sync_driver(parsed.set(drivername=_DRIVERS.get(parsed.drivername, parsed.drivername)))
         driver = parsed.get_driver_name()
     except (exc.ArgumentError, ImportError, ValueError) as error:  # a port that is no number is a ValueError

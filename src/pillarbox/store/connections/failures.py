@@ -75,11 +75,12 @@ _SQLITE: Final = {
     **dict.fromkeys((10, 11, 13, 14, 26), Fault.LOST),
 }
 _REFUSED_AT_CONNECT: Final = re.compile(
-    r"authentication failed|no password supplied|no pg_hba\.conf entry|role .* does not exist|permission denied"
+    r"authentication failed|no password supplied|no pg_hba\.conf entry|role .{1,200} does not exist|permission denied"
     r"|not permitted to log in",
     re.I,
 )
-_NO_DATABASE_AT_CONNECT: Final = re.compile(r"database .* does not exist", re.I)
+_NO_DATABASE_AT_CONNECT: Final = re.compile(r"database .{1,200} does not exist", re.I)
+_OPTION_AS_PASSWORD: Final = re.compile(r"[0-9]{1,5}(?:/[^?]*+)?\?[^=]*+=")  # from user@host:5432/db?password=a@b
 
 _PREPARE_NOTHING: Final = (
     "A pooler gives each transaction another connection, where this engine's prepared statements are not: give the URL"
@@ -230,8 +231,28 @@ def missing_driver(module: str, where: str) -> MissingDriver:
     return MissingDriver(f"The database driver {module or '?'} for {where} is not installed.", fix=f"{install}")
 
 
+def parse_url(url: str | URL) -> URL:
+    """Parse a database URL. Raises BadUrl (PB-002) if that fails, or would take part of a password for the host."""
+    try:
+        parsed = make_url(url.rstrip() if isinstance(url, str) else url)  # a secret's file ends with a newline
+    except (exc.ArgumentError, ValueError):  # a port that is not a number is a ValueError
+        # SQLAlchemy's message quotes the text, so it must not appear in a traceback either.
+        raise BadUrl(f"The database URL {shown(url)} cannot be parsed.") from None
+    # SQLAlchemy ends the password at the first "@". The driver would look up the rest in DNS and quote it in errors.
+    misplaced = "@" in (parsed.host or "")
+    if isinstance(url, str) and parsed.password is not None:
+        misplaced |= any("@" in part for part in (parsed.database or "", *parsed.query))
+        misplaced |= _OPTION_AS_PASSWORD.match(parsed.password) is not None
+    if misplaced:
+        raise BadUrl(
+            f"The database URL {shown(url)} has an '@' that is not percent-encoded.",
+            fix="Write each @ in a password or an option as %40.",
+        )
+    return parsed
+
+
 def shown(url: str | URL) -> str:
-    """The URL as it may be printed: password, and secrets in the query, masked."""
+    """The parts of the URL that are safe to print."""
     return mask_whole_url(url if isinstance(url, str) else url.render_as_string(hide_password=False))
 
 
@@ -241,13 +262,13 @@ def server_message(error: BaseException, url: str | URL) -> str:
     arguments = found.args
     text = str(arguments[1]) if len(arguments) > 1 and isinstance(arguments[0], int) else str(found)
     first = " ".join(text.split()) or type(found).__name__
-    return _without_secrets(first, url).rstrip(".")[:500]
+    return mask_url(_without_secrets(first, url), 500).rstrip(".")
 
 
 def _without_secrets(text: str, url: str | URL) -> str:
     try:
         parsed = make_url(url)
     except (exc.ArgumentError, ValueError):  # a port that is no number is a ValueError
-        return mask_url(text)
+        return text
     password = parsed.password
     return text.replace(password, MASK) if password and len(password) > 2 and password != parsed.username else text

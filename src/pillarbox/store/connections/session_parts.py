@@ -24,7 +24,7 @@ _PARTS: Final = "pillarbox.parts"
 _PART: Final = "pillarbox.part"
 
 _READS: Final = re.compile(
-    r"(?:\s|\(|/\*.*?\*/|--[^\n]*\n)*"
+    r"(?>\s|\(|/\*.*?\*/|--[^\n]*\n)*+"
     r"(?:select|show|set|values|explain|describe|desc|use|pragma|begin|savepoint|release|rollback|with(?!.*\b(?:insert|update|delete|merge)\b))\b",
     re.IGNORECASE | re.DOTALL,
 )

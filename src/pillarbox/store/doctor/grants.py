@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fnmatch
+import glob
 import re
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
@@ -26,7 +28,7 @@ NEEDS: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
 
 _POSTGRES: Final = WRITE | {"TRUNCATE", "TRIGGER"}
 _MYSQL: Final = WRITE | {"DROP", "ALTER", "TRIGGER"}
-_GRANT: Final = re.compile(r'GRANT (.+) ON ([`"].+?[`"]|\*)\.([`"].+?[`"]|\*) TO ')
+_GRANT: Final = re.compile(r'GRANT (.+) ON ([`"].{1,200}?[`"]|\*)\.([`"].{1,200}?[`"]|\*) TO ')
 
 
 class Rights(NamedTuple):
@@ -99,5 +101,5 @@ def _like(pattern: str, name: str) -> bool:
     >>> _like(r"shop\_%", "shop_eu"), _like(r"shop\_%", "shopping")
     (True, False)
     """
-    parts = ({"%": ".*", "_": "."}.get(one) or re.escape(one[-1]) for one in re.findall(r"\\?.", pattern))
-    return re.fullmatch("".join(parts), name) is not None
+    parts = ({"%": "*", "_": "?"}.get(one) or glob.escape(one[-1]) for one in re.findall(r"\\?.", pattern))
+    return fnmatch.fnmatchcase(name, "".join(parts))  # a regex with one .* for each % would take exponential time

@@ -14,6 +14,7 @@ from django.db import connections
 from ....cli import main
 from ....cli.command import Application
 from ....cli.exit_codes import ExitCode
+from ....masking import MASK
 from ... import engines
 from ...consumer import discover
 
@@ -53,7 +54,8 @@ def _translated(arguments: Sequence[str]) -> Iterator[str]:
         value = value or next(rest, "")
         if option == "--database":
             if value not in connections and ":" not in value:
+                alias = value if value.replace("-", "_").isidentifier() else MASK  # not a connection string
                 raise CommandError(
-                    f"[PB-001] There is no database {value!r}. Fix: Use one of {', '.join(connections)}."
+                    f"[PB-001] There is no database {alias!r}. Fix: Use one of {', '.join(connections)}."
                 )
             yield f"{option}={engines.name_of(value) if value in connections else value}"

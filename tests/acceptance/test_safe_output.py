@@ -1,0 +1,123 @@
+"""Commands and logs print no credentials, and no control characters from events."""
+
+import logging
+import traceback
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+
+from pillarbox import Consumer, Event, Outbox, Received, RetryPolicy
+from pillarbox.config import load
+from pillarbox.consume.engine import consumer_engine
+from pillarbox.errors import BadUrl
+from pillarbox.publish.broker_url import parse_broker_url
+from pillarbox.publish.kafka.url import parse_kafka_url
+from pillarbox.publish.nats.url import parse_nats_url
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.web import PageOptions
+from tests.frameworks.serving import until
+
+from .events import Shop
+from .processes import Inline
+
+SECRET = "Zq9SECRET"
+FORGED = "a\x1b]52;c;eA==\x07\x9b2J\nFORGED line"
+
+BROKER_URLS = [
+    f"nats://{SECRET}@127.0.0.1:1",
+    f"nats://{SECRET}:@127.0.0.1:1",
+    f"amqp://u:1?{SECRET}@127.0.0.1:1/v",
+    f"amqp://u:{SECRET}/v",
+    f"amqp://127.0.0.1:1/?management=http%3A%2F%2Fu%3A{SECRET}%40127.0.0.1%3A1",
+    f"kafka://127.0.0.1:1?ssl.key.pem={SECRET}",
+    f"kafka://127.0.0.1:1?sasl.password=a;{SECRET}",
+    f"kafka://127.0.0.1:1?sasl.password=a&{SECRET}=b",
+    f"kafka://127.0.0.1:1?sasl.password=a@{SECRET}",
+]
+BAD_DATABASE_URLS = [
+    f"host=127.0.0.1 user=u password={SECRET}",
+    f"postgresql://u:a@{SECRET}@127.0.0.1:1/d",
+    f"postgresql://u:a@{SECRET}/b@127.0.0.1:1/d",
+    f"postgresql://u@127.0.0.1:1/d?password=a@{SECRET}",
+    f"mysql://u:{SECRET}/d",
+]
+
+
+@pytest.mark.parametrize("url", [*BROKER_URLS, *BAD_DATABASE_URLS])
+def test_config_show_prints_no_secret(url: str, inline: Inline) -> None:
+    shown = inline.run("config", "show", env={"PILLARBOX_BROKER": url, "PILLARBOX_DATABASE": url})
+    assert shown.code == 0
+    assert SECRET not in shown.out + shown.err
+
+
+@pytest.mark.parametrize("url", BAD_DATABASE_URLS)
+def test_a_malformed_database_url_is_refused_without_quoting_its_password(url: str, inline: Inline) -> None:
+    assert SECRET not in inline.run("status", env={"PILLARBOX_DATABASE": url}).says("PB-002").err
+    for make_engine in (relay_engine, consumer_engine):
+        with pytest.raises(BadUrl) as refused:
+            make_engine(url)
+        assert SECRET not in "".join(traceback.format_exception(refused.value))
+
+
+def test_repr_shows_no_secret(tmp_path: Path) -> None:
+    url = f"kafka://u:{SECRET}@h"
+    objects = [
+        load({"database": url, "broker": url, "outboxes.shop.database": url}, {}, folder=tmp_path),
+        parse_broker_url(url, example="", default_port=1),
+        parse_kafka_url(url, deadline=1),
+        parse_nats_url(f"nats://{SECRET}@h"),
+        PageOptions(inboxes=[url]),
+    ]
+    assert SECRET not in repr(objects)
+
+
+def add_forged_event(shop: Shop) -> str:
+    engine = relay_engine(shop.database)
+    with engine.begin() as connection:
+        queued = Outbox(bind=engine).add(
+            connection, Event({"n": FORGED}, type="order.created", key=FORGED), to="orders"
+        )
+    engine.dispose()
+    return str(queued.id)
+
+
+def assert_escaped(output: str) -> None:
+    assert "FORGED" in output
+    assert SECRET not in output
+    assert all(line.isprintable() and not line.lstrip().startswith("FORGED") for line in output.split("\n"))
+
+
+def test_commands_escape_keys_payloads_and_errors(shop: Shop, inline: Inline) -> None:
+    event_id = add_forged_event(shop)
+    shop.kill_all(f"{FORGED} nats://{SECRET}@h")
+
+    commands = [["dead", "list"], ["dead", "list", "--by", "reason"], ["dead", "show", event_id], ["status"], ["find"]]
+    for command in commands:
+        assert_escaped(inline.run(*command, env=shop.env).out)
+        assert_escaped(inline.run(*command, "--json", env=shop.env).out)
+    assert inline.run("find", "--json", env=shop.env).json["events"][0]["key"] == FORGED
+
+
+def test_a_handlers_error_is_escaped_for_the_applications_own_log_handlers_and_stored_without_secrets(
+    shop: Shop, inline: Inline, caplog: pytest.LogCaptureFixture
+) -> None:
+    add_forged_event(shop)
+    assert inline.run("relay", "--until-empty", env=shop.env).code == 0
+    retry = RetryPolicy(max_attempts=1)
+    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"], retry=retry)
+
+    @consumer.on("order.created")
+    def reserve(event: Received[dict[str, str]]) -> None:
+        raise LookupError(f"{event.payload['n']} at https://hooks.example/{SECRET} {'?pwd' * 5_000}")
+
+    with caplog.at_level(logging.INFO, "pillarbox"), consumer.start():
+        until(lambda: consumer.stats.dead == 1)
+
+    assert_escaped("\n".join(map(logging.Formatter().format, caplog.records)))
+    listed = inline.run("dead-letters", "list", "--consumer", "stock", "--source", "orders", env=shop.env)
+    assert_escaped(listed.out)
+    engine = relay_engine(shop.database)
+    with engine.connect() as connection:
+        assert_escaped(repr(connection.execute(text("SELECT error FROM inbox_effect")).all()))
+    engine.dispose()
