@@ -28,5 +28,5 @@ def switch_broker(given: Given, reason: Reason, by: By = "") -> Result:
         )
     return Result(
         {"broker": broker._asdict(), "previous": previous._asdict() if previous else None},
-        lambda: f"The outbox now publishes to {broker}." + (f"\nIt published to {previous}." if previous else ""),
+        lambda: [f"The outbox now publishes to {broker}.", *([f"It published to {previous}."] if previous else [])],
     )

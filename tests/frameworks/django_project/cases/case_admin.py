@@ -69,6 +69,7 @@ class Admin(TransactionTestCase):
         self.assertContains(client.get("/"), "/pillarbox/overview/")
         self.assertContains(client.get("/pillarbox/overview/", follow=True), "far too large")
         assert client.get(bury).status_code == 403
+        assert client.get(dead, HTTP_HOST="evil.example").status_code == 400
 
         user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
         ticket = re.search(r'name="ticket" value="(.*?)"', client.get(bury).content.decode())[1]
