@@ -17,7 +17,7 @@ from ..store.log.sources import source_of
 from ..store.log.switching import use_connector, use_polling
 from ..store.tables import modes
 from . import plugin
-from .checks import OVERDUE, Problem, Status, events_overdue, events_skipped, problems
+from .checks import OVERDUE, SYNCHRONOUS_STANDBY, Problem, Status, events_overdue, events_skipped, problems
 from .connect import Connect, Connector
 from .receipts import missing_from_kafka, write_receipts
 from .settings import Choices, connector_name, connector_settings, essential
@@ -80,7 +80,10 @@ class Capture:
             unsettled = max(0, state.highest_id(connection) - stored.first_id) if stored else 0
             mode, needs_relay = state.mode_of(connection), capture.needs_relay(connection)
             skipped = capture.load_skipped(connection)
-            return Status(self.name, mode, running, offset, log, unsettled, changed, needs_relay, unfit, skipped)
+            is_standby = capture.counts_as_standby(connection)
+            return Status(
+                self.name, mode, running, offset, log, unsettled, changed, needs_relay, unfit, skipped, is_standby
+            )
 
         return self._outside(look)
 
@@ -153,6 +156,8 @@ def _fatal(status: Status) -> Problem | None:
 def _refuse_to_register(status: Status, *, snapshot: bool) -> None:
     if status.mode in modes.BY_LOG:
         raise WrongSource("Relays read this outbox from the log.", fix="Run `pillarbox init --source polling` first.")
+    if status.counts_as_standby:
+        raise LogUnfit(SYNCHRONOUS_STANDBY.message, fix=SYNCHRONOUS_STANDBY.fix)
     if status.mode != modes.CDC and status.needs_relay:
         raise NotForDebezium(
             "The outbox has events that are scheduled, have failed, or wait for a second destination.",

@@ -50,6 +50,7 @@ class Status:
     needs_relay: bool
     unfit: str
     skipped: Skipped | None = None
+    counts_as_standby: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,14 @@ class Problem:
     message: str
     fix: str
     fatal: bool = True
+
+
+SYNCHRONOUS_STANDBY: Final = Problem(
+    "synchronous-standby",
+    "PostgreSQL's synchronous_standby_names matches Debezium's connection (* matches every replication client)."
+    " Commits would wait for Debezium or be acknowledged by it alone, and a failover would lose them.",
+    "List the standbys by their application_name, for example 'ANY 1 (standby_a, standby_b)', and reload the server.",
+)
 
 
 def problems(status: Status) -> list[Problem]:
@@ -93,6 +102,8 @@ def events_overdue(event_ids: Sequence[str]) -> Problem:
 def _of_database(status: Status) -> Iterator[Problem]:
     if status.unfit:
         yield Problem("server-unfit", status.unfit, f"Correct that. {_SNAPSHOT}")
+    if status.counts_as_standby:
+        yield SYNCHRONOUS_STANDBY
     if status.log.lost:
         yield Problem("position-lost", status.log.lost, _SNAPSHOT)
     if (behind := status.log.behind or 0) > FAR_BEHIND:

@@ -46,6 +46,9 @@ def test_a_postgres_that_can_lose_commits_is_found_and_cured(tmp_path: Path, mon
         ):
             patient.cure(patient.has("replicas", "warn", "async", within=30))
             patient.has("replicas", "pass", "commits wait", within=30)
+            with patient.engine.connect() as connection:
+                names = connection.exec_driver_sql("SHOW synchronous_standby_names").scalar()
+            assert names == 'ANY 1 ("pg_receivewal")'
         patient.engine.dispose()
 
 

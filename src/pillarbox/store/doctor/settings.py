@@ -47,10 +47,16 @@ def now(connection: Connection) -> datetime:
 
 
 class Replication(NamedTuple):
-    """``replicas``: who is connected to read the log. ``waits``: a commit waits for one of them."""
+    """``replicas``: who is connected to read the log. ``waits``: a commit waits for one of them.
+
+    PostgreSQL only: ``application_names`` are the replicas' names, and ``has_wildcard`` is true if
+    ``synchronous_standby_names`` contains ``*`` on a server that allows logical replication.
+    """
 
     replicas: list[str]
     waits: bool
+    application_names: tuple[str, ...] = ()
+    has_wildcard: bool = False
 
 
 def replication(connection: Connection) -> Replication:
@@ -63,7 +69,10 @@ def replication(connection: Connection) -> Replication:
         found = connection.execute(text(sql)).all()
         asks = connection.scalar(text("SHOW synchronous_commit")) not in ("off", "local")
         waits = asks and any(state in ("sync", "quorum") for _, state in found)
-        return Replication([f"{name} ({state})" for name, state in found], waits)
+        values = variables(connection, "synchronous_standby_names", "wal_level")
+        has_wildcard = "*" in values["synchronous_standby_names"] and values["wal_level"] == "logical"
+        names = tuple(sorted({name for name, _ in found}))
+        return Replication([f"{name} ({state})" for name, state in found], waits, names, has_wildcard)
     sql = "SELECT CONCAT(user, '@', host) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'"
     semi = _status(connection, "Rpl_semi_sync_source_status", "Rpl_semi_sync_master_status")
     return Replication([*connection.scalars(text(sql))], "ON" in semi.values())

@@ -18,6 +18,7 @@ from ...ports.browsing import Stored
 from ..connections import clock
 from ..connections.raw import fetch
 from ..connections.server import detect
+from ..connections.standbys import can_be_synchronous
 from ..connections.tls import Tls, tls_in_use
 from ..operator import notes
 from ..tables import modes
@@ -124,6 +125,13 @@ def position_of(offset: Offset | None) -> int | None:
     if offset is None or offset.get("snapshot"):
         return None
     return as_number(offset["file"], offset["pos"]) if "file" in offset else offset.get("lsn_commit")
+
+
+def counts_as_standby(connection: Connection) -> bool:
+    """Whether PostgreSQL may count the connector as a synchronous standby. On MySQL a client has to ask for that."""
+    if connection.dialect.name != "postgresql":
+        return False
+    return can_be_synchronous(fetch(connection, "SHOW synchronous_standby_names")[0][0], "Debezium Streaming")
 
 
 def log_kept(connection: Connection, name: str, offset: Offset | None) -> LogKept:

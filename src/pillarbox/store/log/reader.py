@@ -143,7 +143,7 @@ class LogReader:
         self._checkpoint_with(None, None)
 
     def hang_up(self) -> None:
-        """The next call connects again. PostgreSQL does not shut down while a reader is connected."""
+        """The next call connects again."""
         if self._open is not None:
             self._open[0].close()
         self._open = self._audit = None
@@ -261,6 +261,7 @@ class LogReader:
 
         def write(connection: Connection) -> Mark:
             self.fence.lock(connection)
+            state.commit_durably(connection)
             self._beside(connection)
             state.store_ranges(connection, self.fence.owner, self._unwritten)
             if more is not None:

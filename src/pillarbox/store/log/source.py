@@ -74,7 +74,10 @@ class Stream(Protocol):
         ...
 
     def look(self, connection: Connection) -> bool:
-        """Whether ``connection`` leads to the same server. The one call for another thread."""
+        """Check the stream through ``connection``. False: it must be reopened, for example after a failover.
+
+        This is the only method that another thread may call.
+        """
         ...
 
     def close(self) -> None:
@@ -93,8 +96,11 @@ class Source(Protocol):
         """The same for this outbox each time, and another for every other one."""
         ...
 
-    def prepare(self, connection: Connection, slot: str) -> str:
-        """Have the server keep its log from now on; returns that position."""
+    def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
+        """Have the server keep its log from now on; returns that position.
+
+        Raises InitBusy (PB-009) if open transactions prevent that for ``seconds``.
+        """
         ...
 
     def remove(self, connection: Connection, slot: str) -> None:

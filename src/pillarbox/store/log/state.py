@@ -85,6 +85,16 @@ def stored_mark(connection: Connection) -> Mark:
     return Mark(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE one = 1")[0])
 
 
+def commit_durably(connection: Connection) -> None:
+    """Make the current transaction's commit wait for the disk, even with ``synchronous_commit = off``.
+
+    A replication slot is not transactional. If a crash undid the commit, the slot would no longer match the tables.
+    """
+    if connection.dialect.name == "postgresql":
+        is_off = "current_setting('synchronous_commit') = 'off'"
+        fetch(connection, f"SELECT set_config('synchronous_commit', 'local', true) WHERE {is_off}")
+
+
 def store_mark(connection: Connection, mark: Mark) -> None:
     """From here the next reader begins."""
     sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE one = 1"

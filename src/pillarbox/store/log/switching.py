@@ -175,6 +175,7 @@ class _Switch:
     def _claim(self, connection: Connection) -> tuple[str, state.State]:
         """The slot's name is written before the slot is made: none is ever left that nobody knows of."""
         _lock_partitions(connection)
+        state.commit_durably(connection)
         mode = state.mode_of(connection)
         if not connection.exec_driver_sql(f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE one = 1").rowcount:
             first = 0 if mode in modes.BY_LOG else state.highest_id(connection)
@@ -193,6 +194,7 @@ class _Switch:
                 self._fence.lock(connection)
                 return work(connection)
             _lock_partitions(connection)
+            state.commit_durably(connection)
             if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
                 raise InitBusy("Another `pillarbox init --source …` has taken over.")
             return work(connection)
@@ -218,7 +220,7 @@ class _Switch:
     def _first_position(self, stored: state.State) -> str:
         try:
             return self._new_position(stored)
-        except LogUnfit:  # there is no slot, and the outbox polls as before
+        except (LogUnfit, InitBusy):  # there is no slot, and the outbox polls as before
             self._step(_forget)
             raise
 
@@ -227,7 +229,7 @@ class _Switch:
         if slot != stored.slot:  # the database was renamed or copied
             self._read(lambda connection: self._source.remove(connection, stored.slot))
             self._step(lambda connection: connection.exec_driver_sql("UPDATE outbox_log SET slot = %s", (slot,)))
-        return self._read(lambda connection: self._source.prepare(connection, slot))
+        return self._read(lambda connection: self._source.prepare(connection, slot, self._deadline))
 
     def _await_writers(self) -> None:
         self._read(lambda connection: self._source.await_writers(connection, self._deadline))

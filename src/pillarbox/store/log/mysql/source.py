@@ -48,7 +48,7 @@ class MysqlSource:
         """None."""
         return ""
 
-    def prepare(self, connection: Connection, slot: str) -> str:
+    def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
         """See Source.prepare. It reads a little, which proves the right to."""
         end = current(connection)
         with closing(self.open(connection, slot, str(end))) as stream:

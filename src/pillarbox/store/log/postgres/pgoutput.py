@@ -58,7 +58,7 @@ class Decoder:
                 self.committed, self.xid = _u64(data, 10)[0], 0
             elif kind == _RELATION and _u32(data, 1)[0] == self._table:
                 self._relation(data)
-            elif kind == _TRUNCATE:
+            elif kind == _TRUNCATE and self._table in struct.unpack_from(f">{_u32(data, 1)[0]}I", data, 6):
                 raise LogLost("outbox_event was truncated: its ids may have begun again.")
         except _BROKEN as error:
             raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error

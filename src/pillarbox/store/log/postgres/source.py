@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +20,12 @@ from ..source import COLUMNS, Logged, Retained
 from .pgoutput import Decoder
 from .stream import APPLICATION, PostgresStream, lsn
 
+log = logging.getLogger("pillarbox.store")
+
 _PATIENCE: Final = 5.0
+_REPORT_AFTER: Final = 2.0  # seconds
+_MAX_NAMED: Final = 5
+_TIMED_OUT: Final = ("55P03", "57014")  # lock_timeout, statement_timeout
 _NO_SLOT_LEFT: Final = "53400"
 _SETTINGS: Final = (
     "SELECT current_setting('wal_level'), quote_ident(rolname), rolsuper OR rolreplication OR EXISTS"
@@ -48,6 +54,20 @@ _WRITERS: Final = (
     " WHERE mode = 'RowExclusiveLock' AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"
     " AND relation IN ('outbox_event'::regclass, pg_get_serial_sequence('outbox_event', 'id')::regclass))"
 )
+# Creating a slot waits for every transaction that has written something, in any database of the server.
+_ALL_WRITERS: Final = (
+    "SELECT CAST(transactionid AS text) FROM pg_locks WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock'"
+    " AND granted AND pid IS DISTINCT FROM pg_backend_pid()"
+)
+_DESCRIBE: Final = (
+    "SELECT DISTINCT l.pid, x.gid, COALESCE(a.datname, x.database), COALESCE(a.usename, x.owner), a.application_name,"
+    " a.state, CAST(EXTRACT(EPOCH FROM clock_timestamp() - COALESCE(a.xact_start, x.prepared)) AS bigint) AS seconds"
+    " FROM pg_locks l LEFT JOIN pg_stat_activity a ON a.pid = l.pid"
+    " LEFT JOIN pg_prepared_xacts x ON x.transaction = l.transactionid"
+    " WHERE l.mode = 'ExclusiveLock' AND COALESCE(CAST(l.transactionid AS text), l.virtualtransaction) = ANY(%s)"
+    " AND (l.pid IS NOT NULL OR x.gid IS NOT NULL) ORDER BY seconds DESC NULLS LAST"
+)
+_BLOCKS_SLOT: Final = "PostgreSQL cannot create the replication slot while an earlier write transaction is open"
 
 
 class PostgresSource:
@@ -78,9 +98,10 @@ class PostgresSource:
         place = fetch(connection, f"{sql} WHERE oid = 'outbox_event'::regclass")[0]
         return f"pillarbox_{sha256('.'.join(place).encode()).hexdigest()[:16]}"
 
-    def prepare(self, connection: Connection, slot: str) -> str:
+    def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
         """See Source.prepare. The publication first: a slot cannot decode what was written before there was one."""
         self.drop_slot(connection, slot)
+        _await_transactions(connection, _ALL_WRITERS, seconds, _BLOCKS_SLOT)
         if not _is_published(connection, slot):
             _publish(connection, slot)
             if settings := settings_of(connection):  # a connection of the application's making is in a transaction
@@ -88,12 +109,18 @@ class PostgresSource:
         if fetch(connection, _SLOT, (slot,)):
             raise LogUnfit(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
         failover = ", failover => true" if _version(connection) >= 17 else ""
-        connection.exec_driver_sql("SET lock_timeout = 0")  # it waits for open transactions, and holds up nobody
+        create = f"pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
         try:
-            sql = f"SELECT CAST(lsn AS text) FROM pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
-            return str(fetch(connection, sql, (slot,))[0][0])
+            # It may still have to wait for newer transactions. Nobody waits for it in turn.
+            sql = f"SELECT CAST(({create}).lsn AS text) FROM set_config('lock_timeout', %s, true)"
+            return str(fetch(connection, sql, (slot, f"{max(seconds, 0.001) * 1000:.0f}"))[0][0])
         except exc.DBAPIError as error:
-            if _NO_SLOT_LEFT not in (getattr(error.orig, name, None) for name in ("sqlstate", "pgcode")):
+            code = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
+            if code in _TIMED_OUT:
+                if settings := settings_of(connection):
+                    connection.exec_driver_sql(f"ROLLBACK; BEGIN; {settings}")
+                raise _blocked(connection, set(fetch(connection, _ALL_WRITERS)), seconds, _BLOCKS_SLOT) from error
+            if code != _NO_SLOT_LEFT:
                 raise
             more = "drop one that nobody reads, or raise max_replication_slots and restart the server."
             raise LogUnfit.lacking({"all replication slots are in use": more}) from error
@@ -151,12 +178,45 @@ class PostgresSource:
 
     def await_writers(self, connection: Connection, seconds: float) -> None:
         """See Source.await_writers."""
-        writers = set(fetch(connection, _WRITERS))
-        if not _until(lambda: writers.isdisjoint(fetch(connection, _WRITERS)), seconds):
-            raise InitBusy(
-                f"A transaction that has added events is still open after {seconds:g} s.",
-                fix="End it (pg_stat_activity, pg_prepared_xacts), and run the command again.",
-            )
+        _await_transactions(connection, _WRITERS, seconds, "A transaction that has added events is still open")
+
+
+def _await_transactions(connection: Connection, query: str, seconds: float, reason: str) -> None:
+    """Wait for the transactions that ``query`` returns now. Log them if that takes long; raise InitBusy in the end."""
+    transactions = set(fetch(connection, query))
+
+    def have_ended() -> bool:
+        transactions.intersection_update(fetch(connection, query))
+        return not transactions
+
+    if _until(have_ended, min(seconds, _REPORT_AFTER)):
+        return
+    log.warning("%s. Waiting up to %g s for: %s", reason, seconds, _describe(connection, transactions))
+    if not _until(have_ended, seconds - _REPORT_AFTER):
+        raise _blocked(connection, transactions, seconds, reason)
+
+
+def _blocked(connection: Connection, transactions: set[Any], seconds: float, reason: str) -> InitBusy:
+    return InitBusy(
+        f"{reason}. Waited {seconds:g} s for: {_describe(connection, transactions)}.",
+        fix="Let the transaction finish, or end it with SELECT pg_terminate_backend(PID), COMMIT PREPARED or ROLLBACK"
+        " PREPARED. Then run the command again.",
+    )
+
+
+def _describe(connection: Connection, transactions: set[Any]) -> str:
+    """Name the oldest transactions. Their SQL is left out, because it may contain data."""
+    rows = fetch(connection, _DESCRIBE, ([transaction for (transaction,) in transactions],))
+    names = []
+    for pid, gid, database, user, application, state, age in rows[:_MAX_NAMED]:
+        details = [f"database {database}", f"user {user}", application and f"application {application!r}", state]
+        if age is not None:  # the state and age of another user's session need pg_read_all_stats
+            details.append(f"open for {age} s")
+        name = f"process {pid}" if gid is None else f"prepared transaction {gid!r}"
+        names.append(f"{name} ({', '.join(filter(None, details))})")
+    if len(rows) > _MAX_NAMED:
+        names.append(f"{len(rows) - _MAX_NAMED} more")
+    return "; ".join(names) or "a transaction that has ended since"
 
 
 def _lost(slot: dict[str, Any], position: str, end: str) -> str:

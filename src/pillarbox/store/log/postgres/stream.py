@@ -1,7 +1,17 @@
-"""The replication connection. psycopg has no cursor for it, but libpq's COPY BOTH is all that it takes."""
+"""The replication connection. psycopg has no cursor for it, but libpq's COPY BOTH is all that it takes.
+
+PostgreSQL treats every replication client as a synchronous standby if ``synchronous_standby_names`` matches its name
+(``*`` matches all names) and its last status message had a flush position. The reader must never be one, so its status
+messages have no flush position. A slot only advances with a flush position, however. There are two ways to provide it:
+
+* After a query has shown that the setting does not match, the reader sends one and withdraws it immediately.
+* While the setting matches, the reader reconnects periodically and calls ``pg_replication_slot_advance`` before it
+  starts streaming. That function cannot be used while the slot is being streamed.
+"""
 
 from __future__ import annotations
 
+import logging
 import selectors
 import struct
 import time
@@ -9,23 +19,34 @@ from typing import Any, Final
 
 import psycopg
 from psycopg.pq import ExecStatus
+from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection
 
 from ....errors import LogLost
 from ...connections import psycopg_connection
 from ...connections.raw import fetch
+from ...connections.standbys import can_be_synchronous
 from ..source import PIECE, PIECE_BYTES, Logged, Piece
 from .pgoutput import Decoder
+
+log = logging.getLogger("pillarbox.store")
 
 APPLICATION: Final = "pillarbox-log"
 
 _ANSWER: Final = 20.0
-_SILENCE: Final = 45.0  # seconds; a server that decodes a large transaction answers after half its own time-out
+_SILENCE: Final = 45.0  # seconds without data, not counting the time in which the server process is working
+_STATUS_EVERY: Final = 1.0  # seconds
+_RECONNECT_AFTER: Final = 30.0  # seconds, at least, between two reconnections that advance the slot
 _OPTIONS: Final = "-c wal_sender_timeout=60s -c statement_timeout=0 -c idle_in_transaction_session_timeout=0"
 _DATA, _KEEPALIVE = b"wk"
 _STATUS: Final = struct.Struct(">cQQQq?")
 _SECONDS_TO_2000: Final = 946_684_800
 _GONE: Final = ("42704", "55000", "58P01")  # no such slot or publication, slot invalidated, segment removed
+_SERVER_PROCESS: Final = (
+    "SELECT wait_event_type IN ('Client', 'Activity'), current_setting('synchronous_standby_names'),"
+    " EXISTS (SELECT 1 FROM pg_replication_slots WHERE slot_name = %s AND active_pid = pid)"
+    f" FROM pg_stat_activity WHERE pid = %s AND application_name = '{APPLICATION}'"
+)
 
 
 def lsn(text: str) -> int:
@@ -54,15 +75,24 @@ class PostgresStream:
         self._pid = self._wire.backend_pid
         self._slot = slot
         self._decoder = decoder
-        self._offset = lsn(position)
-        self._heard_at = time.monotonic()
-        self._told = ("", 0.0)
+        self._start = self._offset = self._stored = lsn(position)
+        self._to_acknowledge = self._acknowledged = 0
+        self._is_streaming = False
+        self._silent_since: float | None = None
+        self._status_at = 0.0
+        self._opened_at = time.monotonic()
+        self._reconnect_at = float("inf")
         self._socket = selectors.DefaultSelector()
         self._socket.register(self._wire.socket, selectors.EVENT_READ)
-        options = f"proto_version '1', publication_names '{slot}', binary 'true'"
         try:
-            self._wire.send_query(f"START_REPLICATION SLOT {slot} LOGICAL {position} ({options})".encode())
-            self._expect_copy()
+            ((names,),) = self._connection.execute("SHOW synchronous_standby_names").fetchall()
+            if can_be_synchronous(names, APPLICATION):
+                # This reads WAL and may take long, so take() waits for the result in the background.
+                self._wire.send_query(f"SELECT pg_replication_slot_advance('{slot}', '{position}')".encode())
+                self._wire.flush()
+            else:
+                self._to_acknowledge = self._start
+                self._start_streaming()
         except BaseException:
             self.close()
             raise
@@ -70,29 +100,57 @@ class PostgresStream:
     def take(self, seconds: float) -> Piece:
         """See Stream.take."""
         events: list[Logged] = []
-        size = self._decode(events)
-        if not size and self._socket.select(seconds):
+        if self._is_streaming and self._decode(events):
+            self._silent_since = None
+        elif self._socket.select(seconds):
+            self._silent_since = None
             self._wire.consume_input()
-            self._heard_at = time.monotonic()
-            self._decode(events)
-        elif not size and time.monotonic() - self._heard_at > _SILENCE:
-            raise TimeoutError(f"the log has been silent for {_SILENCE:g} s")
+            if self._is_streaming:
+                self._decode(events)
+            elif not self._wire.is_busy():
+                self._expect(ExecStatus.TUPLES_OK)
+                self._next_result()  # None: the end of the query
+                self._start_streaming()
+        elif self._silent_since is None:
+            self._silent_since = time.monotonic()
         self._offset = max(self._offset, self._decoder.committed)
+        if self._offset > self._start and self._reconnect_at == float("inf"):
+            # Each connection decodes the WAL of all open transactions again. Spend at most a tenth of the time on it.
+            self._reconnect_at = self._opened_at + max(_RECONNECT_AFTER, 10 * (time.monotonic() - self._opened_at))
         return Piece(events, as_text(self._offset), self._offset)
 
     def confirm(self, position: str) -> None:
-        """See Stream.confirm. Each time it asks for an answer, which says how far the server has read."""
-        now = time.monotonic()
-        if position != self._told[0] or now - self._told[1] >= 1.0:
-            self._told, stored = (position, now), lsn(position)
-            moment = int((time.time() - _SECONDS_TO_2000) * 1e6)
-            self._wire.put_copy_data(_STATUS.pack(b"r", self._offset, stored, stored, moment, True))
-            self._wire.flush()
+        """See Stream.confirm. The server gets the position after :meth:`look` has found that to be safe."""
+        self._stored, flushed, now = lsn(position), self._to_acknowledge, time.monotonic()
+        if not self._is_streaming or (flushed == self._acknowledged and now - self._status_at < _STATUS_EVERY):
+            return
+        moment = int((time.time() - _SECONDS_TO_2000) * 1e6)
+        if flushed != self._acknowledged:
+            self._wire.put_copy_data(_STATUS.pack(b"r", 0, flushed, 0, moment, False))
+        # The server answers with the position up to which it has read.
+        self._wire.put_copy_data(_STATUS.pack(b"r", self._offset, 0, 0, moment, True))
+        self._wire.flush()
+        self._acknowledged, self._status_at = flushed, now
 
     def look(self, connection: Connection) -> bool:
         """See Stream.look."""
-        sql = "SELECT 1 FROM pg_replication_slots WHERE slot_name = %s AND active_pid = %s"
-        return bool(fetch(connection, sql, (self._slot, self._pid)))
+        stored, was_streaming = self._stored, self._is_streaming  # the query must be newer than both
+        rows = fetch(connection, _SERVER_PROCESS, (self._slot, self._pid))
+        if not rows:
+            return False
+        ((is_idle, names, has_slot),) = rows
+        if was_streaming and not has_slot:
+            return False
+        now, silent_since = time.monotonic(), self._silent_since
+        if not is_idle:  # it may send nothing while it decodes a large transaction, and a restart would repeat that
+            self._silent_since = None
+        elif silent_since is not None and now - silent_since > _SILENCE:
+            log.warning("the replication connection has sent nothing for %.0f s; reconnecting", now - silent_since)
+            return False
+        if can_be_synchronous(names, APPLICATION):
+            return stored == self._start or now < self._reconnect_at
+        self._to_acknowledge = stored
+        return True
 
     def close(self) -> None:
         """See Stream.close."""
@@ -106,10 +164,9 @@ class PostgresStream:
             size, data = get(1)
             if not size and total:
                 self._wire.consume_input()
-                self._heard_at = time.monotonic()
                 size, data = get(1)
             if size < 0:
-                self._expect_copy()
+                self._expect(ExecStatus.COPY_BOTH)
             if size <= 0:
                 break
             total += size
@@ -121,15 +178,25 @@ class PostgresStream:
                 self._offset = max(self._offset, int.from_bytes(data[1:9]))
         return total
 
-    def _expect_copy(self) -> None:
-        """Raise what the server says, unless that is the beginning of the stream."""
+    def _start_streaming(self) -> None:
+        options = f"proto_version '1', publication_names '{self._slot}', binary 'true'"
+        command = f"START_REPLICATION SLOT {self._slot} LOGICAL {as_text(self._start)} ({options})"
+        self._wire.send_query(command.encode())
+        self._expect(ExecStatus.COPY_BOTH)
+        self._is_streaming = True
+
+    def _next_result(self) -> PGresult | None:
         self._wire.flush()
         while self._wire.is_busy():
             if not self._socket.select(_ANSWER):
                 raise TimeoutError(f"no answer from the server within {_ANSWER:g} s")
             self._wire.consume_input()
-        result = self._wire.get_result()
-        if result is not None and result.status == ExecStatus.COPY_BOTH:
+        return self._wire.get_result()
+
+    def _expect(self, status: ExecStatus) -> None:
+        """Read the next result, and raise the server's error unless the result has this status."""
+        result = self._next_result()
+        if result is not None and result.status == status:
             return
         if result is None or result.status != ExecStatus.FATAL_ERROR:
             raise ConnectionError("the server has ended the stream")
