@@ -175,7 +175,6 @@ class _Switch:
     def _claim(self, connection: Connection) -> tuple[str, state.State]:
         """The slot's name is written before the slot is made: none is ever left that nobody knows of."""
         _lock_partitions(connection)
-        state.commit_durably(connection)
         mode = state.mode_of(connection)
         if not connection.exec_driver_sql(f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE one = 1").rowcount:
             first = 0 if mode in modes.BY_LOG else state.highest_id(connection)
@@ -194,7 +193,6 @@ class _Switch:
                 self._fence.lock(connection)
                 return work(connection)
             _lock_partitions(connection)
-            state.commit_durably(connection)
             if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
                 raise InitBusy("Another `pillarbox init --source …` has taken over.")
             return work(connection)
@@ -202,10 +200,14 @@ class _Switch:
         return self._write(fenced)
 
     def _write(self, work: Callable[[Connection], T]) -> T:
+        def durably(connection: Connection) -> T:
+            state.commit_durably(connection)
+            return work(connection)
+
         until = time.monotonic() + self._deadline
         while True:
             try:
-                done = self._database.write(work)
+                done = self._database.write(durably)
                 break
             except DatabaseBusy as error:
                 if time.monotonic() > until:

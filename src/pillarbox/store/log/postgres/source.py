@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import time
 from collections.abc import Callable, Sequence
@@ -12,6 +11,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, exc
 
 from ....errors import DatabaseBusy, InitBusy, LogUnfit
+from ....logs import get_logger
 from ...connections.failures import Fault, fault_of
 from ...connections.pooler import settings_of
 from ...connections.raw import fetch, numbers
@@ -20,7 +20,7 @@ from ..source import COLUMNS, Logged, Retained
 from .pgoutput import Decoder
 from .stream import APPLICATION, PostgresStream, lsn
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 _PATIENCE: Final = 5.0
 _REPORT_AFTER: Final = 2.0  # seconds

@@ -11,7 +11,6 @@ messages have no flush position. A slot only advances with a flush position, how
 
 from __future__ import annotations
 
-import logging
 import selectors
 import struct
 import time
@@ -23,13 +22,14 @@ from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection
 
 from ....errors import LogLost
+from ....logs import get_logger
 from ...connections import psycopg_connection
 from ...connections.raw import fetch
 from ...connections.standbys import can_be_synchronous
 from ..source import PIECE, PIECE_BYTES, Logged, Piece
 from .pgoutput import Decoder
 
-log = logging.getLogger("pillarbox.store")
+log = get_logger("pillarbox.store")
 
 APPLICATION: Final = "pillarbox-log"
 
