@@ -3,6 +3,7 @@
 import logging
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -289,3 +290,21 @@ def test_fetching_ahead_is_bounded_by_messages_and_bytes(group: Group) -> None:
         assert 15 * 1024 * 1024 <= member._unasked.size <= 18 * 1024 * 1024
         (got,) = fetch([member], lambda got: len(got[0]) == 40)
         assert [one.position.position.offset for one in got] == list(range(40))  # type: ignore[attr-defined]
+
+
+def test_a_member_that_stops_during_a_rebalance_commits_its_offsets(group: Group) -> None:
+    group.send(1)
+    with group.member() as stopping:
+        (messages,) = fetch([stopping], lambda got: len(got[0]) == PARTITIONS)
+        with group.member() as joining:
+            # The second round of the cooperative rebalance cannot finish until the new member polls.
+            fetch([stopping], lambda _: not all(map(stopping.holds, messages)))
+            kept = [message for message in messages if stopping.holds(message)]
+            stopping.poll(0.5, 0)  # it sends its request to join the second round
+            stopping.acknowledge(kept)
+            closing = threading.Thread(target=stopping.close)
+            closing.start()
+            closing.join(0.3)  # its last commit now waits behind that request
+            fetch([joining], lambda _: not closing.is_alive())
+    assert kept
+    assert {partition for partition, offset in group.committed().items() if offset} == {p for p, _ in places(kept)}

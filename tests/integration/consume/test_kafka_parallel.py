@@ -63,8 +63,7 @@ def test_members_that_come_and_go_keep_the_order_of_keys_and_apply_each_event_on
             two.wait_until(lambda: second.stats.applied > 30 or len(world.effects()) == EVENTS, WAIT)
             one.stop()
             two.wait_until(lambda: len(world.effects()) == EVENTS, WAIT)
-            # While it is a member: the group refuses offsets during a rebalance, and one that leaves tries only once.
-            world.assert_all_acknowledged(second, WAIT)
+    world.assert_all_acknowledged(second)
     by_key = defaultdict[str, list[int]](list)
     for note in world.notes():
         key, number = note.split()

@@ -23,6 +23,8 @@ _log = get_logger("pillarbox.consume.kafka")
 AGAIN_SECONDS: Final = 1.0
 """Between two attempts at offsets that the group refused, e.g. in the middle of a rebalance."""
 
+_REBALANCING: Final = frozenset({KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION})
+_REBALANCE_POLL_SECONDS: Final = 0.1
 
 Place = tuple[str, int]
 """A topic and a partition number."""
@@ -177,23 +179,37 @@ class OffsetCommits:
             self._waiting.pop(place, None)
             self._sent.pop(place, None)
 
-    def farewell(self, client: Client) -> None:
-        """Commit all that is left, however long it takes."""
-        left = self._sent | self._waiting
-        self._sent, self._waiting = {}, {}
-        if left:
-            self._finally(client, left)
+    def farewell(self, client: Client, seconds: float) -> None:
+        """Commit the remaining offsets. If a rebalance prevents that, keep trying for up to ``seconds``."""
+        deadline = self._monotonic() + seconds
+        while offsets := self._sent | self._waiting:
+            self._sent, self._waiting = {}, {}
+            errors = self._commit(client, offsets)
+            if self._monotonic() >= deadline or not any(error.code() in _REBALANCING for error in errors.values()):
+                self._log_errors(errors)
+                return
+            # A rebalance only finishes if the client polls. Its callbacks remove the partitions that move to another
+            # member, whose offsets we must not overwrite. A message fetched here is not committed, so it is not lost.
+            self._waiting = {place: offsets[place] for place in errors}
+            client.poll(_REBALANCE_POLL_SECONDS)
 
     def _finally(self, client: Client, offsets: Mapping[Place, int]) -> None:
+        self._log_errors(self._commit(client, offsets))
+
+    def _commit(self, client: Client, offsets: Mapping[Place, int]) -> dict[Place, KafkaError]:
+        """Commit synchronously, and return the errors by partition."""
         try:
             answers = client.commit(offsets=_topic_partitions(offsets), asynchronous=False)
-        except (KafkaException, RuntimeError) as error:  # RuntimeError: the client was closed meanwhile
-            _log.warning("consumer %s: the last offsets were not committed: %s", self._consumer, error)
-            return
-        for answer in answers or ():
-            if answer.error is not None:
-                text = "consumer %s: the last offset of %s was not committed: %s"
-                _log.warning(text, self._consumer, answer.topic, answer.error.str())
+        except KafkaException as error:
+            return dict.fromkeys(offsets, error.args[0])
+        except RuntimeError as error:  # the client was closed meanwhile
+            return dict.fromkeys(offsets, KafkaError(KafkaError._DESTROY, str(error)))
+        return {(answer.topic, answer.partition): answer.error for answer in answers or () if answer.error is not None}
+
+    def _log_errors(self, errors: Mapping[Place, KafkaError]) -> None:
+        for (topic, partition), error in errors.items():
+            text = "consumer %s: the last offset of %s/%d was not committed: %s"
+            _log.warning(text, self._consumer, topic, partition, error.str())
 
     def _failed(self, places: Iterable[Place], error: KafkaError) -> None:
         for place in places:

@@ -202,7 +202,7 @@ class KafkaSource:
             leaving.join(CLOSE_SECONDS)
 
     def _leave(self, client: Client) -> None:
-        self._commits.farewell(client)
+        self._commits.farewell(client, CLOSE_SECONDS - 1.0)  # leaving the group needs some time, too
         client.close()
 
     def _renew(self) -> None:
