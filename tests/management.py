@@ -72,8 +72,10 @@ class Management:
         settings = {name.replace("_", "-"): value for name, value in definition.items()}
         body = {"pattern": f"^{queue}$", "definition": settings, "apply-to": "queues"}
         self._call("PUT", f"/policies/{self._vhost}/{queue}", body)
+        # RabbitMQ 3 reports the policy only as part of the statistics.
+        query = "" if self._call("GET", "/overview")["rabbitmq_version"].startswith("3.") else "?disable_stats=true"
         until = time.monotonic() + 30
-        while self._call("GET", f"/queues/{self._vhost}/{queue}").get("effective_policy_definition") != settings:
+        while self._call("GET", f"/queues/{self._vhost}/{queue}{query}").get("effective_policy_definition") != settings:
             assert time.monotonic() < until, "the policy is not in force"
             time.sleep(0.1)  # what the API knows of a queue is up to five seconds old
 

@@ -17,6 +17,7 @@ from .event.amqp import AmqpProperties
 from .event.codec import JSON
 from .event.destination import Exchange
 from .event.event import Event
+from .event.identity import storable_id
 from .event.message import Message
 from .inbox import Inbox
 from .outbox import Outbox
@@ -116,7 +117,7 @@ def once(consumer: str, sessions: Sessions | None = None) -> Callable[[Function]
             setup = _setup()
             message = setup.get_current_message()
             # Called as a plain function, perhaps by another actor, it has no id.
-            ids = [message.message_id] if message and _is_for(message.actor_name, function) else []
+            ids = [storable_id(str(message.message_id))] if message and _is_for(message.actor_name, function) else []
             with handler.open(sessions or setup.sessions) as session, handler.transaction(session, ids) as new:
                 result = handler.call(session, args, kwargs) if new == ids else None
                 if message and ids and result is not None:

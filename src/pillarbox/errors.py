@@ -273,6 +273,16 @@ class BadConsumer(PillarboxError, code="PB-041"):
     """The consumer cannot run as it is configured."""
 
 
+class DeliveryLimitSet(BadConsumer, code="PB-140"):
+    """A RabbitMQ queue has a delivery limit, so reading from it could lose events."""
+
+    fix = (
+        "Remove the limit. On RabbitMQ 4, declare the queue with x-delivery-limit=-1, or set the policy "
+        "delivery-limit=-1 and give the consumer access to the management API. If a policy already removes the limit, "
+        "or a dead-letter exchange keeps the messages, add ?allow_delivery_limit=QUEUE to the broker URL."
+    )
+
+
 class SourceMissing(BrokerUnavailable, code="PB-042"):
     """A topic or queue that the consumer reads does not exist."""
 

@@ -10,6 +10,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from .errors import InvalidEvent, NoTransaction, SavepointTrap
+from .event.identity import MAX_EVENT_ID
 from .event.limits import check_name
 from .store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
 from .store.connections.drivers import begins_by_itself, is_autocommit
@@ -18,7 +19,6 @@ from .store.connections.session_parts import follow_sessions
 from .store.consumer.inbox import mark, mark_many
 
 MAX_CONSUMER: Final = 100
-MAX_EVENT_ID: Final = 100
 
 KEY_MARK: Final = "\x1f"
 """Before a business key in the table: no event id begins with this character (ASCII's unit separator), so that a key

@@ -41,6 +41,7 @@ def test_the_record_is_a_CloudEvent_whose_data_is_the_payload(kafka: Kafka) -> N
         "ce_specversion": "1.0",
         "ce_id": sent.event_id,
         "ce_source": "/shop",
+        "ce_outboxsource": "/shop",
         "ce_type": "thing.happened",
         "ce_time": "2026-01-02T03:04:05.678901Z",
         "ce_subject": "7",

@@ -213,6 +213,17 @@ def test_a_task_that_ends_its_transaction_leaves_nothing_and_can_run_again(app, 
         assert noted(engine) == ["rude"]
 
 
+def test_task_ids_that_the_inbox_cannot_store_each_run_once(app, engine):
+    @app.task(shared=False)
+    @once("stock", sessionmaker(engine))
+    def record_number(number, session):
+        session.execute(note(number))
+
+    for number, task_id in [*enumerate(["x" * 200, "x" * 201, "a\0"])] * 2:
+        record_number.apply([number], task_id=task_id, throw=True)
+    assert noted(engine) == ["0", "1", "2"]
+
+
 def test_mistakes_are_told_with_their_fix(app, engine):
     double = app.tasks["double"]
     with Session(engine) as session:

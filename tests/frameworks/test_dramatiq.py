@@ -95,6 +95,20 @@ def test_a_result_that_a_crash_would_lose_is_not_passed_on(engine):
     assert noted(engine) == []
 
 
+def test_message_ids_that_the_inbox_cannot_store_each_run_once(engine):
+    broker = actor_on(StubBroker(), engine).broker
+
+    @dramatiq.actor(max_retries=0)
+    @once("stock")
+    def record_number(number, session):
+        session.execute(note(number))
+
+    for number, message_id in [*enumerate(["x" * 200, "x" * 201, "a\0"])] * 2:
+        broker.enqueue(record_number.message(number).copy(message_id=message_id))
+    work_off(broker)
+    assert noted(engine) == ["0", "1", "2"]
+
+
 def test_mistakes_are_told_with_their_fix(engine):
     reserve = actor_on(StubBroker(), engine)
     with Session(engine) as session:

@@ -121,6 +121,24 @@ async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
     assert noted(engine) == ["6"]
 
 
+async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
+    broker = rabbit.RabbitBroker()
+
+    @broker.subscriber("orders")
+    @once("stock", sessionmaker(engine))
+    def reserve(session: Session, order: Order) -> None:
+        session.execute(note(order.id))
+
+    identities = [{"ce_specversion": "1.0", "ce_id": "1", "ce_source": source} for source in ("/eu", "/us")]
+    identities += [{"id": value} for value in ("x" * 200, "x" * 201, bytearray(b"\xe4"), bytearray(b"\xfc"), 0)]
+    async with rabbit.TestRabbitBroker(broker):
+        for number, headers in [*enumerate(identities)] * 2:
+            await broker.publish(Order(id=number), "orders", headers=headers)
+        with pytest.raises(errors.CannotDecode, match="not valid UTF-8"):
+            await broker.publish(Order(id=9), "orders", headers={"id": "m\ufffdller"})
+    assert noted(engine) == [str(number) for number in range(len(identities))]
+
+
 async def test_a_session_by_depends_commits_with_the_mark(engine, sessions):
     broker = rabbit.RabbitBroker()
 

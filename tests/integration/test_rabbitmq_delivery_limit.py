@@ -1,24 +1,21 @@
-"""RabbitMQ 4 drops from quorum queues what came back 20 times: our queues do not, and of others we warn."""
+"""RabbitMQ 4 drops from quorum queues what came back 20 times: our queues do not, and others are refused."""
 
 from __future__ import annotations
 
-import logging
-import re
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 
 import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
-from sqlalchemy import Engine
 
-from pillarbox import Consumer, Received, sqlite_engine
+from pillarbox.consume.brokers import open_dead_letters
+from pillarbox.consume.rabbitmq import RabbitSource
+from pillarbox.errors import PillarboxError
 from pillarbox.event.destination import Exchange, Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.rabbitmq import inspect
 from pillarbox.publish.registry import open_publisher
-from pillarbox.store.migrations.install import install
 from pillarbox.testing.conformance.publisher_world import message
 from tests.management import Management, with_api
 
@@ -29,13 +26,6 @@ QUORUM = {"x-queue-type": "quorum"}
 def channel(rabbitmq4_url: str) -> Iterator[BlockingChannel]:
     with closing(pika.BlockingConnection(pika.URLParameters(rabbitmq4_url))) as connection:
         yield connection.channel()
-
-
-@pytest.fixture
-def engine(tmp_path: Path) -> Engine:
-    engine = sqlite_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
-    install(engine, ["inbox"])
-    return engine
 
 
 @pytest.mark.parametrize(("destination", "queue"), [(Topic("shop"), "shop"), (Exchange("", "tasks"), "tasks")])
@@ -52,41 +42,73 @@ def test_a_queue_that_the_relay_declares_keeps_an_event_however_often_it_comes_b
     assert channel.basic_get(queue)[0] is not None
 
 
-def test_a_consumer_warns_at_its_start_of_queues_that_drop_events(
-    rabbitmq4_url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture, engine: Engine
+def start_consumer(url: str, queue: str) -> None:
+    with closing(RabbitSource(url, "stock", [queue])) as source:
+        source.open()
+
+
+def without_api(url: str) -> str:
+    return f"{url}?management=http://127.0.0.1:1"
+
+
+def test_a_queue_with_a_limit_is_refused_before_anything_is_fetched(
+    rabbitmq4_url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Of those alone: not of one with a policy or an argument against it, nor of a classic one."""
-    for queue in ("bare", "policy"):
-        channel.queue_declare(queue, durable=True, arguments=QUORUM)
-    channel.queue_declare("argument", durable=True, arguments=QUORUM | {"x-delivery-limit": -1})
-    channel.queue_declare("classic", durable=True)
-    Management.of(rabbitmq4_url).set_policy("policy", delivery_limit=-1)
-    sources = ["policy", "argument", "classic", "bare"]  # looked at in this order
+    """RabbitMQ compares the other arguments first, so they must not hide the limit."""
+    others = {"x-single-active-consumer": True, "x-max-length": 9, "x-overflow": "reject-publish"}
+    channel.queue_declare("default", durable=True, arguments=QUORUM | others)
+    channel.queue_declare("explicit", durable=True, arguments=QUORUM | {"x-delivery-limit": 5})
+    channel.queue_declare("unlimited", durable=True, arguments=QUORUM | others | {"x-delivery-limit": -1})
+    channel.queue_declare("classic", durable=True, arguments=others)
+    channel.confirm_delivery()
+    channel.basic_publish("", "explicit", b"{}")
+    url = without_api(rabbitmq4_url)
+    for queue, limit in (("default", 20), ("explicit", 5)):
+        with pytest.raises(PillarboxError, match=f"'{queue}'.* delivery limit of {limit}.*Policies could not") as error:
+            start_consumer(url, queue)
+        assert error.value.code == "PB-140"
+    assert not channel.basic_get("explicit", auto_ack=True)[0].redelivered
+    start_consumer(url, "unlimited")
+    start_consumer(url, "classic")
+    start_consumer(f"{url}&allow_delivery_limit=other,explicit", "explicit")
+    assert "inequivalent" not in caplog.text  # pika would log each of the probes
+
+
+def test_a_policy_decides_if_the_management_api_is_available(rabbitmq4_url: str, channel: BlockingChannel) -> None:
+    channel.queue_declare("removed", durable=True, arguments=QUORUM)
+    channel.queue_declare("added", durable=True, arguments=QUORUM | {"x-delivery-limit": -1})
+    Management.of(rabbitmq4_url).set_policy("removed", delivery_limit=-1)
+    Management.of(rabbitmq4_url).set_policy("added", delivery_limit=5)
     url = with_api(rabbitmq4_url)
-    assert warned_of(url, sources, engine, caplog) == ["bare"]
-    behind = [inspect(url, [Exchange("", name)])[0].queues[0] for name in sources]
-    assert [one.name for one in behind if "more than 20 times" in " ".join(one.warnings)] == ["bare"]
+    start_consumer(url, "removed")
+    with pytest.raises(PillarboxError, match="delivery limit of 5"):
+        start_consumer(url, "added")
+    queues = [inspect(url, [Exchange("", name)])[0].queues[0] for name in ("removed", "added")]
+    assert [queue.name for queue in queues if "came back more than" in " ".join(queue.warnings)] == ["added"]
 
 
-def test_where_the_API_cannot_be_asked_the_warning_says_that_a_policy_may_do(
-    rabbitmq4_url: str, channel: BlockingChannel, caplog: pytest.LogCaptureFixture, engine: Engine
-) -> None:
-    channel.queue_declare("bare", durable=True, arguments=QUORUM)
-    assert warned_of(f"{rabbitmq4_url}?management=http://127.0.0.1:1", ["bare"], engine, caplog) == ["bare"]
-    assert "unless a policy lifts that" in caplog.text
+def test_a_queue_that_cannot_be_inspected_is_refused(rabbitmq4_url: str, channel: BlockingChannel) -> None:
+    channel.queue_declare("orders", durable=True, arguments=QUORUM)
+    api = Management.of(rabbitmq4_url)
+    with api.user(may_write_topic=("none", ""), configure=r"\.stock\.") as (name, password):
+        url = without_api(f"amqp://{name}:{password}@{rabbitmq4_url.rpartition('@')[2]}")
+        with pytest.raises(PillarboxError, match=r"may have a delivery limit.*ACCESS_REFUSED"):
+            start_consumer(url, "orders")
 
 
-def warned_of(url: str, sources: list[str], engine: Engine, caplog: pytest.LogCaptureFixture) -> list[str]:
-    """The queues that a new consumer warns of; there is one at least."""
-    consumer = Consumer("stock", database=engine, broker=url, sources=sources)
+def test_dead_letters_are_not_listed_from_a_queue_with_a_limit(rabbitmq4_url: str, channel: BlockingChannel) -> None:
+    """Each listing counts as a delivery."""
+    for queue in ("orders.stock.dead", "orders.stock.retry"):
+        channel.queue_declare(queue, durable=True, arguments=QUORUM)
+    with (
+        pytest.raises(PillarboxError, match=r"orders.stock.dead.* delivery limit of 20"),
+        open_dead_letters(without_api(rabbitmq4_url), "stock", "orders"),
+    ):
+        pass
 
-    @consumer.on("thing.happened")
-    def handle(event: Received[dict[str, int]]) -> None: ...
 
-    def found() -> list[str]:
-        return re.findall(r"EVENTS MAY BE LOST: RabbitMQ drops from the queue '(.*?)'", caplog.text)
-
-    with caplog.at_level(logging.WARNING), consumer.start() as running:
-        running.wait_until(found, 20)
-    assert "inequivalent" not in caplog.text  # pika would warn of the very question
-    return found()
+def test_rabbitmq_3_treats_a_limit_of_minus_one_as_zero(rabbitmq_url: str) -> None:
+    with pika.BlockingConnection(pika.URLParameters(rabbitmq_url)) as connection:
+        connection.channel().queue_declare("orders", durable=True, arguments=QUORUM | {"x-delivery-limit": -1})
+    with pytest.raises(PillarboxError, match="delivery limit of 0"):
+        start_consumer(without_api(rabbitmq_url), "orders")

@@ -29,6 +29,7 @@ def test_a_message_has_all_attributes_that_CloudEvents_asks_for() -> None:
         "ce_specversion": "1.0",
         "ce_id": one.event_id,
         "ce_source": "/shop",
+        "ce_outboxsource": "/shop",
         "ce_type": "thing.happened",
         "ce_time": "2026-01-02T03:04:05.678901Z",
         "ce_subject": "7",
@@ -79,12 +80,16 @@ def test_a_CloudEvent_of_somebody_else_is_understood() -> None:
         "content-type": "image/jpeg",
     }
     read = from_wire(theirs, b"\xff", source="photos", key=None)
-    assert (read.event_id, read.event_type, read.content_type) == ("A234-1234-1234", "object.stored", "image/jpeg")
+    assert (read.event_type, read.content_type) == ("object.stored", "image/jpeg")
+    assert (
+        read.event_id == "A234-1234-1234~5b1571f7066fbe6caf079acd92fe99dfb669c264"
+    )  # inboxes store it, so it must never change
     assert (read.schema_version, read.aggregate_type, read.aggregate_id) == (1, None, None)
     assert json.loads(read.headers or "") == {
         "ce_source": "https://example.com/storage",
         "ce_subject": "photo.jpg",
         "traceparent": TRACE,
+        "originalId": "A234-1234-1234",
     }
 
 
@@ -107,6 +112,12 @@ def test_a_dead_letter_that_is_a_CloudEvent_is_listed_by_its_id_and_type() -> No
     one = message(Topic("orders"))
     dead = DeadMessage("0/1", one.key, dict(to_binary(to_headers(one), "/shop")), 1, None)
     assert (dead.event_id, dead.event_type) == (one.event_id, one.event_type)
+
+
+def test_an_outbox_event_is_a_different_event_once_its_source_is_changed() -> None:
+    sent = message(Topic("orders"))
+    forwarded = dict(to_binary(to_headers(sent), "/shop")) | {"ce_source": "/enricher"}
+    assert from_wire(forwarded, sent.payload, source="orders", key=None).event_id != sent.event_id
 
 
 def test_a_plain_message_may_carry_such_headers_of_its_user() -> None:

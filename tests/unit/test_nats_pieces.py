@@ -271,5 +271,5 @@ def test_what_the_server_did_not_hear_of_in_time_is_not_held_any_more() -> None:
 def test_headers_that_find_no_room_in_a_copy_are_left_out_and_named() -> None:
     headers, added = {"small": "s", "large": "x" * 500}, {"retryAttempts": "1", "retryReason": "y" * 300}
     assert set(fitting(headers, added, 2_000)) == {*headers, *added}
-    assert set(fitting(headers, added, 700)) == {*headers, "retryAttempts"}
+    assert set(fitting(headers, added, 600)) == {*headers, "retryAttempts"}
     assert fitting(headers, added, 300) == {"small": "s", "retryAttempts": "1", "deadLetterLeftOut": "large"}

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from pika import BasicProperties
 
 from pillarbox.consume.kafka.offsets import Partitions
-from pillarbox.consume.rabbitmq.messages import copy_properties, without_deaths
+from pillarbox.consume.rabbitmq.messages import copy_properties, headers_before_retry
 from pillarbox.consume.rabbitmq.own_queues import STEPS_MS, Queue, waiting_queue
 from pillarbox.consume.retries import DelayedMessages, read_retry_headers
 from pillarbox.ports import Incoming
@@ -92,12 +92,10 @@ def test_headers_that_somebody_else_wrote_into_a_retry_topic_break_nothing(due: 
 
 
 def test_the_brokers_own_notes_about_a_wait_are_taken_off_and_others_stay() -> None:
-    ours, theirs = {"queue": "orders.stock.retry.5000", "count": 1}, {"queue": "orders", "count": 2}
-    first = {"x-first-death-queue": "orders.stock.retry.5000", "x-first-death-reason": "expired"}
-    headers = {"id": "1", "x-death": [ours, theirs], **first, "x-last-death-queue": "orders"}
-    kept = without_deaths(headers, "orders.stock.retry")
-    assert kept == {"id": "1", "x-death": [theirs], "x-last-death-queue": "orders"}
-    assert without_deaths({"id": "1", "x-death": [ours]}, "orders.stock.retry") == {"id": "1"}
+    original = {"id": "1", "x-death": [{"queue": "orders", "count": 2}], "x-last-death-queue": "orders"}
+    waiting = copy_properties(BasicProperties(headers=original), [("retryAttempts", "1")], retry=True).headers
+    from_broker = {"x-death": [{"queue": "orders.stock.retry.5000", "count": 1}], "x-first-death-reason": "expired"}
+    assert headers_before_retry(waiting | from_broker) == original
 
 
 def test_a_copy_goes_to_no_queue_that_the_originals_sender_named() -> None:

@@ -16,6 +16,7 @@ from celery.exceptions import Ignore, Retry
 
 from ..consume.once import Function, OnceHandler, Sessions, check_function
 from ..errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
+from ..event.identity import storable_id
 from ..inbox import Inbox
 from ..store.connections.failures import Fault, fault_of
 from .sending import setup_of
@@ -94,8 +95,9 @@ def _may_pass(task: Task, error: Exception) -> bool:
 
 
 def _unless_marked(task: Task, consumer: str, transaction: Transaction, work: Callable[[], Any]) -> Any:
-    copy_id = str(uuid5(NAMESPACE_OID, f"{consumer} {task.request.id}"))
-    with transaction([task.request.id]) as new:
+    task_id = storable_id(str(task.request.id))
+    copy_id = str(uuid5(NAMESPACE_OID, f"{consumer} {task_id}"))
+    with transaction([task_id]) as new:
         if new:
             result = work()
             if isinstance(result, Retry):  # retry(throw=False)

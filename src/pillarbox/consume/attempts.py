@@ -6,10 +6,9 @@ from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from ..effects.idempotency import MAX_NAME, OURS, effect_of, idempotency_key
+from ..effects.idempotency import OURS, effect_of, idempotency_key
 from ..errors import PillarboxError
-from ..event.cloudevents import to_plain
-from ..event.message import ID
+from ..event.identity import read_event_id
 from ..logs import get_logger
 from ..store.consumer.effects import EffectKey, count_attempt, note_dead
 from ..store.tables.limits import storable
@@ -50,7 +49,7 @@ def note_set_aside(inbox: InboxConnection, consumer: str, job: Job, step: SetAsi
 
 def key_of(consumer: str, job: Job, step: str) -> EffectKey:
     """Of a row about a message that may not be readable. Messages without an id share one."""
-    event_id = storable(to_plain(job.incoming.headers).get(ID, ""))[:MAX_NAME]
+    event_id = read_event_id(job.incoming.headers)
     return EffectKey(idempotency_key(consumer, event_id, step), consumer, event_id, step)
 
 

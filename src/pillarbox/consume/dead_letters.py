@@ -5,6 +5,7 @@ Each broker keeps them in its own way: see ``dead_letters.py`` in its folder.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, Protocol
@@ -12,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from .. import faultpoints
 from ..event.cloudevents import to_plain
 from ..event.codec import as_utc_text
+from ..event.identity import read_event_id
 from ..event.message import ID, RESERVED_HEADERS, TYPE
 from ..logs import get_logger
 from ..ports import Incoming
@@ -38,6 +40,8 @@ REPLAY_REASON: Final = "deadLetterReplayReason"
 
 _MAX_NAMES: Final = 500
 """Characters of the names in LEFT_OUT."""
+_SHORT_REASON: Final = 100
+"""Characters of the reason that are kept if all of it does not fit."""
 _MAX_OF_EVENT: Final = 1_000
 """Characters. A longer header was not written by an outbox, whatever it is called."""
 
@@ -71,23 +75,34 @@ def fitting_headers(
 ) -> dict[str, Any]:
     """The headers of a copy, for brokers that bound their size: refused for it, a message would never leave.
 
-    Until it ``fits``, first the reason of a retry and then the largest of the original ones are left out and named in
-    ``deadLetterLeftOut``. Those that make it an event go last, after our own remarks: it could not be replayed without.
+    The original headers are kept if at all possible: the reason is shortened first, and then our own remarks are left
+    out. If that is not enough, the largest original headers are left out and named in ``deadLetterLeftOut``. The
+    headers that identify the event go last, because it could not be replayed without them.
     """
-    found = {**headers, **added}
-    by_size = sorted((name for name in headers if name not in added), key=lambda name: -len(_text(headers[name])))
-    of_event = [name for name in by_size if name in RESERVED_HEADERS and len(_text(headers[name])) <= _MAX_OF_EVENT]
+    complete = {**headers, **added}
+    if fits(complete):
+        return complete
+    shortened = {
+        **complete,
+        **{name: added[name][:_SHORT_REASON] for name in (REASON, retries.REASON) if name in added},
+    }
+    remarks = [retries.REASON, CONSUMER, SOURCE, POSITION, retries.POSITION, AT, ATTEMPTS, REASON]
+    for count in range(len(remarks) + 1):
+        if fits(candidate := {name: value for name, value in shortened.items() if name not in remarks[:count]}):
+            return candidate
+
+    sizes = {name: len(_text(value)) for name, value in headers.items() if name not in added}
+    by_size = sorted(sizes, key=lambda name: -sizes[name])
+    of_event = [name for name in by_size if name in RESERVED_HEADERS and sizes[name] <= _MAX_OF_EVENT]
     others = [name for name in by_size if name not in of_event]
-    remarks = [CONSUMER, SOURCE, POSITION, retries.POSITION, REASON, ATTEMPTS, AT, LEFT_OUT]
-    left_out: list[str] = []
-    for name in [retries.REASON, *others, *remarks, *sorted(of_event, key=lambda name: name in (ID, TYPE))]:
-        if fits(found):
-            break
-        found.pop(name, None)
-        if name in others:
-            left_out.append(_text(name))
-            found[LEFT_OUT] = ", ".join(left_out)[:_MAX_NAMES]
-    return found
+    order = [*others, *remarks, LEFT_OUT, *sorted(of_event, key=lambda name: name in (ID, TYPE))]
+
+    def leave_out(count: int) -> dict[str, Any]:
+        names, dropped = ", ".join(map(_text, others[:count]))[:_MAX_NAMES], {retries.REASON, *order[:count]}
+        return {name: value for name, value in {**shortened, LEFT_OUT: names}.items() if name not in dropped}
+
+    # A binary search, because a message can have tens of thousands of headers and ``fits`` encodes all of them.
+    return leave_out(bisect_left(range(len(order)), True, lo=1, key=lambda count: fits(leave_out(count))))
 
 
 def _text(value: object) -> str:
@@ -114,7 +129,7 @@ class DeadMessage(NamedTuple):
     @property
     def event_id(self) -> str:
         """The event's id; empty for a message that had none."""
-        return to_plain(self.headers).get(ID, "")
+        return read_event_id(self.headers)
 
     @property
     def event_type(self) -> str:
@@ -269,7 +284,16 @@ def note_headers(message: DeadMessage, request: ReplayRequest) -> list[tuple[str
     return [(ID, message.event_id), *found] if message.event_id else found
 
 
+def replayed_place(headers: Mapping[str, str]) -> str | None:
+    """If the record is a replay note, return the place of the dead letter that was replayed.
+
+    A dead letter keeps its producer's headers, so it may contain a forged ``deadLetterReplayed``. Every dead letter in
+    a log has a reason, which the consumer writes and a producer cannot remove. A note never has one.
+    """
+    return None if REASON in headers else headers.get(REPLAYED)
+
+
 def not_replayed(messages: Sequence[DeadMessage]) -> list[DeadMessage]:
     """Of all records of such a log, the dead letters that no note speaks of."""
-    gone = {one.headers[REPLAYED] for one in messages if REPLAYED in one.headers}
-    return [one for one in messages if REPLAYED not in one.headers and one.place not in gone]
+    gone = {replayed_place(message.headers) for message in messages}
+    return [message for message in messages if replayed_place(message.headers) is None and message.place not in gone]

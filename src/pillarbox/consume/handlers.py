@@ -20,9 +20,6 @@ from .settings import Policy
 
 _log = get_logger("pillarbox.consume")
 
-MAX_EVENT_ID: Final = 100
-"""Characters of an event id that the inbox can hold."""
-
 _MAX_TYPES_LOGGED: Final = 1_000
 _FATES: Final[Mapping[Policy, tuple[int, str]]] = {
     "skip": (logging.INFO, "such events are skipped"),
@@ -210,7 +207,6 @@ def prepare(incoming: Incoming, registry: HandlerRegistry) -> Prepared | Unhandl
     """Identify and decode; raises CannotDecode (PB-016) for what no retry can mend, ForeignMessage for no event."""
     try:
         message = from_wire(incoming.headers, incoming.body, source=incoming.source, key=incoming.key)
-        _check_id(message)
     except CannotDecode as error:
         raise _foreign(error) from error
     handlers = registry.of(message.event_type)
@@ -238,13 +234,3 @@ def _is_other_format(message: Message) -> bool:
 
 def _foreign(error: CannotDecode) -> ForeignMessage:
     return ForeignMessage(error.message, fix=error.how_to_fix)
-
-
-def _check_id(message: Message) -> None:
-    event_id = message.event_id
-    # Spaces at the end: MySQL compares 'a' and 'a ' as equal, so one event would hide the other.
-    if not 1 <= len(event_id) <= MAX_EVENT_ID or not event_id.isprintable() or event_id != event_id.strip():
-        raise CannotDecode(
-            f"A message on {message.destination!r} has the event id {event_id[:120]!r}, which the inbox cannot hold.",
-            fix=f"Event ids are 1 to {MAX_EVENT_ID} printable characters, without spaces around them.",
-        )

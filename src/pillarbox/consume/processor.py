@@ -91,6 +91,11 @@ class Processor:
             return self._unwanted(job, self.settings.newer, "skipped", error)
         except CannotDecode as error:
             return SetAside(reason_of(error), job.failures + 1)
+        except MemoryError:
+            raise  # it may have another cause than this message
+        except Exception as error:  # noqa: BLE001 - the message would fail again after a restart
+            _log.exception("consumer %s: %s could not be parsed", self.name, job.incoming)
+            return SetAside(reason_of(error), job.failures + 1)
         if isinstance(event, Unhandled):
             self.handlers.note_unhandled(event.event_type, self.name, self.settings.unknown)
             unknown = UnknownEventType(f"The consumer {self.name!r} has no handler for {event.event_type!r}.")

@@ -12,6 +12,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, ResourceType  # type: ignore[attr-defined]
 
 from ..consume.kafka.client import Fetching, make_client
+from ..consume.kafka.records import readable_headers
 from ..errors import BrokerUnavailable
 from ..event.destination import Destination
 from ..event.message import ID
@@ -90,7 +91,7 @@ def _read(reader: Consumer, starts: list[TopicPartition]) -> dict[str, Tail]:
         if record.error() is None:
             tail = found[record.topic()]
             tail.records += 1
-            if not any(name in (ID, "ce_id") for name, _ in record.headers() or ()):
+            if not any(name in (ID, "ce_id") for name, _ in readable_headers(record)):
                 tail.foreign += 1
                 tail.example = f"partition {record.partition()}, offset {record.offset()}"
         elif record.error().code() == KafkaError._PARTITION_EOF:

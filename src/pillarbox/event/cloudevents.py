@@ -15,6 +15,11 @@ from typing import Final
 
 SOURCE: Final = "ce_source"
 SPEC_VERSION: Final = "ce_specversion"
+OUTBOX_SOURCE: Final = "ce_outboxsource"
+"""A relay repeats the source here, to say that ``ce_id`` is an outbox's event ID and is unique without the source.
+
+The event then has the same ID in both header formats. That no longer holds if another service changes ``ce_source``.
+"""
 _SUBJECT: Final = "ce_subject"
 
 NAMES: Final[Mapping[str, str]] = MappingProxyType(
@@ -31,7 +36,7 @@ NAMES: Final[Mapping[str, str]] = MappingProxyType(
 """Pillarbox's header -> that of the binary mode."""
 
 _TRACE: Final[Mapping[str, str]] = MappingProxyType({"traceparent": "ce_traceparent", "tracestate": "ce_tracestate"})
-_RESERVED: Final = frozenset({*NAMES.values(), SOURCE, SPEC_VERSION, *_TRACE.values()})
+_RESERVED: Final = frozenset({*NAMES.values(), SOURCE, OUTBOX_SOURCE, SPEC_VERSION, *_TRACE.values()})
 _URI_REFERENCE: Final = re.compile(r"(?:[A-Za-z0-9\-._~:/?#\[\]@!$&'()*+,;=]|%[0-9A-Fa-f]{2})+")
 
 
@@ -45,7 +50,7 @@ def to_binary(headers: Iterable[tuple[str, str]], source: str) -> list[tuple[str
 
     A header of the user that bears the name of an attribute is left out: the event's own has that place.
     """
-    found = [(SPEC_VERSION, "1.0"), (SOURCE, source)]
+    found = [(SPEC_VERSION, "1.0"), (SOURCE, source), (OUTBOX_SOURCE, source)]
     for name, value in headers:
         if name in NAMES:
             found.append((NAMES[name], value))
@@ -56,14 +61,19 @@ def to_binary(headers: Iterable[tuple[str, str]], source: str) -> list[tuple[str
     return found
 
 
+def is_cloudevent(headers: Mapping[str, str]) -> bool:
+    """Whether the message is a CloudEvent in binary mode. A plain ``id`` header takes precedence."""
+    return "id" not in headers and headers.get(SPEC_VERSION, "").startswith("1.") and NAMES["id"] in headers
+
+
 def to_plain(headers: Mapping[str, str]) -> dict[str, str]:
     """The other way, whoever published it; other headers, and those that are no CloudEvent's, stay as they are.
 
     The source and attributes that are not ours are kept under their ``ce_`` names, for handlers to read.
     """
-    if "id" in headers or not headers.get(SPEC_VERSION, "").startswith("1.") or NAMES["id"] not in headers:
+    if not is_cloudevent(headers):
         return dict(headers)
-    left = {name: value for name, value in headers.items() if name != SPEC_VERSION}
+    left = {name: value for name, value in headers.items() if name not in (SPEC_VERSION, OUTBOX_SOURCE)}
     found = {}
     for plain, name in NAMES.items():
         # A subject is a whole aggregate only beside its type.

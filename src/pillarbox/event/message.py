@@ -14,8 +14,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ..errors import CannotDecode
-from .cloudevents import to_plain
+from .cloudevents import SOURCE, to_plain
 from .codec import JSON, as_utc_text
+from .identity import escape_invalid_bytes, read_event_id
 
 ID: Final = "id"
 TYPE: Final = "eventType"
@@ -26,6 +27,7 @@ OCCURRED_AT: Final = "occurredAt"
 CONTENT_TYPE: Final = "contentType"
 KEY: Final = "key"  # only where the broker has no place for a key of its own (RabbitMQ, NATS)
 PACKED: Final = "packedHeaders"  # only from Debezium without our transform: the user's headers as one JSON object
+ORIGINAL_ID: Final = "originalId"  # only in a handler: the producer's ID, if the event's ID was derived from it
 
 RESERVED_HEADERS: Final = frozenset(
     {ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY, PACKED}
@@ -89,14 +91,17 @@ def from_wire(
     Also from a CloudEvent in Kafka's binary mode (:mod:`.cloudevents`), with a ``time``.
     Raises CannotDecode (PB-016) when the headers that identify an event are missing or malformed.
     """
-    known = to_plain(dict(headers))
+    headers = dict(headers)
+    known, event_id = to_plain(headers), read_event_id(headers)
     try:
-        event_id, event_type = known.pop(ID), known.pop(TYPE)
+        original_id, event_type = known.pop(ID), known.pop(TYPE)
     except KeyError as error:
         raise CannotDecode(
             f"A message on {source!r} has no {error.args[0]!r} header: it was not published by an outbox.",
             fix="Keep foreign messages off this source, or map them before.",
         ) from error
+    if not event_id:
+        raise CannotDecode(f"A message on {source!r} has an empty event ID.", fix="Give every event a unique ID.")
     try:
         version = int(known.pop(VERSION, "1"))
         occurred_at = datetime.fromisoformat(known.pop(OCCURRED_AT))
@@ -106,6 +111,10 @@ def from_wire(
             known |= unpacked(known.pop(PACKED))
     except (KeyError, ValueError) as error:
         raise CannotDecode(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
+    if original_id != event_id:
+        known[ORIGINAL_ID] = escape_invalid_bytes(original_id)
+    if SOURCE in known:
+        known[SOURCE] = escape_invalid_bytes(known[SOURCE])
     content_type = known.pop(CONTENT_TYPE, JSON)
     aggregate_type, aggregate_id = known.pop(AGGREGATE_TYPE, None), known.pop(AGGREGATE_ID, None)
     key = known.pop(KEY, key)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any
@@ -18,7 +18,8 @@ from sqlalchemy.orm import Session
 
 from ..consume.once import SESSION, Function, OnceHandler, Sessions, check_function
 from ..errors import BadConsumer, BadHandler, CannotDecode
-from ..event.cloudevents import to_plain
+from ..event.cloudevents import SOURCE, to_plain
+from ..event.identity import decode_header, read_event_id
 from ..event.message import ID
 from ..inbox import Inbox
 
@@ -119,7 +120,7 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
 
     async def _call_with_ids(self, message: StreamMessage[Any]) -> Any:
         # Never message_id: on Kafka that is offset and time, and another for an event that is sent again.
-        ids = [to_plain(headers).get(ID, "") for headers in message.batch_headers or [message.headers]]
+        ids = [_read_id(headers) for headers in message.batch_headers or [message.headers]]
         if not all(ids):
             raise CannotDecode(
                 f"A message for {self._name} has no header {ID!r}, so its copies cannot be recognised.",
@@ -130,6 +131,23 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
             return await super().call_wrapped(message)
         finally:
             _ids.reset(token)
+
+
+def _read_id(headers: Mapping[str, Any]) -> str:
+    """Return the event ID. On RabbitMQ, FastStream also passes on header values that are bytes or numbers."""
+    texts = {
+        name: decode_header(name, bytes(value)) if isinstance(value, (bytes, bytearray)) else str(value)
+        for name, value in headers.items()
+        if value is not None
+    }
+    plain = to_plain(texts)
+    if "\ufffd" in plain.get(ID, "") + plain.get(SOURCE, ""):
+        raise CannotDecode(
+            "A message's ID is not valid UTF-8. The broker client replaced the invalid bytes, so the message cannot "
+            "be distinguished from other messages.",
+            fix="Send IDs as UTF-8, or read this source with pillarbox.Consumer.",
+        )
+    return read_event_id(texts)
 
 
 def _take_ids() -> list[str]:

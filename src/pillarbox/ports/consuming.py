@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from ..event.cloudevents import to_plain
-from ..event.message import ID, TYPE
+from ..event.identity import read_event_id
+from ..event.message import TYPE
 
 
 class Incoming(NamedTuple):
@@ -28,8 +29,8 @@ class Incoming(NamedTuple):
     resumed: bool = False
 
     def __str__(self) -> str:
-        headers = to_plain(self.headers)
-        event = f"event {headers[ID]} ({headers.get(TYPE, 'no type')})" if ID in headers else "a message without id"
+        event_id, event_type = read_event_id(self.headers), to_plain(self.headers).get(TYPE, "no type")
+        event = f"event {event_id} ({event_type})" if event_id else "a message without id"
         return f"{event} of {self.source!r}"
 
 

@@ -276,7 +276,7 @@ def test_nobody_there_is_said_at_the_start() -> None:
         _member("nats://127.0.0.1:1", "orders").open()
 
 
-def test_a_dead_letter_near_the_limit_leaves_headers_out_and_names_them(nats: Nats) -> None:
+def test_a_dead_letter_near_the_limit_keeps_the_original_headers(nats: Nats) -> None:
     source_world = SourceWorld(nats)
     headers = '{"small":"s","large":"%s"}' % ("y" * 2_000)
     source_world.send(source_world.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
@@ -286,7 +286,7 @@ def test_a_dead_letter_near_the_limit_leaves_headers_out_and_names_them(nats: Na
         member.acknowledge([incoming])
     with open_dead_letters(nats.broker, source_world.consumer, source_world.source) as queue:
         (dead,) = queue.messages()
-    assert dead.headers["deadLetterLeftOut"] == "large"
+    assert dead.headers["large"] == "y" * 2_000
     assert (dead.headers["small"], dead.size) == ("s", 1024 * 1024 - 2_400)
 
 

@@ -31,6 +31,7 @@ def list_letters(
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
     from ...consume.brokers import open_dead_letters
     from ...consume.dead_letters import Choice, chosen
+    from ...event.identity import escape_invalid_bytes
     from ...wiring import broker_to_read, broker_url
 
     choice = Choice(event_type=type_, reason=error, limit=limit)
@@ -46,7 +47,7 @@ def list_letters(
                 "given_up_at": one.given_up_at,
                 "reason": one.reason,
                 "position": one.position,
-                "headers": one.headers,
+                "headers": {name: escape_invalid_bytes(value) for name, value in one.headers.items()},
             }
             for one in chosen(queue, choice)
         ]

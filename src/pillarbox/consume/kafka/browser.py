@@ -12,13 +12,12 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Topic
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
 from ...errors import BrokerUnavailable
-from ...event.cloudevents import NAMES
 from ...event.destination import Destination
-from ...event.message import ID
+from ...event.identity import read_event_id
 from ...ports.browsing import Stored
 from ...publish.kafka.client import Client as ProducerClient
 from .client import Fetching, make_client, read_url, topics_there
-from .records import readable_headers
+from .records import text_headers
 
 _BATCH: Final = 1_000
 _SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "fetch.queue.backoff.ms": 10}
@@ -100,8 +99,6 @@ def _wanted(messages: Sequence[Message], left: dict[int, range]) -> Iterator[Sto
         if number not in left:
             continue
         if error is None and offset in left[number]:
-            headers = dict(readable_headers(message))
-            event_id = cast("bytes", headers.get(ID) or headers.get(NAMES[ID]) or b"")
-            yield Stored(event_id.decode(errors="replace"), number, offset, message.timestamp()[1] / 1_000)
+            yield Stored(read_event_id(text_headers(message)), number, offset, message.timestamp()[1] / 1_000)
         if error is not None or offset >= left[number][-1]:
             del left[number]

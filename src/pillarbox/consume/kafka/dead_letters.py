@@ -11,7 +11,7 @@ from confluent_kafka.cimpl import Consumer
 
 from ...errors import BrokerUnavailable, SourceMissing
 from ...publish.kafka.client import Client as ProducerClient
-from ..dead_letters import ADDED, REPLAYED, DeadMessage, ReplayRequest, dead_name, headers_again, note_headers
+from ..dead_letters import ADDED, DeadMessage, ReplayRequest, dead_name, headers_again, note_headers, replayed_place
 from ..retries import retry_name
 from .client import Fetching, Setting, make_client, read_url
 from .own_topics import OwnTopics
@@ -62,11 +62,10 @@ class KafkaDeadLetters:
     def messages(self) -> Iterator[DeadMessage]:
         """Those of which no note says that they went back, by partition and offset."""
         ends = self._ends()
-        notes = (text_headers(message).get(REPLAYED) for message in self._read(ends))
-        gone = {place for place in notes if place is not None}
+        gone = {replayed_place(text_headers(message)) for message in self._read(ends)}
         for message in self._read(ends):
             headers, place = text_headers(message), f"{message.partition()}/{message.offset()}"
-            if REPLAYED not in headers and place not in gone:
+            if replayed_place(headers) is None and place not in gone:
                 yield DeadMessage(place, text_key(message), headers, len(message.value() or b""), message)
 
     def send(self, dead: DeadMessage, request: ReplayRequest) -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import gc
+import operator
 from typing import NamedTuple, cast
 
 from confluent_kafka import Message
 
-from ...event.message import PACKED, unpacked
+from ...event.identity import decode_header
+from ...event.message import KEY, PACKED, unpacked
 from .offsets import RecordPosition
 
 Headers = list[tuple[str, str | bytes | None]]
@@ -22,13 +25,29 @@ class KafkaRecord(NamedTuple):
 
 
 def readable_headers(message: Message) -> Headers:
-    """The record's headers; none when the client cannot read them."""
+    """Return the record's headers. A name that is not UTF-8 is replaced with U+FFFD."""
     try:
-        found = cast("Headers", message.headers() or [])
+        # The client returns normally with the exception still set. CPython does not check for that in a direct call
+        # once it has optimised the call, but it always checks in operator.call().
+        found = cast("Headers", operator.call(message.headers) or [])
     except (SystemError, UnicodeDecodeError):
-        # The client's way to say that a header's name is no UTF-8. The others cannot be had without it.
-        return []
+        found = _repair_headers(message)
     return _as_from_a_relay(found) if found and found[-1][0] == PACKED else found
+
+
+def _repair_headers(message: Message) -> Headers:
+    """Replace the client's cached headers after it failed to decode a name.
+
+    confluent-kafka raises once, but caches a list in which that name is a NULL pointer. Reading the name crashes the
+    interpreter. ``gc.get_referents`` skips NULL pointers, so it can tell which pairs are affected.
+    """
+    try:
+        cached = cast("Headers", operator.call(message.headers) or [])
+    except (SystemError, UnicodeDecodeError):  # this version of the client caches nothing
+        return []
+    repaired = [pair if len(gc.get_referents(pair)) == 2 else ("\ufffd", pair[1]) for pair in cached]
+    message.set_headers(repaired)
+    return repaired
 
 
 def _as_from_a_relay(headers: Headers) -> Headers:
@@ -42,14 +61,14 @@ def _as_from_a_relay(headers: Headers) -> Headers:
 
 def text_headers(message: Message) -> dict[str, str]:
     """Headers as text; one without value is left out, and of several of one name the last counts."""
-    return {name: _text(value) for name, value in readable_headers(message) if value is not None}
+    return {name: _text(name, value) for name, value in readable_headers(message) if value is not None}
 
 
 def text_key(message: Message) -> str | None:
     """The key as text."""
     key = message.key()
-    return None if key is None else _text(key)
+    return None if key is None else _text(KEY, key)
 
 
-def _text(value: str | bytes) -> str:
-    return value if isinstance(value, str) else value.decode("utf-8", "replace")
+def _text(name: str, value: str | bytes) -> str:
+    return value if isinstance(value, str) else decode_header(name, value)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from ...errors import SourceMissing
 from ...event.destination import Destination
-from ...event.message import ID
+from ...event.identity import read_event_id
 from ...ports.browsing import Stored
 from ...publish.nats.headers import parse, read
 from .requests import Requests
@@ -66,4 +66,4 @@ class NatsBrowser:
         if found is None:
             return None
         headers = read(parse(base64.b64decode(found.get("hdrs") or "")))
-        return Stored(headers.get(ID, ""), 0, found["seq"], datetime.fromisoformat(found["time"]).timestamp())
+        return Stored(read_event_id(headers), 0, found["seq"], datetime.fromisoformat(found["time"]).timestamp())

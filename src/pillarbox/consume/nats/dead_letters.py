@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from ...errors import SourceMissing
 from ...event.message import KEY
-from ...publish.nats.headers import parse, read
+from ...publish.nats.headers import parse, read, read_losslessly
 from ..dead_letters import DeadMessage, ReplayRequest, headers_again, without_dead_headers
 from .own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
 from .requests import Requests
@@ -47,17 +47,17 @@ class NatsDeadLetters:
             if found is None or found["seq"] > last:
                 return
             after = int(found["seq"])
-            headers = read(parse(base64.b64decode(found.get("hdrs") or "")))
+            stored = parse(base64.b64decode(found.get("hdrs") or ""))
+            headers = read(stored)
             body = base64.b64decode(found.get("data") or "")
-            yield DeadMessage(str(after), headers.get(KEY), headers, len(body), body)
+            yield DeadMessage(str(after), headers.get(KEY), headers, len(body), (read_losslessly(stored), body))
 
     def send(self, message: DeadMessage, request: ReplayRequest) -> None:
         """Publish a copy to the consumer's retry subject and wait for the stream."""
-        kept, again = without_dead_headers(message.headers), dict(headers_again(message, request))
+        headers, body = message.handle
+        kept, again = without_dead_headers(headers), dict(headers_again(message, request))
         seconds = self._deadline / 2
-        self._server.wait(
-            put(self._server.connection(), self._retry, message.handle, kept, again, msg_id=None, seconds=seconds)
-        )
+        self._server.wait(put(self._server.connection(), self._retry, body, kept, again, msg_id=None, seconds=seconds))
 
     def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
         """Delete it. Who wanted it, and why, is in the log and in the copy's ``retryReason``."""

@@ -16,7 +16,7 @@ from ...event.message import KEY
 from ...logs import get_logger
 from ...ports import Incoming
 from ...publish.nats.connection import FAILURES, Connection, connect, reason_of
-from ...publish.nats.headers import read
+from ...publish.nats.headers import read, read_losslessly
 from ...publish.nats.url import parse_nats_url
 from ...publish.subjects import flaw
 from ..dead_letters import dead_headers
@@ -130,7 +130,10 @@ class NatsSource(ThreadedSource):
     async def _put(self, subject: str, incoming: Incoming, added: dict[str, str]) -> None:
         if self._connection is None:
             raise BrokerUnavailable("The connection to NATS is lost.")
-        name, headers = copy_id(subject, _delivery(incoming)), incoming.headers
+        delivery = _delivery(incoming)
+        name, headers = copy_id(subject, delivery), read_losslessly(delivery.headers)
+        if delivery.stream == RETRY_STREAM:
+            headers = without_retry_headers(headers)
         await put(self._connection, subject, incoming.body, headers, added, msg_id=name, seconds=self.deadline)
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
@@ -230,7 +233,9 @@ class NatsSource(ThreadedSource):
         headers = read(message.headers)
         facts = message.metadata
         made, stored = self._made[durable.stream, durable.name], facts.timestamp.timestamp()
-        delivery = NatsDelivery(durable.stream, durable.name, facts.sequence.stream, message.reply, "", made, stored)
+        delivery = NatsDelivery(
+            durable.stream, durable.name, facts.sequence.stream, message.reply, "", made, stored, message.headers
+        )
         attempts, due = 0, 0.0
         if durable.retries:
             waited = read_retry_headers(headers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -23,6 +23,7 @@ class NatsDelivery(NamedTuple):
     before: str = ""
     made: str = ""
     stored: float = 0.0
+    headers: Mapping[str, str] | None = None  # as they arrived, for copies
 
     @property
     def place(self) -> str:

@@ -11,6 +11,8 @@ import pika
 from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.exceptions import AMQPError
 
+from .wire import LosslessHeaders
+
 ANSWER_SECONDS: Final = 10.0
 """How long a broker may take for one answer."""
 
@@ -19,6 +21,10 @@ FAREWELL_SECONDS: Final = 3.0
 
 _LOOK_SECONDS: Final = 0.01
 _SIP_SECONDS: Final = 4.0
+
+
+class _PikaConnection(LosslessHeaders, AsyncioConnection):  # type: ignore[misc]
+    pass
 
 
 class Connection:
@@ -128,7 +134,7 @@ async def _connect(parameters: pika.ConnectionParameters) -> Connection:
 
     ready, close = settling(opened), settling(lost)
     # pika ends the attempt itself, by the socket and stack time-outs of the parameters.
-    raw = AsyncioConnection(
+    raw = _PikaConnection(
         parameters,
         on_open_callback=lambda _raw: ready(None),
         on_open_error_callback=failed,

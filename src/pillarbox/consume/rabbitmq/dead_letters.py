@@ -10,11 +10,19 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, Unrouta
 
 from ...errors import BrokerUnavailable, SourceMissing
 from ...event.message import KEY
+from ...publish.loop_thread import LoopThread
 from ...publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
 from ...publish.rabbitmq.url import parse_rabbitmq_url
 from ..dead_letters import DeadMessage, ReplayRequest, dead_name, headers_again, without_dead_headers
 from ..retries import retry_name
-from .messages import copy_properties, text_headers
+from .connection import connect
+from .delivery_limits import refuse_delivery_limits
+from .messages import FRAME_OVERHEAD, copy_properties, text_headers
+from .wire import LosslessHeaders
+
+
+class _PikaConnection(LosslessHeaders, pika.SelectConnection):  # type: ignore[misc]
+    pass
 
 
 class RabbitDeadLetters:
@@ -35,16 +43,21 @@ class RabbitDeadLetters:
             node.client_properties = {"connection_name": f"pillarbox dead-letters {consumer}", "product": "Pillarbox"}
         self._dead = dead_name(source, consumer)
         self._retry = retry_name(source, consumer)
+        self._deadline = deadline
         self._connection: pika.BlockingConnection | None = None
 
     def open(self) -> None:
-        """Connect. SourceMissing (PB-042) when one of the consumer's two queues is not there."""
+        """Connect. SourceMissing (PB-042) when one of the consumer's two queues is not there.
+
+        Raises DeliveryLimitSet (PB-140) if reading the dead letters could make RabbitMQ drop them.
+        """
         try:
-            self._connection = pika.BlockingConnection(list(self._url.nodes))
+            self._connection = pika.BlockingConnection(list(self._url.nodes), _impl_class=_PikaConnection)
             self._looking, self._sending = self._connection.channel(), self._connection.channel()
             self._sending.confirm_delivery()
             for queue in (self._dead, self._retry):
                 self._looking.queue_declare(queue, passive=True)
+            self._check_delivery_limit()
         except (AMQPError, OSError) as error:
             if isinstance(error, ChannelClosedByBroker) and error.reply_code == NOT_FOUND:
                 raise SourceMissing(
@@ -52,6 +65,20 @@ class RabbitDeadLetters:
                     fix="Check the names of consumer and source; the consumer makes the queue when it starts.",
                 ) from error
             raise explain(error, self._url.shown) from error
+
+    def _check_delivery_limit(self) -> None:
+        async def check() -> None:
+            connection = await connect(self._url.nodes, "pillarbox delivery limit check")
+            try:
+                await refuse_delivery_limits(connection, self._url, [self._dead])
+            finally:
+                await connection.close()
+
+        loop = LoopThread("pillarbox-delivery-limit")
+        try:
+            loop.ask(check(), 3 * self._deadline)
+        finally:
+            loop.stop()
 
     def messages(self) -> Iterator[DeadMessage]:
         """Those that are in the queue now, from its head."""
@@ -71,7 +98,8 @@ class RabbitDeadLetters:
         """Publish a copy to the consumer's retry queue and wait for the confirm."""
         _, properties, body = message.handle
         properties.headers = without_dead_headers(properties.headers or {})
-        again = copy_properties(properties, headers_again(message, request))
+        room = self._sending.connection._impl.params.frame_max - FRAME_OVERHEAD
+        again = copy_properties(properties, headers_again(message, request), retry=True, most=room)
         try:
             self._sending.basic_publish("", self._retry, body, again, mandatory=True)
         except (UnroutableError, NackError) as error:

@@ -1,78 +1,133 @@
-"""Does RabbitMQ drop events that came back too often? Looked at when a consumer starts, since nobody is told later.
+"""Refuses to read from a queue that has a delivery limit.
 
-AMQP has no question for it. But whoever declares a queue again in another way is told what it is like, and the user's
-policies are known to the management API, where that can be asked.
+A quorum queue counts a delivery whenever a connection closes with unacknowledged messages, and drops a message once the
+count exceeds its limit. A consumer cannot rescue messages reliably: those still in the socket buffer are counted
+without being seen, and moving them to another queue would change their order.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
-import threading
 import time
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 from pika.exceptions import ChannelClosedByBroker
 
-from ...errors import PillarboxError
+from ...errors import DeliveryLimitSet, PillarboxError
 from ...logs import get_logger
-from ...publish.rabbitmq.delivery_limit import ARGUMENT, DEFAULT_LIMIT, delivery_limit, has_limit_by_itself
+from ...publish.rabbitmq.delivery_limit import ARGUMENT, delivery_limit, has_limit_by_itself
 from ...publish.rabbitmq.inspection import ManagementApi
 from ...publish.rabbitmq.url import RabbitUrl
 from .connection import Connection
 
 _log = get_logger("pillarbox.consume")
 
-_ASK_SECONDS: Final = 5.0
+_API_SECONDS: Final = 10.0
+_OPTIONAL_API_SECONDS: Final = 1.0
+"""The timeout when no queue is about to be refused. A firewall in front of the API must not delay each start."""
 
-_QUESTION: Final = {
+_MAX_ARGUMENTS: Final = 20
+_PROBE: Final = {
     "x-queue-type": "quorum",
     ARGUMENT: "?",
-    "x-queue-leader-locator": "?",  # there is none of that name: should the queue be gone, no other one is made
+    "x-queue-leader-locator": "?",  # invalid on purpose, so that the probe never creates a queue
 }
-_WARNING: Final = (
-    "consumer %s: EVENTS MAY BE LOST: RabbitMQ drops from the queue %r what came back more than %d times, and each "
-    "restart of a consumer gives back what it had fetched%s. "
-    "Set the policy delivery-limit = -1 for the queue, see docs/rabbitmq.md"
-)
-_UNSAID: Final = re.compile(rf"'{ARGUMENT}' for queue .{{1,600}} but current is none")
+_MISMATCH: Final = re.compile(r"PRECONDITION_FAILED - inequivalent arg '([\w-]{1,255})'")
+_CURRENT: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type '(\w{1,20})'")
 
 
-async def warn_of_limits(connection: Connection, url: RabbitUrl, consumer: str, queues: Iterable[str]) -> None:
-    """Log a warning for each quorum queue that has RabbitMQ 4's own limit. Policies are asked for in the background."""
-    if not has_limit_by_itself(connection.version):
-        return
-    if limited := [queue for queue in queues if await _says_nothing(connection, queue)]:
-        arguments = (url, consumer, limited)
-        threading.Thread(target=_warn, args=arguments, name="pillarbox-delivery-limits", daemon=True).start()
+async def refuse_delivery_limits(
+    connection: Connection, url: RabbitUrl, queues: Iterable[str], *, verified_before: bool = False
+) -> None:
+    """Check the queues before any message is fetched from them.
+
+    Args:
+        connection: An open connection to the queues' virtual host.
+        url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
+        queues: The names of existing queues.
+        verified_before: The queues passed this check earlier. An unavailable management API is then no reason to
+            refuse them, so that a consumer can reconnect without it.
+
+    Raises:
+        DeliveryLimitSet: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
+    """
+    version = connection.version
+    probed = {name: await _probe_queue(connection, name) for name in queues if name not in url.allow_delivery_limit}
+    problems = {name: _describe_limit(queue, version) for name, queue in probed.items()}
+    # Only the management API knows the policies, which can both set and remove a limit.
+    candidates = [name for name, queue in probed.items() if queue.get("type") != "classic"]
+    seconds = _API_SECONDS if any(problems.values()) and not verified_before else _OPTIONAL_API_SECONDS
+    api, api_error = ManagementApi(url, time.monotonic() + seconds), ""
+    for name in sorted(candidates, key=lambda name: not problems[name]):
+        try:
+            if queue := await asyncio.to_thread(api.queue, name):
+                problems[name] = _describe_limit(queue, version)
+        except PillarboxError as error:
+            _log.debug("the policies of the queue %r were not checked: %s", name, error.message)
+            if verified_before:
+                return
+            api_error = f" Policies could not be checked: {error.message}"
+        if problems[name]:
+            raise DeliveryLimitSet(
+                f"The queue {name!r} at {url.shown} {problems[name]}. RabbitMQ counts a delivery each time a consumer "
+                f"stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
+            )
 
 
-async def _says_nothing(connection: Connection, queue: str) -> bool:
-    """True for a quorum queue that was declared without a limit."""
+def _describe_limit(queue: Mapping[str, Any], version: str) -> str:
+    """Say what is wrong with the queue, or return an empty string."""
+    if "error" in queue:
+        unknown = f"may have a delivery limit (its arguments could not be read: {queue['error']})"
+        return unknown if has_limit_by_itself(version) else ""
+    limit = delivery_limit(queue, version) if queue.get("type") == "quorum" else None
+    return "" if limit is None else f"has a delivery limit of {limit}"
+
+
+async def _probe_queue(connection: Connection, name: str) -> dict[str, Any]:
+    """Find the queue's type and delivery limit, in the management API's format; ``error`` says why that failed.
+
+    AMQP has no method for this. But when a queue is declared again with other arguments, RabbitMQ names the first
+    argument that differs and its current value. The probe adopts that value and repeats until it reaches the limit.
+    """
+    arguments: dict[str, Any] = dict(_PROBE)
+    reply = ""
+    for _ in range(_MAX_ARGUMENTS):
+        reply = await _redeclare_queue(connection, name, arguments)
+        mismatch = _MISMATCH.match(reply)
+        if not reply or (mismatch and mismatch[1] in ("x-queue-type", "durable", "auto_delete")):
+            return {"type": "classic"}  # or a stream, which has no delivery limit either
+        current = _CURRENT.fullmatch(reply.rpartition(" but current is ")[2])
+        if mismatch is None or current is None:
+            break
+        value, kind = current[1] or current[2], current[3]
+        if mismatch[1] == ARGUMENT:
+            return {"type": "quorum", "arguments": {} if value is None else {ARGUMENT: int(value)}}
+        if kind in ("longstr", "bool"):
+            arguments[mismatch[1]] = value == "true" if kind == "bool" else value
+        elif kind and value.lstrip("-").isdecimal():
+            arguments[mismatch[1]] = int(value)
+        else:
+            break
+    return {"error": reply}
+
+
+async def _redeclare_queue(connection: Connection, name: str, arguments: Mapping[str, Any]) -> str:
+    """Return RabbitMQ's error message, or an empty string if it accepts the declaration."""
     channel = await connection.channel()
-    noise = logging.getLogger("pika.channel")  # noqa: TID251 - it warns of each refusal, and this one is the answer
+    pika_log = logging.getLogger("pika.channel")  # noqa: TID251 - pika logs each of these expected errors
 
-    def others(record: logging.LogRecord) -> bool:
+    def is_unrelated(record: logging.LogRecord) -> bool:
         return not isinstance(record.args, tuple) or channel.raw not in record.args
 
-    noise.addFilter(others)
+    pika_log.addFilter(is_unrelated)
     try:
-        await channel.ask(channel.raw.queue_declare, queue, durable=True, arguments=_QUESTION)
+        await channel.ask(channel.raw.queue_declare, name, durable=True, arguments=arguments)
     except ChannelClosedByBroker as error:
-        return bool(_UNSAID.search(error.reply_text))
+        return str(error.reply_text)
     finally:
-        noise.removeFilter(others)
-    return False
-
-
-def _warn(url: RabbitUrl, consumer: str, queues: list[str]) -> None:
-    api, unless = ManagementApi(url, time.monotonic() + _ASK_SECONDS), ""
-    for queue in queues:
-        try:
-            limit = delivery_limit(api.get("queues", queue) or {}, DEFAULT_LIMIT)
-        except PillarboxError:
-            limit = DEFAULT_LIMIT
-            unless = " (unless a policy lifts that: the management API, which knows, could not be asked)"
-        if limit is not None:
-            _log.warning(_WARNING, consumer, queue, limit, unless)
+        pika_log.removeFilter(is_unrelated)
+    channel.raw.close()
+    return ""

@@ -4,18 +4,31 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from copy import copy
 from typing import Any, Final, NamedTuple
 
 from pika import BasicProperties
 
+from ...event.identity import decode_header
 from ..dead_letters import fitting_headers
+from ..retries import HEADERS
+from .wire import Encoded, LosslessProperties
 
 _PERSISTENT = 2
 
-MAX_PROPERTIES: Final = 131_072 - 100
-"""Bytes. RabbitMQ's frame_max, less what a frame holds besides the properties."""
+FRAME_OVERHEAD: Final = 100
+"""Bytes that a frame needs besides the properties."""
 
+MAX_PROPERTIES: Final = 131_072 - FRAME_OVERHEAD
+"""Bytes, with RabbitMQ's default frame_max."""
+
+_DEATH_HEADERS: Final = frozenset(
+    {"x-death", *(f"x-{when}-death-{what}" for when in ("first", "last") for what in ("queue", "reason", "exchange"))}
+)
+"""RabbitMQ reads and rewrites these when it moves a message from a delay queue to the retry queue. It drops a message
+whose ``x-death`` looks like a cycle. A retry therefore carries the original's values under other names."""
+
+_HIDDEN_NAMES: Final = {name: f"retry-{name}" for name in _DEATH_HEADERS}
+_ORIGINAL_NAMES: Final = {hidden: name for name, hidden in _HIDDEN_NAMES.items()}
 
 _OF_THE_QUEUE: Final = frozenset({"x-delivery-count", "x-acquired-count"})
 """What a quorum queue notes of a delivery. It is no header of the message, and would be wrong in another queue."""
@@ -40,34 +53,27 @@ class RabbitDelivery(NamedTuple):
         return self.before or f"{self.exchange}/{self.routing_key}"
 
 
-def without_deaths(headers: Mapping[str, Any], prefix: str) -> dict[str, Any]:
-    """The headers without the broker's own notes about queues that begin with ``prefix``."""
-    kept = dict(headers)
-    if str(kept.get("x-first-death-queue", "")).startswith(prefix):
-        kept = {name: value for name, value in kept.items() if not name.startswith("x-first-death-")}
-    if str(kept.get("x-last-death-queue", "")).startswith(prefix):
-        kept = {name: value for name, value in kept.items() if not name.startswith("x-last-death-")}
-    deaths = kept.pop("x-death", None)
-    if isinstance(deaths, list):
-        deaths = [one for one in deaths if not isinstance(one, dict) or not _of(one, prefix)]
-    return {**kept, "x-death": deaths} if deaths else kept
-
-
-def _of(death: Mapping[str, Any], prefix: str) -> bool:
-    return str(death.get("queue", "")).startswith(prefix)
+def headers_before_retry(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Restore the headers that a message had before it was sent to the retry queue."""
+    added = HEADERS | _DEATH_HEADERS
+    return {_ORIGINAL_NAMES.get(name, name): value for name, value in headers.items() if name not in added}
 
 
 def text_headers(headers: Mapping[str, Any] | None) -> dict[str, str]:
     """AMQP headers as text; one without value is left out. pika gives a name that is no UTF-8 as bytes."""
-    given = (headers or {}).items()
-    return {_text(name): _text(value) for name, value in given if value is not None and name not in _OF_THE_QUEUE}
+    texts = {}
+    for name, given in (headers or {}).items():
+        value = given.decode() if isinstance(given, Encoded) else given
+        if value is not None and name not in _OF_THE_QUEUE:
+            texts[_text(name)] = _text(value, name)
+    return texts
 
 
-def _text(value: object) -> str:
+def _text(value: object, name: str = "") -> str:
     if isinstance(value, str):
         return value
     if isinstance(value, (bytes, bytearray)):
-        return bytes(value).decode("utf-8", "replace")
+        return decode_header(name, bytes(value))
     return json.dumps(_with_text_names(value), default=str, ensure_ascii=False)
 
 
@@ -79,23 +85,25 @@ def _with_text_names(value: object) -> object:
 
 
 def copy_properties(
-    original: BasicProperties, added: list[tuple[str, str]], *, most: int = MAX_PROPERTIES
+    original: BasicProperties, added: list[tuple[str, str]], *, retry: bool = False, most: int = MAX_PROPERTIES
 ) -> BasicProperties:
     """The original properties and headers, with ``added`` headers, persistent.
 
     All of them travel in one frame. Where they would take more than ``most`` bytes, some are left out: the broker would
     cut the connection, and the message behind it wait for ever.
     """
-    properties = copy(original)
+    properties = LosslessProperties(**vars(original))
+    properties.delivery_mode = _PERSISTENT
+    properties.expiration = None  # a dead letter waits for a person, and a retry for its own time
+    properties.user_id = None  # the broker refuses a user id that is not the connection's own
     not_copied = _INSTRUCTIONS | _OF_THE_QUEUE
     kept = {name: value for name, value in (original.headers or {}).items() if name not in not_copied}
+    if retry:
+        kept = {_HIDDEN_NAMES.get(name, name): value for name, value in kept.items()}
 
     def fits(headers: dict[str, Any]) -> bool:
         properties.headers = headers
         return sum(map(len, properties.encode())) <= most
 
     properties.headers = fitting_headers(kept, dict(added), fits)
-    properties.delivery_mode = _PERSISTENT
-    properties.expiration = None  # a dead letter waits for a person, and a retry for its own time
-    properties.user_id = None  # the broker refuses a user id that is not the connection's own
     return properties

@@ -17,12 +17,19 @@ from ...ports import Incoming
 from ...publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
 from ...publish.rabbitmq.url import parse_rabbitmq_url
 from ..dead_letters import dead_headers, dead_name
-from ..retries import HEADERS, read_retry_headers, retry_headers, retry_name
+from ..retries import read_retry_headers, retry_headers, retry_name
 from ..threaded_source import ThreadedSource
 from .connection import Channel, Connection, connect, settling
 from .dead_letters import RabbitDeadLetters
-from .delivery_limits import warn_of_limits
-from .messages import RabbitDelivery, copy_properties, text_headers, without_deaths
+from .delivery_limits import refuse_delivery_limits
+from .messages import (
+    FRAME_OVERHEAD,
+    MAX_PROPERTIES,
+    RabbitDelivery,
+    copy_properties,
+    headers_before_retry,
+    text_headers,
+)
 from .own_queues import DELAY_ARGUMENTS, SAFE_ARGUMENTS, OwnQueues, Queue, waiting_queue
 
 MAX_QUEUE_NAME_BYTES = 255 - len(".86400000")  # what the queues of delays add
@@ -70,6 +77,7 @@ class RabbitSource(ThreadedSource):
         # Each queue, and the source that it stands for: itself, or for a retry queue the original one.
         self._queues = {one.name: name for name, one in self._retries.items()} | {name: name for name in sources}
         self._own_queues = OwnQueues(self._url, consumer)
+        self._max_properties = MAX_PROPERTIES
         self._epoch = 0  # grows with every channel: a tag of an older one means another message now
         self._connection: Connection | None = None
         self._channel: Channel | None = None
@@ -88,7 +96,7 @@ class RabbitSource(ThreadedSource):
     def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
         """Publish a copy to the dead-letter queue and wait for the broker's confirm."""
         added = dead_headers(incoming, self.consumer, _delivery(incoming).original, reason, attempts)
-        self._copy(self._dead[incoming.source], incoming, added)
+        self._copy(self._dead[incoming.source], incoming, added, retry=False)
 
     def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
         """Publish a copy to a queue in which it waits, likewise; the broker moves it to the consumer's retry queue.
@@ -96,10 +104,10 @@ class RabbitSource(ThreadedSource):
         Times are rounded up to the next step of :data:`.own_queues.STEPS_MS`, a day at most.
         """
         queue = waiting_queue(self._retries[incoming.source], seconds, self._delay_arguments)
-        self._copy(queue, incoming, retry_headers(_delivery(incoming).original, seconds, reason, attempts))
+        self._copy(queue, incoming, retry_headers(_delivery(incoming).original, seconds, reason, attempts), retry=True)
 
-    def _copy(self, queue: Queue, incoming: Incoming, added: list[tuple[str, str]]) -> None:
-        properties = copy_properties(_delivery(incoming).properties, added)
+    def _copy(self, queue: Queue, incoming: Incoming, added: list[tuple[str, str]], *, retry: bool) -> None:
+        properties = copy_properties(_delivery(incoming).properties, added, retry=retry, most=self._max_properties)
         self.ask(self._own_queues.put(queue, incoming.body, properties, self.deadline))
 
     # In the loop ------------------------------------------------------------------------------------------------------
@@ -119,9 +127,8 @@ class RabbitSource(ThreadedSource):
         own = [*self._dead.values(), *self._retries.values()]
         await self._own_queues.declare(own)
         self._connection = self._connection or await self._connect()
-        if self._epoch == 0:
-            names = [*self._dead, *(queue.name for queue in own)]
-            await warn_of_limits(self._connection, self._url, self.consumer, names)
+        self._max_properties = self._connection.raw.params.frame_max - FRAME_OVERHEAD
+        await refuse_delivery_limits(self._connection, self._url, self._queues, verified_before=self._epoch > 0)
         self._channel = channel = await self._connection.channel()
         self._epoch += 1
         self._cancelled = asyncio.get_running_loop().create_future()
@@ -188,7 +195,7 @@ class RabbitSource(ThreadedSource):
         if queue != source:
             waited = read_retry_headers(headers)
             attempts, due = waited.attempts, waited.due
-            properties.headers = _as_it_was(properties.headers or {}, queue)
+            properties.headers = headers_before_retry(properties.headers or {})
             headers = text_headers(properties.headers)
             delivery = delivery._replace(before=waited.position)
         redelivered = bool(method.redelivered)
@@ -230,8 +237,3 @@ def _queue(name: str, arguments: Mapping[str, Any]) -> Queue:
             fix="Shorten the consumer's name.",
         )
     return Queue(name, dict(arguments))
-
-
-def _as_it_was(headers: Mapping[str, Any], queue: str) -> dict[str, Any]:
-    """The headers that the message had before it was put back."""
-    return {name: value for name, value in without_deaths(headers, queue).items() if name not in HEADERS}

@@ -14,6 +14,7 @@ from nats.aio.client import Client
 
 from ...errors import AccessRefused, BrokerUnavailable, PillarboxError
 from ...logs import get_logger
+from .headers import parse
 from .url import NatsUrl
 
 log = get_logger("pillarbox.nats")
@@ -117,7 +118,18 @@ class Connection(Client):
             self.failure = error
         log.debug("NATS at %s: %r", self._url.shown, error)
 
-    # Two of the client's own methods, which have no public counterpart ------------------------------------------------
+    # Overrides of the client's private methods, which have no public counterpart --------------------------------------
+
+    async def _process_headers(self, headers: bytes | None) -> dict[str, str] | None:
+        """The client's own parser replaces invalid UTF-8, and drops repeated headers and unusual names."""
+        if not headers:
+            return None
+        parsed = parse(bytes(headers))
+        _, _, status = headers.partition(b"\r\n")[0].decode("utf-8", "replace").partition(" ")
+        code, _, description = status.strip().partition(" ")
+        if code.isdigit():
+            return {"Status": code, **({"Description": description} if description else {}), **parsed}
+        return parsed
 
     def _connect_command(self) -> bytes:
         """It carries the password. The client goes on in plain text where the server offers no TLS."""

@@ -34,14 +34,24 @@ def declared(arguments: Mapping[str, Any], version: str) -> dict[str, Any]:
     return {**({ARGUMENT: UNLIMITED} if counts else {}), **arguments}
 
 
-def delivery_limit(queue: Mapping[str, Any], default: int | None) -> int | None:
-    """The limit in force, by what the management API says of a queue; ``default`` where nobody set one.
+def delivery_limit(queue: Mapping[str, Any], version: str | None) -> int | None:
+    """Return the delivery limit of a quorum queue as the management API describes it, or None if it has no limit.
 
-    >>> delivery_limit({"arguments": {"x-delivery-limit": 7}}, None)
-    7
-    >>> delivery_limit({"delivery_limit": "unlimited"}, 20)
+    If the broker's ``version`` is None, the result is only a limit that the description itself states.
+
+    >>> delivery_limit({"arguments": {}}, "4.1.2"), delivery_limit({"arguments": {}}, "3.10.8")
+    (20, None)
+    >>> delivery_limit({"arguments": {ARGUMENT: -1}, "effective_policy_definition": {"delivery-limit": 5}}, "4.1.2")
+    5
+    >>> delivery_limit({"delivery_limit": "unlimited"}, "4.1.2")
     """
     policy = queue.get("effective_policy_definition") or {}
-    said = (queue.get("arguments") or {}).get(ARGUMENT, policy.get("delivery-limit", default))
-    limit = queue.get("delivery_limit", said)  # the later versions of RabbitMQ 4 say it themselves
-    return limit if isinstance(limit, int) and limit >= 0 else None
+    given = [(queue.get("arguments") or {}).get(ARGUMENT), policy.get("delivery-limit")]
+    if "delivery_limit" in queue:  # recent versions report the effective limit
+        given = [queue["delivery_limit"]]
+    elif given == [None, None] and has_limit_by_itself(version or ""):
+        return DEFAULT_LIMIT
+    limits = [limit for limit in given if isinstance(limit, int)]
+    if version and not has_limit_by_itself(version):
+        limits = [max(limit, 0) for limit in limits]  # RabbitMQ 3 accepts -1, and treats it like 0
+    return min((limit for limit in limits if limit >= 0), default=None)

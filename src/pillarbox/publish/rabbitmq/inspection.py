@@ -104,7 +104,7 @@ def _of_exchange(exchange: Mapping[str, Any], queues: Sequence[QueueFacts]) -> I
 
 
 def _queue(api: ManagementApi, name: str) -> QueueFacts | None:
-    found = api.get("queues", name)
+    found = api.queue(name)
     if found is None:
         return None
     kind = found.get("type") or found["arguments"].get("x-queue-type", "classic")
@@ -176,6 +176,12 @@ class ManagementApi:
     def get(self, kind: str, name: str, more: str = "") -> Any:
         """The answer, or None where there is no such thing."""
         return self._get(f"{kind}/{self._vhost}/{quote(name, safe='')}" + (f"/{more}" if more else ""))
+
+    def queue(self, name: str) -> Any:
+        """Describe a queue and its policy, or return None if it does not exist."""
+        # The statistics are several seconds old, but older versions report the policy only as part of them.
+        queue = self._get(f"queues/{self._vhost}/{quote(name, safe='')}?disable_stats=true")
+        return queue if queue is None or "effective_policy_definition" in queue else self.get("queues", name)
 
     def published(self, exchange: str, seconds: int) -> int:
         """By how much the exchange's counter rose in the last ``seconds``."""

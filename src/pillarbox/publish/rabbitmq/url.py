@@ -21,7 +21,7 @@ from ..broker_url import (
 )
 
 EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
-OPTIONS: Final = ("heartbeat", "declare", "management", PASSWORD_FILE, *TLS_OPTIONS)
+OPTIONS: Final = ("heartbeat", "declare", "management", "allow_delivery_limit", PASSWORD_FILE, *TLS_OPTIONS)
 QUEUE_TYPES: Final = ("quorum", "classic")
 DEFAULT_HEARTBEAT: Final = 15
 """Seconds. A dead peer is noticed on an idle connection after about twice as long; a publish has its own deadline."""
@@ -67,12 +67,14 @@ class RabbitUrl(NamedTuple):
 
     ``declare``: the type of the queues that a publisher declares where an exchange is missing; None: it declares none.
     ``management``: the address of the management API, where it is not the usual one.
+    ``allow_delivery_limit``: the queues that a consumer may read although they have a delivery limit.
     """
 
     nodes: Nodes
     shown: str
     declare: str | None = None
     management: str | None = None
+    allow_delivery_limit: frozenset[str] = frozenset()
 
     def __repr__(self) -> str:
         return f"<RabbitUrl {self.shown}>"
@@ -80,7 +82,8 @@ class RabbitUrl(NamedTuple):
 
 def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
     """Read the URL. Options: ``heartbeat`` in seconds; ``declare=quorum`` or ``classic``; ``management=http://host:port``;
-    ``password_file``; for amqps ``ca``, ``cert``, ``key`` (files), ``verify=no``."""
+    ``allow_delivery_limit=queue,queue``; ``password_file``; for amqps ``ca``, ``cert``, ``key`` (files),
+    ``verify=no``."""
     secure = url.split(":", 1)[0].lower() == "amqps"
     parts = parse_broker_url(url, example=EXAMPLE, default_port=5671 if secure else 5672)
     unknown = sorted(set(parts.options) - set(OPTIONS))
@@ -89,7 +92,8 @@ def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
     if not secure:
         refuse_tls_options(parts, fix="Write amqps:// (usually port 5671), or remove the option.")
     nodes = Nodes(parts, secure=secure, connect_timeout=connect_timeout)
-    return RabbitUrl(nodes, parts.shown, _declare(parts), _management(parts))
+    allowed = frozenset(parts.options.get("allow_delivery_limit", "").split(","))
+    return RabbitUrl(nodes, parts.shown, _declare(parts), _management(parts), allowed)
 
 
 def _heartbeat(parts: BrokerUrl) -> int:

@@ -128,7 +128,7 @@ class DeliveryConformance:
         world.send(
             world.message(payload=b'{"n":"many"}'),
             world.message(payload=b"{"),
-            world.message(event_id="x" * 101),
+            world.message(payload=b"[]"),
             world.message(7),
         )
         with consumer.start() as running:
