@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from .. import faultpoints
@@ -94,6 +95,11 @@ class OnceHandler:
 
         Raises HandlerEndedTransaction (PB-043) when the block commits or rolls back by itself.
         """
+        if isinstance(session, ShardedSession):
+            raise BadConsumer(
+                f"@once cannot choose a shard for the inbox record of {self._name}.",
+                fix="Pass the sessionmaker of one shard, or call Inbox(consumer, bind=shard_engine).once() yourself.",
+            )
         connection = session.connection()
         guard = TransactionGuard(connection)
         try:

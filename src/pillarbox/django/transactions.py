@@ -21,11 +21,13 @@ class BrokenTransaction(AddFailed, TransactionManagementError):
 
 def in_atomic(using: conf.Using, call: str) -> Any:
     """Django's connection. Raises PB-001, PB-020, PB-021, PB-022 or PB-029, which name ``call``."""
-    ours = conf.current().databases
+    conf.current()  # reports wrong settings first
     django = connections[conf.alias_of(using)]
     if not is_atomic(django):
         raise _outside(django, call)
-    if using is None and len(several := [one for one in ours if is_atomic(connections[one])]) > 1:
+    # Any open transaction may hold the business write, also on a database without an outbox. Statements cannot tell:
+    # the write may come after this call, or be hidden in a SELECT that calls a function.
+    if using is None and len(several := _find_atomic_aliases()) > 1:
         raise ForeignEngine(
             f"{call} is inside transactions on {' and '.join(several)}, which commit apart.",
             fix="Say which one has the rows: using=order, or using=its alias.",
@@ -47,9 +49,13 @@ def is_atomic(django: Any) -> bool:
     return bool(django.atomic_blocks) and not django.atomic_blocks[-1]._from_testcase
 
 
+def _find_atomic_aliases() -> list[str]:
+    return [django.alias for django in connections.all(initialized_only=True) if is_atomic(django)]
+
+
 def _outside(django: Any, call: str) -> OutsideAtomic:
     fix = "Put it and the writes into one `with transaction.atomic():` (in async code, within sync_to_async)."
-    if others := [one.alias for one in connections.all(initialized_only=True) if is_atomic(one)]:
+    if others := _find_atomic_aliases():
         fix = f"The open transaction is on {others[0]!r}: if the rows are there, pass using={others[0]!r}."
     tested = " (that of the TestCase does not count)" if django.in_atomic_block else ""
     return OutsideAtomic(

@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import Delete, Engine, Update, create_engine, select, text
 from sqlalchemy.exc import DBAPIError, ResourceClosedError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
@@ -168,3 +169,65 @@ def test_an_async_session_that_reads_from_a_replica_commits_row_and_event_togeth
     found = open_engine(shops.url("postgres"))
     assert (orders(found, name), events(found, name)) == (1, 2)
     found.dispose()
+
+
+FUNCTIONS = {
+    "postgresql": [
+        "CREATE FUNCTION add_{name}() RETURNS int LANGUAGE sql"
+        " AS $$INSERT INTO orders (name) VALUES ('{name}') RETURNING 1$$",
+        "CREATE FUNCTION read_{name}() RETURNS int LANGUAGE sql AS 'SELECT 1'",
+    ],
+    "mysql": [
+        "CREATE FUNCTION add_{name}() RETURNS int DETERMINISTIC"
+        " BEGIN INSERT INTO orders (name) VALUES ('{name}'); RETURN 1; END",
+        "CREATE FUNCTION read_{name}() RETURNS int READS SQL DATA RETURN 1",
+    ],
+}
+
+
+@through("postgres-psycopg", "mysql-pymysql", "mysql57-pymysql", "mariadb-pymysql")
+def test_a_write_by_select_in_another_database_is_refused_and_a_read_is_not(engine: Engine, other: Engine) -> None:
+    name = new_name().replace("-", "_")
+    with engine.begin() as connection:
+        for statement in FUNCTIONS[engine.dialect.name.replace("mariadb", "mysql")]:
+            connection.execute(text(statement.format(name=name)))
+        connection.execute(text("INSERT INTO orders (name) VALUES (:name)"), {"name": name})
+    outbox = Outbox(other)
+
+    def commit(query: str) -> None:
+        with Session(bind=other, binds={Order: engine}) as session:
+            outbox.add(session, event(name), to="orders")
+            session.execute(text(query), bind_arguments={"mapper": Order})
+            session.commit()
+
+    with pytest.raises(ForeignEngine, match=r"PB-021.*function"):
+        commit(f"SELECT add_{name}()")
+    assert (orders(engine, name), events(other, name)) == (1, 0)
+    commit(f"SELECT read_{name}(), lower(name) FROM orders WHERE name = '{name}' FOR UPDATE")
+    assert (orders(engine, name), events(other, name)) == (1, 1)
+
+
+@through("sqlite-pysqlite", "postgres-psycopg")
+def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engine, other: Engine) -> None:
+    name, shards = new_name(), {"first": engine, "second": other}
+
+    def commit(outbox: Outbox, *, flush: bool) -> None:
+        with ShardedSession(
+            shards=shards,
+            shard_chooser=lambda *_, **__: "second",
+            identity_chooser=lambda *_, **__: list(shards),
+            execute_chooser=lambda _: list(shards),
+        ) as session:
+            session.add(Order(name=name))
+            if flush:
+                session.flush()
+            outbox.add(session, event(name), to="orders")
+            session.commit()
+
+    commit(Outbox(), flush=True)
+    commit(Outbox(other), flush=False)
+    with pytest.raises(ForeignEngine, match="several engines"):
+        commit(Outbox(), flush=False)
+    with pytest.raises(ForeignEngine, match="commit apart"):
+        commit(Outbox(engine), flush=True)
+    assert (orders(other, name), events(other, name), events(engine, name)) == (2, 2, 0)

@@ -14,6 +14,7 @@ from sqlalchemy.exc import (
     UnboundExecutionError,
 )
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, scoped_session
 
 from ...errors import DatabaseUnavailable, ForeignEngine, NoTransaction, SessionClosed, WrongColour
@@ -142,6 +143,8 @@ def _foreign(face: Face, bind: Engine, used: Sequence[Engine | Connection]) -> F
 
 def _engines_of(session: Session) -> list[Engine | Connection]:
     """Where the session writes: what its own ``get_bind`` says, or its bind and the values of ``binds``."""
+    if isinstance(session, ShardedSession):  # its get_bind needs a mapped object, and no public attribute lists shards
+        return list(vars(session)["_ShardedSession__shards"].values())
     if chooses_engine(session):
         return [_engine_of_a_flush(session)]
     return [one for one in (session.bind, *engines_by_table(session)) if one is not None]

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import re
 import warnings
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, event
@@ -19,6 +20,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from ...errors import ForeignEngine, PillarboxWarning
 from .failures import shown
+from .hidden_writes import describe_hidden_write, find_called_names
 
 _PARTS: Final = "pillarbox.parts"
 _PART: Final = "pillarbox.part"
@@ -38,6 +40,9 @@ class Part:
 
     engine: Engine
     together: list[Part]
+    # Weak, because the pool keeps this object: a session that is never closed must still release its connection.
+    connection: weakref.ref[Connection]
+    called_names: set[str] = field(default_factory=set)
     rows: bool = False
     ours: bool = False
 
@@ -73,7 +78,7 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
     if session.info.get(_PARTS, (None,))[0] is not transaction:
         session.info[_PARTS] = (transaction, [])
     together = session.info[_PARTS][1]
-    connection.info[_PART] = part = Part(connection.engine, together)
+    connection.info[_PART] = part = Part(connection.engine, together, weakref.ref(connection))
     together.append(part)
     _watch(connection.engine)
 
@@ -93,9 +98,11 @@ def _begin(connection: Connection) -> None:
 
 def _statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
     part: Part | None = connection.info.get(_PART)
-    if part is None or (part.rows and part.ours) or _READS.match(statement):
+    if part is None or (part.rows and part.ours):
         return
-    if _OURS.search(statement):
+    if _READS.match(statement):
+        part.called_names.update(find_called_names(connection, statement))
+    elif _OURS.search(statement):
         part.ours = True
     else:
         part.rows = True
@@ -112,9 +119,30 @@ def _commit(connection: Connection) -> None:
         with suppress(connection.dialect.loaded_dbapi.Error):  # it may be broken, and rolled back by that
             connection.dialect.do_rollback(connection.connection)
         raise
+    part.together.clear()  # the other connections commit next, and need no second check
+
+
+def _find_hidden_writes(parts: Sequence[Part]) -> list[str]:
+    """Mark the parts that seemed to only read but have written, and return the reasons.
+
+    This costs a query, so it is only done when the answer can refuse the commit: an event or inbox record was written
+    on a connection that has no business write.
+    """
+    if not any(part.ours and not part.rows for part in parts):
+        return []
+    reasons = []
+    for part in parts:
+        connection = part.connection()
+        if part.rows or part.ours or connection is None or not connection.in_transaction():
+            continue
+        if reason := describe_hidden_write(connection, part.called_names):
+            part.rows = True
+            reasons.append(reason)
+    return reasons
 
 
 def _check(parts: Sequence[Part]) -> None:
+    hidden_writes = _find_hidden_writes(parts)
     written = [part for part in parts if part.rows or part.ours]
     if len(written) < 2 or not any(part.ours for part in written):
         return
@@ -130,7 +158,8 @@ def _check(parts: Sequence[Part]) -> None:
     others = [part for part in written if part is not alone]
     raise ForeignEngine(
         f"The session has written an event or inbox mark over one engine ({shown(alone.engine.url)}), and the rest of "
-        f"its transaction over another ({_urls(others)}): they would commit apart. All was rolled back.",
+        f"its transaction over another ({_urls(others)}): they would commit apart. All was rolled back."
+        + "".join(f" {reason}" for reason in hidden_writes),
         fix="Bind the outbox and the inbox to the engine that writes the rows, with their tables in its database; "
         "or make the session with twophase=True.",
     )

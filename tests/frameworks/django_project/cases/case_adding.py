@@ -246,5 +246,12 @@ class OnTwoDatabases(TestCase):
                 outbox.add(placed())
         assert self.counts() == [0, 0]
 
+    def test_an_open_transaction_on_a_database_without_an_outbox_requires_using(self):
+        with atomic("other"), atomic():
+            with refused("PB-021.*default and other"):
+                outbox.add(placed())
+            outbox.add(placed(), using="default")
+        assert self.counts() == [1, 0]
+
     def test_no_migration_is_missing(self):
         call_command("makemigrations", "pillarbox", check=True, dry_run=True, verbosity=0)
