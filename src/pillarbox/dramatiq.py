@@ -29,7 +29,7 @@ from .store.connections.application import AsyncTarget, Target
 
 with importing("dramatiq"):
     import dramatiq
-    from dramatiq.middleware import CurrentMessage
+    from dramatiq.middleware import CurrentMessage, MiddlewareError
 
 _BATCH_SECONDS: Final = 5.0
 
@@ -184,7 +184,10 @@ class DramatiqPublisher:
             decoded = dramatiq.Message.decode(message.payload)
         except dramatiq.DecodeError:
             return Rejected("it is no message of Dramatiq's: other events need an outbox of their own", permanent=True)
-        self._broker.enqueue(decoded)
+        try:
+            self._broker.enqueue(decoded)
+        except MiddlewareError as error:  # about this message only: as an outage, it would stop all other messages too
+            return Rejected(f"a middleware refused it: {type(error).__name__}: {error}", permanent=False)
         return Confirmed()
 
 

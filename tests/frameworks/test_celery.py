@@ -7,10 +7,11 @@ from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import pytest
-from celery import chord, group
+from celery import Task, chord, group
 from celery.app.trace import build_tracer
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
@@ -288,3 +289,41 @@ def test_tasks_and_events_share_an_outbox_and_not_an_outage(engine, tmp_path, aw
                 delay(session, app.tasks["double"], n)
             wait_until(lambda n=n: len(sent()) >= n, 30)
     assert away not in sent()
+
+
+def test_a_task_class_that_takes_a_lock_is_refused_before_it_takes_one(app, engine, pillarbox_outbox):
+    locks = set()
+
+    class Locking(Task):
+        """Works like celery-singleton and celery-once."""
+
+        def apply_async(self, args=None, kwargs=None, **options):
+            if args in locks:
+                return self.AsyncResult("the-earlier-task")
+            locks.add(args)
+            return super().apply_async(args, kwargs, **options)
+
+    @app.task(base=Locking, name="reindex", shared=False)
+    def reindex(order_id): ...
+
+    with Session(engine) as session, session.begin():
+        for call in (reindex.s(7), app.signature("reindex", (7,)), group(app.tasks["double"].s(1), reindex.s(7))):
+            with pytest.raises(errors.ConfigError, match=r"Locking overrides apply_async.*plain task"):
+                delay(session, call)
+        assert not locks
+
+        Locking.pillarbox_rollback_safe = True
+        task_id = delay(session, reindex, 7)
+        with pytest.raises(errors.ConfigError, match="without sending"):
+            delay(session, reindex, 7)
+    assert str(pillarbox_outbox.committed().one().id) == task_id
+
+
+def test_once_refuses_a_sharded_session(engine):
+    choosers = dict.fromkeys(("shard_chooser", "identity_chooser", "execute_chooser"), lambda *_, **__: "first")
+
+    @once("stock", sessionmaker(class_=ShardedSession, shards={"first": engine}, **choosers))
+    def reserve(session): ...
+
+    with pytest.raises(errors.BadConsumer, match="cannot choose a shard"):
+        reserve()

@@ -6,6 +6,7 @@ from datetime import timedelta
 import dramatiq
 import pytest
 from dramatiq.brokers.stub import StubBroker
+from dramatiq.middleware import MiddlewareError
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -119,3 +120,30 @@ def test_mistakes_are_told_with_their_fix(engine):
         dramatiq.set_broker(StubBroker())
         with pytest.raises(errors.BadConsumer, match="configure"):
             send(session, reserve, 1)
+
+
+def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_message(engine):
+    seen = set()
+
+    class Unique(dramatiq.Middleware):
+        def before_enqueue(self, broker, message, delay):
+            if message.args in seen:
+                raise MiddlewareError("already queued")
+            seen.add(message.args)
+
+    reserve = actor_on(StubBroker(), engine)
+    reserve.broker.add_middleware(Unique())
+    with Session(engine) as session:
+        send(session, reserve, "a")
+        session.rollback()
+        for what in "aaabcd":
+            send(session, reserve, what)
+        session.commit()
+    assert not seen
+
+    def statuses():
+        with engine.connect() as connection:
+            return sorted(connection.scalars(text("SELECT status FROM outbox_status")))
+
+    with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
+        wait_until(lambda: statuses() == ["RETRY"] * 2 + ["SENT"] * 4)

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, NamedTuple, overload
+from typing import Any, Final, NamedTuple, overload
 
 from celery import Celery, Signature, Task
 from sqlalchemy.orm import Session, scoped_session
 
 from ..commit_hook import after_commit
 from ..consume.once import Sessions
-from ..errors import InvalidEvent
+from ..errors import ConfigError, InvalidEvent
 from ..outbox import Outbox
 from ..outbox.outgoing import Outgoing, in_colour
 from ..store.connections.application import AsyncTarget, Target
 from .recording import parts_of, record
+
+_USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it call this task's delay() in the worker."
 
 
 class Setup(NamedTuple):
@@ -82,6 +84,8 @@ def submit(
     call: Signature, add: Callable[[Outgoing], object], on_commit: Callable[[Callable[[], object]], object]
 ) -> str:
     """Put the call into a transaction that has these two verbs; returns its id."""
+    for part in parts_of(call):
+        _check_task_class(part)
     if call.app.conf.task_always_eager:
         task_id: str = call.freeze().id
         for part in parts_of(call):
@@ -90,6 +94,29 @@ def submit(
         on_commit(call.apply_async)
         return task_id
     task_id, outgoing = record(call)
+    if not outgoing and not call.subtask_type:
+        raise ConfigError(
+            f"The apply_async() of {call.task} returned without sending the task, so nothing was stored.",
+            fix=_USE_A_PLAIN_TASK,
+        )
     for one in outgoing:
         add(one)
     return task_id
+
+
+def _check_task_class(call: Signature) -> None:
+    """Refuse a task class with its own ``apply_async``, whose side effects a rollback would not undo.
+
+    celery-singleton and celery-once take a lock there, which only the worker releases. After a rollback the task never
+    runs, so the lock stays and later calls are dropped as duplicates.
+    """
+    task = call.app.tasks.get(call.task)
+    if task is None or getattr(task, "pillarbox_rollback_safe", False):
+        return
+    owner = next(base for base in type(task).__mro__ if "apply_async" in vars(base))
+    if owner is not Task:
+        raise ConfigError(
+            f"The task {call.task} cannot be sent in a transaction: {owner.__module__}.{owner.__name__} overrides "
+            "apply_async(). If that method takes a lock, the lock survives a rollback and blocks later calls.",
+            fix=f"{_USE_A_PLAIN_TASK} If the override has no side effects, set pillarbox_rollback_safe=True.",
+        )
