@@ -37,6 +37,7 @@ class RecordedCalls:
     def __init__(self, consumer: str, database: Database) -> None:
         self.consumer = check_name("consumer name", consumer, most=MAX_NAME)
         engine = database if isinstance(database, Engine) else relay_engine(database)
+        engine = engine.execution_options(schema_translate_map=None)  # as for all other Pillarbox tables
         if engine.dialect.name != "sqlite":
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._sqlite = engine.dialect.name == "sqlite"

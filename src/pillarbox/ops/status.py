@@ -23,6 +23,7 @@ from ..store.operator import facts, history, inspect, notes
 from ..store.operator.backlog import backlog
 from ..store.operator.locks import LONG, locks
 from ..store.operator.orphan_watch import known_orphans
+from ..store.operator.other_schemas import find_schemas_without_relay
 from .diagnose import CAUSES, SETTLED_BY_HAND, diagnose
 
 T = TypeVar("T")
@@ -123,6 +124,7 @@ class Monitor:
             holds=look.part("holds", facts.holds, []),
             failures=look.part("dead letters", facts.failures, []),
             orphans=look.part("orphans", known_orphans, None),
+            schemas_without_relay=look.part("other schemas", find_schemas_without_relay, []),
         )
         if (log := look.part("log", log_facts.stored, None)) is not None:
             found = replace(found, log=look.part("the server's log", partial(log_facts.with_server, found=log), log))

@@ -223,6 +223,7 @@ class Facts:
     written: float = 0.0
     set_aside: Sequence[SetAside] = ()
     in_doubt: Sequence[InDoubt] = ()
+    schemas_without_relay: Sequence[str] = ()
     unread: Mapping[str, str] = field(default_factory=dict)
 
     def age(self, moment: datetime | None) -> float:

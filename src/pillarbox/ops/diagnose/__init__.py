@@ -57,6 +57,7 @@ def diagnose(facts: Facts) -> list[Finding]:
     found = [finding for rule in RULES for finding in rule(facts)]
     if not any(one.cause in _STOP_RELAYS for one in found):
         found += relays.backlog(facts)
+    found += relays.missing_in_other_schemas(facts)  # added last: it does not explain this outbox's backlog
     return sorted((_acknowledged(one, facts) for one in found), key=lambda one: get_args(Severity).index(one.severity))
 
 

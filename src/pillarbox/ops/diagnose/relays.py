@@ -115,6 +115,20 @@ def missing(facts: Facts) -> Iterator[Finding]:
         )
 
 
+def missing_in_other_schemas(facts: Facts) -> Iterator[Finding]:
+    """Report events that were stored in another schema's outbox, which no relay has ever read."""
+    if facts.schemas_without_relay:
+        yield Finding(
+            "no-relay",
+            "critical",
+            "Events are waiting in another schema that has no relay",
+            "Start a relay for each schema. To share one outbox between tenants, pass its schema to Outbox.",
+            ["pillarbox relay --database 'URL?options=-csearch_path%3DSCHEMA'"],
+            [f"no relay has ever read the outbox in schema {schema!r}" for schema in facts.schemas_without_relay],
+            subject="other schemas",
+        )
+
+
 def crash_loop(facts: Facts) -> Iterator[Finding]:
     """The partitions, and the rows among which the culprit is. The newest crash is not yet in the table."""
     gone = set() if facts.locks else {"", *(one.relay_id for one in facts.relays if is_silent(one, facts))}

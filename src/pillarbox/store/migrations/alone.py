@@ -59,6 +59,7 @@ def alone(place: Place, deadline: float, naming: Naming) -> Iterator[Connection]
     if isinstance(place.database, Engine):
         with (
             place.database.connect() as connection,
+            _without_schema_translation(connection),
             _OURS[connection.dialect.name](connection, deadline, naming),
             _in_schema(connection, place.schema),
         ):
@@ -67,10 +68,22 @@ def alone(place: Place, deadline: float, naming: Naming) -> Iterator[Connection]
     connection = place.database
     with (
         speaking(connection, place.naming),
+        _without_schema_translation(connection),
         _THEIRS[connection.dialect.name](connection, deadline, naming),
         _in_schema(connection, place.schema),
     ):
         yield connection
+
+
+@contextmanager
+def _without_schema_translation(connection: Connection) -> Iterator[None]:
+    """Create the tables where writers and relays look for them: neither follows a ``schema_translate_map``."""
+    translation = connection.get_execution_options().get("schema_translate_map")
+    connection.execution_options(schema_translate_map=None)
+    try:
+        yield
+    finally:
+        connection.execution_options(schema_translate_map=translation)
 
 
 def lock_tables(connection: Connection, tables: Sequence[str], deadline: float) -> None:
