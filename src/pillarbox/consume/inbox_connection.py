@@ -38,6 +38,17 @@ class InboxConnection:
     READ COMMITTED: under MySQL's default, REPEATABLE READ, marks would lock gaps and consumers wait for one another.
     """
 
+    pool_setting = "pool_size={size} on the engine"
+    """How a user enlarges the pool, for error messages."""
+
+    @staticmethod
+    def get_pool_size(engine: Engine) -> int | None:
+        """Return the maximum number of connections that the engine can open, or None if there is no limit."""
+        size, overflow = getattr(engine.pool, "size", None), getattr(engine.pool, "_max_overflow", None)
+        if not callable(size) or not isinstance(overflow, int) or overflow < 0 or size() == 0:
+            return None
+        return int(size()) + overflow
+
     def __init__(self, engine: Engine, watchdog: HandlerWatchdog | None = None) -> None:
         self.engine = engine
         self._watchdog = watchdog

@@ -8,11 +8,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import closing
 from typing import Final, TypeVar
+from weakref import WeakSet
 
 from sqlalchemy.engine import Engine
 
 from ..errors import BadConsumer
 from ..logs import get_logger
+from ..store.connections.application import same_engine
 from .handler_timeout import HandlerWatchdog
 from .inbox_connection import InboxConnection
 from .processor import Process
@@ -28,6 +30,10 @@ JOIN_SECONDS: Final = 2.0
 """How long workers may take to end once they have been told to and have nothing to do."""
 
 T = TypeVar("T")
+
+_open_workers: Final[WeakSet[_WithEngine]] = WeakSet()
+"""The workers of all running consumers in this process. Consumers that share an engine also share its pool."""
+_open_workers_lock: Final = threading.Lock()
 
 
 class Workers(ABC):
@@ -70,18 +76,23 @@ class _WithEngine(Workers):
     def __init__(
         self, engine: Engine, settings: ConsumerSettings, name: str, *, own: bool, connect: type[InboxConnection]
     ) -> None:
-        check_pool(engine, settings.workers)
         self._engine = engine
         self._settings = settings
         self._name = name
         self._own = own
         self._connect = connect
+        with _open_workers_lock:
+            in_use = sum(other._settings.workers for other in _open_workers if same_engine(other._engine, engine))
+            check_pool(engine, settings.workers, connect, in_use)
+            _open_workers.add(self)
 
     def use(self, work: Callable[[InboxConnection], T]) -> T:
         with closing(self._connect(self._engine)) as inbox:
             return work(inbox)
 
     def close(self) -> None:
+        with _open_workers_lock:
+            _open_workers.discard(self)
         if self._own:
             self._engine.dispose()
 
@@ -149,13 +160,15 @@ class ThreadWorkers(_WithEngine):
             inbox.close()
 
 
-def check_pool(engine: Engine, connections: int) -> None:
-    """Raise BadConsumer (PB-041) for a pool that would keep workers waiting for connections."""
-    size, more = getattr(engine.pool, "size", None), getattr(engine.pool, "_max_overflow", None)
-    if not callable(size) or not isinstance(more, int) or more < 0 or size() == 0:
-        return  # without a limit
-    if size() + more < connections:
+def check_pool(engine: Engine, workers: int, connect: type[InboxConnection] = InboxConnection, in_use: int = 0) -> None:
+    """Raise BadConsumer (PB-041) for a pool that would keep workers waiting for connections.
+
+    ``in_use`` is the number of connections that the workers of other consumers keep.
+    """
+    size, needed = connect.get_pool_size(engine), workers + in_use
+    if size is not None and size < needed:
+        shared = f" ({in_use} of them in other consumers of this process)" if in_use else ""
         raise BadConsumer(
-            f"{connections} workers need a connection each; the engine's pool has {size() + more}.",
-            fix=f"Give the engine pool_size={connections}, or fewer workers.",
+            f"{needed} workers need a connection each{shared}; the connection pool has {size}.",
+            fix=f"Set {connect.pool_setting.format(size=needed)}, or use fewer workers.",
         )

@@ -11,6 +11,7 @@ from django.db import connections, router
 from django.db.backends.signals import connection_created
 from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import post_migrate
+from sqlalchemy import Connection, text
 
 from . import conf, outbox, relays
 from .checks import check_databases, check_settings
@@ -40,7 +41,22 @@ def install_tables(alias: str) -> None:
     if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
         # MySQL commits DDL by itself, and would take the savepoints of an atomic block along.
         with joined(alias) if connections[alias].vendor == "mysql" else atomic_engine(alias).begin() as connection:
-            install(connection)
+            install(connection, schema=_find_relay_schema(connection))
+
+
+def _find_relay_schema(connection: Connection) -> str:
+    """Return the PostgreSQL schema that a new connection uses, or "" if this connection uses the same one.
+
+    django-tenants runs the migrations of TENANT_APPS once per tenant, with the tenant's schema first in the
+    ``search_path``. The relay opens its own connections, so it would never read tables that were created there.
+    """
+    if connection.dialect.name != "postgresql":
+        return ""
+    path, current = connection.execute(text("SELECT current_setting('search_path'), current_schema()")).one()
+    connection.execute(text("SET LOCAL search_path TO DEFAULT"))
+    default = connection.scalar(text("SELECT current_schema()"))
+    connection.execute(text("SELECT set_config('search_path', :path, true)"), {"path": path})
+    return "" if default in (None, current) else str(default)
 
 
 def _without_migrations(using: str, **given: Any) -> None:

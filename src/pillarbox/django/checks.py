@@ -15,6 +15,7 @@ from ..errors import (
     BadConsumer,
     DatabaseBusy,
     DatabaseUnavailable,
+    NotImportable,
     NoTransaction,
     PillarboxError,
     SchemaMismatch,
@@ -34,7 +35,7 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
     try:
         config = load({}, os.environ, application=engines.command_settings()).config
         publisher_for(broker_of(config), relay_settings(config.relay))
-        return [*_foreign_consumers(), *(one for alias in _in_use() for one in _of_database_settings(alias))]
+        return [*_check_consumers(), *(one for alias in _in_use() for one in _of_database_settings(alias))]
     except PillarboxError as error:
         return [_message(checks.ERROR, error)]
 
@@ -52,13 +53,24 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
 
 
 def _in_use() -> list[str]:
-    inboxes = [conf.alias_of(one.using) for one in discover().values() if isinstance(one, Consumer)]
+    consumers = discover(on_import_error=lambda _: None)  # _check_consumers reports these errors
+    inboxes = [conf.alias_of(one.using) for one in consumers.values() if isinstance(one, Consumer)]
     return sorted({*conf.current().databases, *inboxes})
 
 
-def _foreign_consumers() -> Iterator[checks.CheckMessage]:
-    for name, consumer in discover().items():
-        if not isinstance(consumer, Consumer):
+def _check_consumers() -> Iterator[checks.CheckMessage]:
+    """Only warn, so that ``migrate`` and the web server still work. ``pillarbox consume`` refuses to start."""
+    import_errors: list[NotImportable] = []
+    consumers = discover(import_errors.append)
+    yield from (_message(checks.WARNING, error) for error in import_errors)
+    for name, consumer in consumers.items():
+        if isinstance(consumer, Consumer):
+            try:
+                consumer.check_pool()
+            except BadConsumer as error:
+                error.message = f"The consumer {name!r} cannot start: {error.message}"
+                yield _message(checks.WARNING, error)
+        else:
             said = f"The consumer {name!r} has connections of its own: ORM writes do not commit with its inbox."
             yield _message(checks.WARNING, BadConsumer(said, fix="Import Consumer from pillarbox.django."))
 
@@ -85,7 +97,10 @@ def _of_server(alias: str) -> Iterator[checks.CheckMessage]:
             check_schema(connection, "outbox")
             check_schema(connection, "inbox")
     except (TablesMissing, SchemaMismatch) as error:
-        error.how_to_fix = f"Run `manage.py migrate --database {alias}`; routers must allow the app pillarbox there."
+        error.how_to_fix = (
+            f"Run `manage.py migrate --database {alias}`; routers must allow the app pillarbox there. If a router "
+            f"skipped its migrations earlier, run `manage.py pillarbox init --database {alias}`."
+        )
         yield _message(checks.WARNING, error)
     except PillarboxError as error:
         yield _message(checks.WARNING, error)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import re
 import time
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
-from typing import Any
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
 
 from django.apps import apps
 from django.db import Error, connections, reset_queries
@@ -20,7 +24,8 @@ from .. import consume
 from ..consume.consumer import H
 from ..consume.handlers import Handler
 from ..consume.inbox_connection import InboxConnection
-from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction
+from ..consume.workers import check_pool
+from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction, NotImportable, PillarboxError
 from ..logs import get_logger
 from ..wiring import broker_to_read
 from . import conf
@@ -29,11 +34,28 @@ from .shared_connection import atomic_engine
 
 log = get_logger("pillarbox.consume")
 
+_DEFAULT_POOL_SIZE: Final = 4  # psycopg_pool's default
+_USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")
+
 
 class _DjangoConnection(InboxConnection):
     """A worker's connection is the one that Django has for its thread."""
 
     _failure: BaseException | None = None
+
+    pool_setting = '"pool": {{"max_size": {size}}} in the OPTIONS of the database'
+
+    @staticmethod
+    def get_pool_size(engine: Engine) -> int | None:
+        """Return the size of Django's connection pool, or None without a pool.
+
+        This reads the settings, because system checks must not create the pool.
+        """
+        pool = connections[engine.dialect.alias].settings_dict["OPTIONS"].get("pool")  # type: ignore[attr-defined]
+        if not pool:
+            return None
+        options = {} if pool is True else pool
+        return int(options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE))
 
     @property
     def _django(self) -> Any:
@@ -48,6 +70,14 @@ class _DjangoConnection(InboxConnection):
                 self._connection.invalidate(cause)
             error = DBAPIError(None, None, cause)
         return super().is_outage(error)
+
+    def end(self, session: Session) -> None:
+        """Also return pooled connections to other databases: an idle worker would keep them from the busy workers."""
+        super().end(session)
+        if not self._django.in_atomic_block:
+            for other in connections.all(initialized_only=True):
+                if other is not self._django and not other.in_atomic_block and getattr(other, "pool", None):
+                    other.close()
 
     def close(self) -> None:
         was_open, distrusted, django = self._connection is not None, self._distrusted, self._django
@@ -137,6 +167,14 @@ class Consumer(consume.Consumer):
         """As Django logs in."""
         return login_of(conf.alias_of(self.using))
 
+    def check_pool(self) -> None:
+        """Check that Django's connection pool has a connection for each worker.
+
+        Raises:
+            BadConsumer: The pool is too small (PB-041).
+        """
+        check_pool(atomic_engine(conf.alias_of(self.using)), self._settings.workers, _DjangoConnection)
+
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, many: bool) -> Callable[[H], H]:
         register: Callable[[H], H] = super()._register(event_type, local_names, many=many)
 
@@ -160,13 +198,29 @@ class Consumer(consume.Consumer):
         super()._consume(ready)
 
 
-def discover() -> dict[str, consume.Consumer]:
-    """The consumers in ``consumers.py`` of all apps, by name. BadConsumer (PB-041) when two share a name."""
+def discover(on_import_error: Callable[[NotImportable], None] | None = None) -> dict[str, consume.Consumer]:
+    """Return the consumers in the ``consumers.py`` of all apps, by name.
+
+    Args:
+        on_import_error: Called for each module that cannot be imported. By default the error is raised, because a
+            consumer must not run with some of its handlers missing.
+
+    Raises:
+        BadConsumer: Two consumers have the same name (PB-041).
+        NotImportable: A module that may define consumers or handlers cannot be imported (PB-051).
+    """
     found: dict[str, tuple[consume.Consumer, str]] = {}
     for app in apps.get_app_configs():
         if not module_has_submodule(app.module, "consumers"):
             continue
-        for value in vars(import_module(f"{app.name}.consumers")).values():
+        try:
+            values = _import_values(f"{app.name}.consumers")
+        except NotImportable as error:
+            if on_import_error is None:
+                raise
+            on_import_error(error)
+            continue
+        for value in values:
             if issubclass(type(value), consume.Consumer):  # isinstance would evaluate lazy objects
                 first, where = found.setdefault(value.name, (value, app.name))
                 if first is not value:
@@ -176,3 +230,31 @@ def discover() -> dict[str, consume.Consumer]:
                         fix="Rename one, or import the first and add the handlers to it.",
                     )
     return {name: consumer for name, (consumer, _) in found.items()}
+
+
+def _import_values(module: str) -> list[Any]:
+    try:
+        return list(vars(import_module(module)).values())
+    except PillarboxError:
+        raise
+    except Exception as error:
+        if _is_unrelated(error):
+            log.info("skipped %s, which does not use Pillarbox: %s", module, error)
+            return []
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        raise NotImportable(
+            f"{module} cannot be imported: {type(error).__name__}: {error} ({frame.filename}, line {frame.lineno}).",
+            fix="Fix that error. If the module does not use Pillarbox, name the consumer in full: "
+            "`manage.py pillarbox consume shop.consumers:stock`.",
+        ) from error
+
+
+def _is_unrelated(error: Exception) -> bool:
+    """Return whether an import failed only because a module for another framework lacks an optional package.
+
+    Django Channels also uses the name ``consumers.py``, and reusable apps ship one without requiring Channels.
+    """
+    if not isinstance(error, ModuleNotFoundError) or not error.name or find_spec(error.name.partition(".")[0]):
+        return False
+    files = [Path(frame.filename) for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
+    return all(file.is_file() and not _USES_PILLARBOX.search(file.read_bytes()) for file in files)

@@ -39,7 +39,7 @@ _FIXES: Final = {
     AggregateIdMissing: "Call save() first: it gives the row its primary key.",
     NoDestination: 'Pass to="topic", or name the event type in PILLARBOX["ROUTES"].',
     TransactionTooLarge: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
-    TablesMissing: "Run `manage.py migrate` for this database.",
+    TablesMissing: "Run `manage.py migrate` for this database. On PostgreSQL, keep their schema in the search_path.",
     SchemaMismatch: "Run `manage.py migrate` with the newest release in use.",
 }
 

@@ -1,0 +1,26 @@
+"""Consumers that share an engine must fit into its connection pool together."""
+
+from pathlib import Path
+
+import pytest
+from sqlalchemy import create_engine
+
+from pillarbox import Consumer, install
+from pillarbox.errors import BadConsumer
+
+
+def test_a_consumer_is_refused_while_another_needs_the_rest_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
+    engine = create_engine(postgres_url, pool_size=3, max_overflow=0)
+    install(engine)
+    stock, mail = (
+        Consumer(name, database=engine, broker=f"embedded:{tmp_path}/log.db", sources=["orders"], workers=2)
+        for name in ("stock", "mail")
+    )
+    for consumer in (stock, mail):
+        consumer.on("order.placed")(lambda event: None)
+
+    with stock.start(), pytest.raises(BadConsumer, match=r"4 workers.*other consumers.*pool_size=4"), mail.start():
+        pass
+    with mail.start():
+        pass
+    engine.dispose()
