@@ -54,7 +54,7 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
 
 def _in_use() -> list[str]:
     consumers = discover(on_import_error=lambda _: None)  # _check_consumers reports these errors
-    inboxes = [conf.alias_of(one.using) for one in consumers.values() if isinstance(one, Consumer)]
+    inboxes = [conf.alias_of(consumer.using) for consumer in consumers.values() if isinstance(consumer, Consumer)]
     return sorted({*conf.current().databases, *inboxes})
 
 
