@@ -7,6 +7,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, install, relay_for, tables
+from pillarbox.effects import Effects
 from pillarbox.ops.status import Monitor
 
 
@@ -44,6 +45,7 @@ def test_a_schema_translate_map_does_not_move_the_tables(engine: Engine, tmp_pat
         assert connection.get_execution_options()["schema_translate_map"][None] == "acme"
         Outbox().add(connection, Event({}, type="order.placed"), to="orders")
         assert Inbox("stock").once(connection, "event-1")
+    assert Effects("stock", tenant).call("event-1", "charge", lambda key: "paid") == "paid"
     assert inspect(engine).get_table_names("acme") == []
 
     relay = relay_for(tenant, f"embedded:{tmp_path}/log.db")
