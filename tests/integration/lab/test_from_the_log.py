@@ -19,6 +19,14 @@ def test_what_a_dead_application_has_committed_is_sent_from_the_log(mysql_url: s
     assert [one.broker for one in cell.verdicts] == [True, True]
 
 
+def test_events_whose_kafka_acknowledgements_are_lost_are_sent_again(mysql_url: str, kafka_url: str) -> None:
+    """Without ``--kafka-via`` there is no proxy, so the relay's own process has to discard the acknowledgements."""
+    done = run_lab(LabOptions(mysql_url, kafka_url, windows=("W3",), strategies=("S5", "S6"), rounds=2))
+
+    as_expected(done)
+    assert [cell.count(Outcome.DUPLICATE) for cell in done.cells] == [2, 2]
+
+
 @pytest.mark.long
 def test_a_server_without_a_logical_log_is_a_reason_and_no_trouble() -> None:
     with own_postgres() as server:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
 from ... import __version__
 from ...event.destination import Destination
+from ...event.message import Message
 from ...outbox import Outbox
 from ...policy.retry import RetryPolicy
 from ...ports import Outcome, Publisher, Reading, Unknown
@@ -73,7 +74,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     settings = RelaySettings(**task["settings"], poll_max=0.05, due_interval=0.1, probe_interval=0.2, retry=RETRY)
     publisher = make_publisher(task["broker_url"], deadline=settings.broker_deadline)
     if "relay.stored" in task["waits_at"]:
-        _let_forget(publisher)
+        publisher = _LosesAcknowledgements(publisher)
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
     kind = _CaughtUp if task["waits_at"] else LogStore
     store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
@@ -90,22 +91,30 @@ class _CaughtUp(LogStore):
         return super().read(*asked, **named)
 
 
-def _let_forget(publisher: Publisher) -> None:
-    """Let it throw its answers away where the lab wants it: what it sent is stored, and it cannot say so.
+class _LosesAcknowledgements:
+    """A publisher that discards the broker's acknowledgements when the lab injects a fault at ``relay.stored``.
 
-    Stands in for a lost answer where there is no network on which it could be lost.
+    Used where no proxy can drop them on the network. It has no ``begin`` method, so the relay sends every batch
+    through ``publish``, even to brokers whose publishers can pipeline batches.
     """
-    send = publisher.publish
 
-    def forgetting(*given: Any) -> list[Outcome]:
-        outcomes = send(*given)
+    def __init__(self, publisher: Publisher) -> None:
+        self._publisher = publisher
+        self.capabilities = publisher.capabilities
+
+    def open(self) -> None:
+        self._publisher.open()
+
+    def close(self) -> None:
+        self._publisher.close()
+
+    def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
+        outcomes = self._publisher.publish(messages, unordered)
         try:
             reach("relay.stored")
         except InjectedError as lost:
             return [Unknown(str(lost), destination_healthy=False) for _ in outcomes]
         return outcomes
-
-    publisher.publish = forgetting  # type: ignore[method-assign, assignment]
 
 
 def consumer(task: Task, lab: LabConnection) -> None:
