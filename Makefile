@@ -1,16 +1,19 @@
 # `make help` lists the targets. PYTHON=/path/to/python picks the interpreter, ARGS="..." goes to pytest, the demo or the bench.
 .DEFAULT_GOAL := help
-.PHONY: help demo example alarms telemetry test check services services-down bench long browser picture lock venv clean
+.PHONY: help demo example alarms telemetry test test-integration check services services-down bench long browser picture lock venv clean
 VENV := .venv
 PY := $(VENV)/bin/python
 
 help:  ## this list
-	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "make %-14s %s\n", $$1, $$2 }'
+	@sed -n 's/^\([a-z-]*\):.*## /\1|/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "make %-17s %s\n", $$1, $$2 }'
 
 demo: $(VENV)/.run  ## three ways to tell of 1,000 orders, processes killed while they work; needs no server
 	@$(VENV)/bin/pillarbox demo $(ARGS)
 
-test: $(VENV)/.dev  ## all tests but the long ones; starts the real servers it can, and stops those that it started
+test: $(VENV)/.dev  ## the tests that need no server and no root; under 3 minutes on two cores
+	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m pytest -n 3 --dist worksteal -m "not integration and not long" $(ARGS)
+
+test-integration: $(VENV)/.dev  ## the other tests; downloads and starts the real databases and brokers, then stops them
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m services run --no-fsync -- $(PY) -m tests $(ARGS)
 
 example: $(VENV)/.dev  ## orders and stock: two services under load and kill -9, and the balance

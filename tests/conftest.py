@@ -3,12 +3,23 @@
 import gc
 import logging
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+import hypothesis
 import pytest
 
-pytest_plugins = ["tests.matrix", "tests.services_fixtures"]
+pytest_plugins = ["tests.matrix", "tests.services_fixtures", "tests.tiers"]
+
+# By default, Hypothesis fails a test whose examples are slow. That depends on how busy the machine is.
+hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("untimed")
+
+
+def pytest_configure() -> None:
+    # A background job starts with SIGINT ignored, and so would every process that a test means to interrupt.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish() -> None:

@@ -1,4 +1,4 @@
-"""Which corners of the costly matrices ``make test`` leaves to ``make long``. Plain ``pytest`` runs them all.
+"""Which corners of the costly matrices CI leaves to ``make long``. Plain ``pytest`` runs them all.
 
 A test is repeated for its cases (a fault point, an isolation level) and its servers (a version, a driver).
 The first line of ``RULES`` that matches its name says what is kept. Every test runs at least once.

@@ -6,6 +6,7 @@ A server that is not there: the test is skipped with the reason, or fails if PIL
 import ctypes
 import importlib
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -33,6 +34,7 @@ from tests.servers import (
 )
 
 FOUND = pytest.StashKey[dict[str, Found]]()
+RUNNING = pytest.StashKey[pytest.Item]()
 SERVER_FIXTURES = {f"{name}_url" for name in (*SERVERS, "each_rabbitmq")}
 
 
@@ -54,16 +56,23 @@ def pytest_report_header(config: pytest.Config) -> list[str]:
     return [f"servers: {there or 'none'}"] + ([f"no server: {absent}"] if absent else [])
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks what needs a server, so that `-m "not services"` runs anywhere; and what needs Kafka, for fault lanes."""
-    for item in items:
-        names = set(getattr(item, "fixturenames", ()))
-        parameters = getattr(getattr(item, "callspec", None), "params", {})
-        chosen = {parameters.get("database_name", "sqlite"), parameters.get("broker_name", "none")} - {"sqlite", "none"}
-        if chosen or names & (SERVER_FIXTURES | {"make_topic", "mysqldb"}):
-            item.add_marker(pytest.mark.services)
-        if names & {"kafka_url", "kafka_admin", "make_topic"} or parameters.get("broker_name") == "kafka":
-            item.add_marker(pytest.mark.kafka)
+@pytest.hookimpl(tryfirst=True)
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark a test that needs a server with ``services``, and one that needs the shared Kafka cluster with ``kafka``."""
+    names = set(getattr(item, "fixturenames", ()))
+    parameters = getattr(getattr(item, "callspec", None), "params", {})
+    chosen = {parameters.get("database_name", "sqlite"), parameters.get("broker_name", "none")} - {"sqlite", "none"}
+    if "request" in names:  # fixtures can look a server up by a parameter such as "mysql" or "postgres-asyncpg"
+        chosen |= {re.split("[-+]", value)[0] for value in parameters.values() if isinstance(value, str)} & {*SERVERS}
+    if chosen or names & (SERVER_FIXTURES | {"make_topic", "mysqldb"}):
+        item.add_marker(pytest.mark.services)
+    if names & {"kafka_url", "kafka_admin", "make_topic"} or parameters.get("broker_name") == "kafka":
+        item.add_marker(pytest.mark.kafka)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    item.config.stash[RUNNING] = item  # a fixture with a wider scope cannot see which test asks for it
 
 
 def pytest_sessionfinish() -> None:
@@ -218,6 +227,8 @@ def _find(config: pytest.Config, name: str) -> Found:
 
 
 def _need(request: pytest.FixtureRequest, name: str) -> Found:
+    if not request.config.stash[RUNNING].get_closest_marker("integration"):
+        pytest.fail(f"This test uses {name}, but `make test` starts no servers. Mark it with `pytest.mark.services`.")
     found = _find(request.config, name)
     if found.problem:
         _absent(found.problem)

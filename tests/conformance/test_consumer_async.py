@@ -34,6 +34,7 @@ SECOND = {"postgres+psycopg", "mysql+asyncmy"}  # of their server
 CHOSEN = [pytest.param(name, marks=pytest.mark.long if name in SECOND else ()) for name in DRIVERS]
 
 
+@pytest.mark.services
 class OnAsyncpg:
     @pytest.fixture(scope="class")
     @classmethod

@@ -15,6 +15,9 @@ QUICK = {"postgres", "mysql"}
 CHOSEN = ["sqlite", *(pytest.param(one, marks=() if one in QUICK else pytest.mark.long) for one in DATABASES)]
 
 
+pytestmark = pytest.mark.services
+
+
 @pytest.fixture(scope="module")
 def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     with shared_database(request, "postgres", tmp_path_factory) as engine:

@@ -16,6 +16,8 @@ from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.services_fixtures import MakeTopic
 
+pytestmark = pytest.mark.services
+
 
 @pytest.fixture(scope="module")
 def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:

@@ -10,6 +10,8 @@ from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_parallel import EmbeddedBroker, InMemoryBroker, KafkaBroker, RabbitBroker
 
+pytestmark = pytest.mark.services
+
 
 @pytest.fixture(scope="module")
 def database(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:

@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 
+import pytest
 import typer
 
 from pillarbox.cli.app import make_app
@@ -12,10 +13,12 @@ from pillarbox.ops.diagnose import CAUSES, runbook, runbooks
 from tests.prometheus import DEPLOY, assert_rings, promtool
 
 
+@pytest.mark.integration  # downloads promtool
 def test_each_alert_rings_for_its_reason_and_a_rolling_update_rings_none() -> None:
     promtool("test", "rules", DEPLOY / "alerts.test.yaml")
 
 
+@pytest.mark.integration  # downloads promtool
 def test_each_cause_that_needs_a_person_rings_one_alert(tmp_path: Path) -> None:
     causes = set(CAUSES) - {"backlog", "retries"}  # OutboxLate rings for those that last
     assert_rings(
@@ -23,6 +26,7 @@ def test_each_cause_that_needs_a_person_rings_one_alert(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.integration  # downloads promtool
 def test_the_board_asks_in_valid_promql_for_metrics_that_exist(tmp_path: Path) -> None:
     text = (DEPLOY / "grafana.json").read_text().replace("$__rate_interval", "1m")
     assert set(re.findall(r"pillarbox_\w+", text)) <= set(names())

@@ -1,4 +1,4 @@
-"""What ``make test`` leaves to ``make long``."""
+"""What ``make test-integration`` leaves to ``make long``."""
 
 import pytest
 

@@ -1,0 +1,19 @@
+"""Splits the tests between ``make test`` and ``make test-integration``.
+
+``make test`` must stay quick and must work without root and without servers. It runs the tests in ``QUICK_PATHS``,
+except those that need a server. Every other test gets the marker ``integration``.
+"""
+
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parent
+QUICK_PATHS = [TESTS / path for path in ("unit", "conformance", "docs/test_docstrings.py", "integration/outbox")]
+
+
+@pytest.hookimpl(trylast=True)  # after tests.services_fixtures has added its markers
+def pytest_itemcollected(item: pytest.Item) -> None:
+    needs_server = item.get_closest_marker("services") or item.get_closest_marker("fault")
+    if needs_server or not any(item.path.is_relative_to(path) for path in QUICK_PATHS):
+        item.add_marker(pytest.mark.integration)
