@@ -28,7 +28,6 @@ class OrderedPump:
         self.sent: list[Message] = []
         self.outcomes: Counter[str] = Counter()
         self.odd: list[Outcome] = []  # neither confirmed nor withheld
-        self.longest = 0.0
         self._publisher, self._there, self._size, self._keys = publisher, there, size, keys
         self._left: list[Message] = []
         self._stop = threading.Event()
@@ -70,9 +69,7 @@ class OrderedPump:
             self._publish()
 
     def _publish(self) -> None:
-        started = time.monotonic()
         outcomes = self._publisher.publish(self._left)
-        self.longest = max(self.longest, time.monotonic() - started)
         self._left = [
             one for one, answer in zip(self._left, outcomes, strict=True) if not isinstance(answer, Confirmed)
         ]

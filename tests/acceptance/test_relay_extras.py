@@ -2,7 +2,6 @@
 
 import re
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -32,11 +31,9 @@ def test_a_relay_that_listens_is_woken_long_before_it_would_have_polled(
         relay.wait_for("listening for commits")
         relay.until(lambda: get(relay, "/ready")[0] == 200)
         for number in range(1, 4):
-            began = time.monotonic()
             with engine.begin() as connection:
                 outbox.add(connection, Event({}, type="t", aggregate=("a", number)), to="orders")
-            relay.until(lambda n=number: sent(shop) == n)  # type: ignore[misc]
-            assert time.monotonic() - began < 20
+            relay.until(lambda n=number: sent(shop) == n, 20)  # type: ignore[misc]
         relay.process.send_signal(signal.SIGTERM)
         assert relay.ended().code == 0
     engine.dispose()

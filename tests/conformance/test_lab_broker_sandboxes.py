@@ -23,6 +23,7 @@ from pillarbox.lab.sandboxes import BrokerSandbox, broker_sandbox, refuse_foreig
 from pillarbox.lab.sandboxes.claims import MARK, PREFIX, claimed_here
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
+from tests.deadlines import FOREVER
 from tests.servers import PREFIX as SETTING
 from tests.servers import bootstrap_of, fresh_virtual_host, read_settings, unique
 from tests.services_fixtures import _need
@@ -197,7 +198,8 @@ def test_nothing_is_left_also_after_an_error(server: str | None, broker_name: st
 
 @pytest.mark.parametrize("broker_name", ["kafka"], indirect=True)
 def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, sandbox: BrokerSandbox) -> None:
-    producer = Producer({"bootstrap.servers": bootstrap_of(server), "transactional.id": sandbox.destination.name})
+    transactional = {"transactional.id": sandbox.destination.name, "transaction.timeout.ms": FOREVER * 1000}
+    producer = Producer({"bootstrap.servers": bootstrap_of(server), **transactional})
     producer.init_transactions(20)
     for count, end in ((1, producer.commit_transaction), (2, producer.abort_transaction), (4, None)):
         producer.begin_transaction()
@@ -206,11 +208,9 @@ def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, 
         assert producer.flush(20) == 0  # an abort throws away what was not sent yet
         if end is not None:
             end(20)
-    began = time.monotonic()
     assert len(sandbox.records()) == 1
     state = sandbox.state()
     assert (state["records"], state["uncommitted_records"]) == (1, 6)
-    assert time.monotonic() - began < 10, "nobody waits for the end of the transaction that is open"
     producer.commit_transaction(20)
     state = sandbox.state()
     assert (state["records"], state["uncommitted_records"]) == (5, 2)

@@ -139,12 +139,11 @@ class TestFacts:
     def test_uncommitted_rows_of_a_session_that_is_still_open_are_not_seen_and_not_waited_for(
         self, sandbox: DatabaseSandbox, shop: Engine
     ) -> None:
-        event, began = _id(), time.monotonic()
+        event = _id()
         with shop.connect() as connection:
             _raise_alarm(connection, event)
             (found,) = sandbox.facts([event], ())
             assert found.business is None
-        assert time.monotonic() - began < 2
 
     def test_events_come_in_the_order_asked_for_and_then_those_that_only_the_broker_knows(
         self, sandbox: DatabaseSandbox
@@ -231,11 +230,8 @@ class TestTwoAtOnce:
                 _raise_alarm(locks, event)
                 raise ZeroDivisionError
 
-        with ExitStack() as stack:
-            began = time.monotonic()
-            with pytest.raises(ZeroDivisionError):
-                fail()
-            assert time.monotonic() - began < 20
+        with ExitStack() as stack, pytest.raises(ZeroDivisionError):
+            fail()
         assert not any(map(_is_there, urls))
         refuse_foreign(server, None)
         assert remove_leftovers(server, None) == []

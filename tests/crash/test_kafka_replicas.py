@@ -14,7 +14,7 @@ from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.publish.kafka import KafkaPublisher
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import in_order
+from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order
 from pillarbox.testing.conformance.publisher_world import message
 from services.faults import ended, killed
 from tests.crash.test_order_in_outages import disturbing, in_topic, leader, settled
@@ -34,7 +34,7 @@ def test_a_restarted_broker_changes_no_order_and_loses_and_doubles_nothing(
             pump.wait_for_confirms(1_000)
         pump.wait_for_confirms(1_000)
     arrived = in_topic(kafka_url, name)
-    assert in_order(pump.sent, arrived)
+    assert_delivered_in_order(pump.sent, arrived)
     assert pump.odd == []
     assert copies(arrived) == 0
     settled(kafka_admin, name)

@@ -9,13 +9,13 @@ from contextlib import closing, contextmanager
 
 import pika
 import pytest
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Rejected
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import in_order
+from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order
 from pillarbox.testing.conformance.publisher_world import Arrived
 from services.faults import killed, stopped
 from services.process import ServiceError
@@ -41,7 +41,7 @@ def test_a_lost_leader_changes_no_order(
         pump.wait_for_confirms(1_000)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
     arrived = in_topic(kafka_url, name)
-    assert in_order(pump.sent, arrived)
+    assert_delivered_in_order(pump.sent, arrived)
     record_property("copies", f"{copies(arrived)} of {len(pump.sent)}, {pump.outcomes}")
     settled(kafka_admin, name)
 
@@ -63,7 +63,7 @@ def test_an_outage_of_kafka_changes_no_order(
         pump.wait_for_confirms(1_000, seconds=90)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
     arrived = in_topic(kafka_url, name)
-    assert in_order(pump.sent, arrived)
+    assert_delivered_in_order(pump.sent, arrived)
     record_property("copies", f"{copies(arrived)} of {len(pump.sent)}, {pump.outcomes}")
     settled(kafka_admin, name)
 
@@ -78,7 +78,7 @@ def test_a_lost_rabbitmq_node_changes_no_order(rabbitmq_url: str, fault: Callabl
             pump.wait_for_trouble()
         pump.wait_for_confirms(1_000)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
-    assert in_order(pump.sent, in_queue(rabbitmq_url))
+    assert_delivered_in_order(pump.sent, in_queue(rabbitmq_url))
 
 
 # Helpers ------------------------------------------------------------------------------------------------------------
@@ -106,29 +106,31 @@ def settled(admin: AdminClient, topic: str) -> None:
 
 
 def in_topic(url: str, topic: str) -> list[Arrived]:
-    """All in the topic's only partition."""
-    settings = {"bootstrap.servers": bootstrap_of(url), "group.id": "reader", "log_level": 0}
-    with closing(Consumer(settings)) as consumer:
-        end = end_of(consumer, TopicPartition(topic, 0))
+    """Read every record of the topic's only partition.
+
+    A broker that was frozen briefly believes that it is still the leader, and reports an old end offset. So the end is
+    found by writing one more record with ``acks=all``, which only the real leader can confirm.
+    """
+    connection = {"bootstrap.servers": bootstrap_of(url), "log_level": 0}
+    reports: list[tuple[KafkaError | None, int]] = []
+    producer = Producer({**connection, "enable.idempotence": True})
+    producer.produce(topic, b"end", on_delivery=lambda error, record: reports.append((error, record.offset())))
+    assert producer.flush(60) == 0, "no broker confirmed the end marker"
+    ((error, end),) = reports
+    assert error is None
+
+    found: list[Arrived] = []
+    with closing(Consumer({**connection, "group.id": "reader", "enable.auto.commit": False})) as consumer:
         consumer.assign([TopicPartition(topic, 0, 0)])
-        found: list[Arrived] = []
-        deadline = time.monotonic() + 30
-        while len(found) < end and time.monotonic() < deadline:
-            for one in consumer.consume(1_000, timeout=0.2):
-                headers = {name: value.decode() for name, value in one.headers()}
-                found.append(Arrived(headers, one.value(), one.key().decode()))
-        return found
-
-
-def end_of(consumer: Consumer, partition: TopicPartition) -> int:
-    """Asked again while a broker that was frozen still believes that it leads."""
-    deadline = time.monotonic() + 30
-    while True:
-        try:
-            return int(consumer.get_watermark_offsets(partition, timeout=20)[1])
-        except KafkaException:
-            assert time.monotonic() < deadline, "no broker says that it leads the partition"
-            time.sleep(0.2)
+        deadline = time.monotonic() + 60
+        while True:
+            assert time.monotonic() < deadline, f"read only {len(found)} records; the end marker is at offset {end}"
+            for record in consumer.consume(1_000, timeout=0.2):
+                assert record.error() is None
+                if record.offset() == end:
+                    return found
+                headers = {name: value.decode() for name, value in record.headers()}
+                found.append(Arrived(headers, record.value(), record.key().decode()))
 
 
 def in_queue(url: str) -> list[Arrived]:

@@ -108,6 +108,6 @@ def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
     print(
         f"{len(pump.sent)} events, {consumer.stats.duplicates} duplicates, "
         f"outcomes {dict(pump.outcomes)}, 100 confirms after the kill in {[round(gap, 2) for gap in gaps]} s, "
-        f"longest batch {pump.longest:.2f} s, consumer lost its broker {consumer.stats.broker_away} times, "
+        f"consumer lost its broker {consumer.stats.broker_away} times, "
         f"{late} steps back in {len(by_key)} keys"
     )

@@ -1,6 +1,7 @@
 """A relay that is frozen beyond its lease, and wakes up among others: it records nothing, and spoils no order."""
 
 import json
+import os
 import re
 import signal
 from collections import defaultdict
@@ -10,11 +11,15 @@ from pathlib import Path
 import pytest
 
 from pillarbox.policy.partitions import PARTITIONS, hash_of, partition_of
+from pillarbox.store.connections.engines import SILENT_FOR_MORE, Timeouts
+from tests.acceptance.processes import Started
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic, wrong
 from tests.servers import bootstrap_of
 
 LEASE, DEADLINE = 3.0, 1.4
+SESSION_TIMEOUT = Timeouts().statement + SILENT_FOR_MORE
+"""Seconds. A relay that is frozen inside a transaction keeps its row locks until the server closes its session."""
 
 
 @pytest.fixture(params=["mysql", "postgres"])
@@ -41,7 +46,28 @@ class Watch:
         return sum(each) == PARTITIONS and max(each) - min(each) <= 1
 
 
-def test_a_frozen_relay_that_wakes_up_settles_nothing_reads_nothing_and_joins_again(lab: Lab, kafka_url: str) -> None:
+def freeze(relay: Started, lab: Lab, *, inside_transaction: bool) -> None:
+    """Stop the relay's process at a moment when it holds, or does not hold, a lock on one of its partitions."""
+
+    def frozen_at_that_moment() -> bool:
+        relay.process.send_signal(signal.SIGSTOP)
+        os.waitpid(relay.process.pid, os.WUNTRACED)
+        numbers = [str(one.number) for one in lab.partitions() if one.owner == "a"]
+        sql = f"SELECT 1 FROM outbox_partition WHERE partition_no IN ({', '.join(numbers)}) FOR UPDATE SKIP LOCKED"
+        if (len(lab.rows(sql)) < len(numbers)) == inside_transaction:
+            return True
+        relay.process.send_signal(signal.SIGCONT)
+        return False
+
+    wait_until(frozen_at_that_moment, 30, "freezing the relay")
+
+
+@pytest.mark.parametrize(
+    "inside_transaction", [False, pytest.param(True, marks=pytest.mark.long)], ids=["idle", "inside_transaction"]
+)
+def test_a_frozen_relay_that_wakes_up_settles_nothing_reads_nothing_and_joins_again(
+    lab: Lab, kafka_url: str, inside_transaction: bool
+) -> None:
     """C018: three relays, one frozen beyond its lease; never two owners under one token, order and loss at Kafka."""
     watch = Watch(lab)
 
@@ -51,8 +77,8 @@ def test_a_frozen_relay_that_wakes_up_settles_nothing_reads_nothing_and_joins_ag
     with relay("a") as a, relay("b") as b, relay("c") as c, lab.load() as load:
         wait_until(lambda: watch.shares("a", "b", "c") and lab.sent() > 100, 30, "sharing by three")
         before = {one.number: one.token for one in lab.partitions() if one.owner == "a"}
-        a.process.send_signal(signal.SIGSTOP)
-        wait_until(lambda: watch.shares("b", "c"), LEASE + 10, "the takeover")
+        freeze(a, lab, inside_transaction=inside_transaction)
+        wait_until(lambda: watch.shares("b", "c"), LEASE + SESSION_TIMEOUT + 10, "the takeover")
         (taken_over,) = lab.rows("SELECT MAX(id), MAX(sent_at) FROM outbox_receipt")
         wait_until(lambda: lab.sent() > taken_over[0] / 2, 10)
         a.process.send_signal(signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""How long a partition is without an owner: when its relay is killed, and when it is told to stop."""
+"""Another relay takes over the partitions of a relay that is killed or stopped."""
 
 import signal
 from collections.abc import Iterator
@@ -8,9 +8,9 @@ import pytest
 
 from pillarbox.policy.partitions import PARTITIONS
 from tests.crash.relay_lab import Lab, wait_until
+from tests.deadlines import FOREVER
 
 LEASE = 5.0
-AT_ONCE = 1.5
 
 
 @pytest.fixture(params=["mysql", pytest.param("postgres", marks=pytest.mark.long)])
@@ -21,36 +21,26 @@ def lab(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Lab]:
 
 
 def test_a_killed_relay_is_replaced_when_its_lease_ends_and_one_that_stops_at_once(lab: Lab) -> None:
-    """C020, C024: kill -9, then SIGTERM; the time until the other one owns all, by the wall."""
+    """C020, C024: after kill -9 the lease has to expire. After SIGTERM it does not, because the relay releases it."""
     broker = f"embedded://{lab.folder / 'log.db'}"
     half = PARTITIONS // 2
 
-    def relay(name: str):  # type: ignore[no-untyped-def]
-        return lab.relay(name, broker, lease=LEASE, deadline=2.0)
+    def relay(name: str, lease: float = LEASE):  # type: ignore[no-untyped-def]
+        return lab.relay(name, broker, lease=lease, deadline=2.0)
 
     with relay("a") as a, relay("b"), lab.load(0.05):
         wait_until(lambda: lab.owned_by("a") == lab.owned_by("b") == half and lab.sent() > 20, 30, "sharing")
         a.process.kill()
-        took = wait_until(lambda: lab.owned_by("b") == PARTITIONS, LEASE + 10, "the takeover")
-        delivered = wait_until(lambda: not _older_than_a_second(lab), 5, "the delivery of what had waited")
-        print(f"taken over {took:.2f} s after kill -9 (lease {LEASE:g} s), all delivered {delivered:.2f} s later")
-        assert took <= LEASE + 1.0
-        with relay("c") as c:
-            wait_until(lambda: lab.owned_by("c") == half, 15, "sharing again")
+        a.process.wait(10)
+        assert lab.rows("SELECT DISTINCT lease_ms FROM outbox_partition WHERE owner = 'a'") == [(LEASE * 1000,)]
+        wait_until(lambda: lab.owned_by("b") == PARTITIONS, LEASE + 10, "the takeover")
+        last_id = lab.one("SELECT MAX(id) FROM outbox_event")
+        waiting = f"SELECT COUNT(*) FROM outbox_ready WHERE id <= {last_id}"
+        wait_until(lambda: lab.one(waiting) == 0, 20, "the delivery of the killed relay's events")
+        with relay("c", lease=FOREVER) as c:
+            wait_until(lambda: lab.owned_by("c") == half, 30, "sharing again")
             c.process.send_signal(signal.SIGTERM)
-            took = wait_until(lambda: lab.owned_by("b") == PARTITIONS, 10, "the handover")
-            print(f"handed over {took:.2f} s after SIGTERM")
+            wait_until(lambda: lab.owned_by("b") == PARTITIONS, 20, "the handover")
             assert c.ended(10).code == 0
-        assert took < AT_ONCE
     with relay("d"):
         wait_until(lambda: lab.waiting() == 0, 20, "the end")
-
-
-def _older_than_a_second(lab: Lab) -> int:
-    now = "clock_timestamp()" if lab.world.is_postgres else "UTC_TIMESTAMP(6)"
-    return int(
-        lab.one(
-            "SELECT COUNT(*) FROM outbox_ready r JOIN outbox_event e ON e.id = r.id"
-            f" WHERE e.recorded_at < {now} - INTERVAL '1' SECOND"
-        )
-    )

@@ -5,8 +5,8 @@ import json
 import socket
 import subprocess
 import sys
-import time
-from contextlib import asynccontextmanager
+import threading
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,10 @@ from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 from pillarbox import Event, Outbox, Pillarbox, PillarboxError, application, install, sqlite_engine
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.publish.registry import make_publisher
+from pillarbox.relay import RelaySettings
+from tests.deadlines import FOREVER
 
 from .serving import count, until
 
@@ -143,14 +147,25 @@ def test_async_sessions_are_awaited_and_a_forgotten_await_is_refused(postgres_ur
 
 
 @pytest.mark.parametrize("scheme", ["kafka", "amqp"])
-def test_a_broker_that_never_answers_is_not_waited_for(scheme: str, sqlite_url: str) -> None:
+def test_a_broker_that_never_answers_is_not_waited_for(
+    scheme: str, sqlite_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         engine = installed(sqlite_url)
-        pillarbox = Pillarbox(engine, broker=f"{scheme}://127.0.0.1:{silent.getsockname()[1]}", run_relay=True)
+        publisher = make_publisher(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}", deadline=2)
+        connect, test_is_over = publisher.open, threading.Event()
+
+        def connect_until_the_test_is_over() -> None:
+            while not test_is_over.is_set():
+                with suppress(BrokerUnavailable):
+                    connect()
+
+        monkeypatch.setattr(publisher, "open", connect_until_the_test_is_over)
+        settings = RelaySettings(broker_deadline=FOREVER, lease=4 * FOREVER)
+        pillarbox = Pillarbox(engine, broker=publisher, relay_settings=settings, run_relay=True)
         with TestClient(FastAPI(lifespan=pillarbox.lifespan)):
             add(pillarbox, engine)
-            leaving = time.monotonic()
-        assert time.monotonic() - leaving < 3, "the client's own time-out is 5 s at least"
+        test_is_over.set()
     assert count(sqlite_url, "outbox_ready") == 1
 
 

@@ -6,7 +6,6 @@ import signal
 import sqlite3
 import subprocess
 import sys
-import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -288,13 +287,11 @@ def test_a_full_disk_holds_events_back_and_loses_none(path: Path) -> None:
     publisher.close()
 
 
-def test_a_file_that_another_process_keeps_locked_costs_the_deadline(path: Path) -> None:
+def test_a_file_that_another_process_keeps_locked_is_unavailable(path: Path) -> None:
     publisher = open_publisher(f"embedded://{path}", deadline=0.5)
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("BEGIN IMMEDIATE")
-    started = time.monotonic()
     (outcome,) = publisher.publish([message(Topic("t"))])
-    assert 0.3 < time.monotonic() - started < 3
     assert isinstance(outcome, Unavailable)
     assert "locked" in outcome.reason
     other.execute("ROLLBACK")

@@ -11,31 +11,36 @@ pytest.importorskip("gevent")
 
 APPLICATION = """
     from gevent import monkey; monkey.patch_all()
-    import time
     import gevent
     from sqlalchemy.orm import Session
     from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
+    from pillarbox.publish.kafka import KafkaPublisher
 
-    engine, longest = sqlite_engine("sqlite:///shop.db"), 0.0
+    engine = sqlite_engine("sqlite:///shop.db")
     install(engine)
     outbox = Outbox(bind=engine)
+    native_thread = gevent.monkey.get_original("_thread", "get_ident")
+    event_loop_thread, calls = native_thread(), set()
 
-    def requests():
-        global longest
-        while True:
-            began = time.monotonic()
-            gevent.sleep(0.01)
-            longest = max(longest, time.monotonic() - began)
+    def record_thread(name):
+        method = getattr(KafkaPublisher, name)
+
+        def recorded(*arguments):
+            calls.add((name, native_thread() == event_loop_thread))
+            return method(*arguments)
+
+        setattr(KafkaPublisher, name, recorded)
+
+    for name in ("open", "begin", "_wait"):  # these block inside the C client
+        record_thread(name)
 
     with Session(engine) as session, session.begin():
         outbox.add(session, Event({}, type="order.created"), to="orders")
-    gevent.spawn(requests)
     relay = relay_for("sqlite:///shop.db", "kafka://127.0.0.1:1")
     with relay.started():
         while relay.stats.outages == 0 or relay.stats.claimed == 0:  # connecting failed, and a probe is on its way
             gevent.sleep(0.05)
-        gevent.sleep(0.5)
-    print(longest)
+    print(sorted(name for name, on_event_loop in calls if on_event_loop), bool(calls))
 """
 
 
@@ -49,5 +54,5 @@ def test_a_broker_that_is_away_freezes_no_request_under_gevent(tmp_path: Path) -
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert float(done.stdout) < 2, "the client waits five seconds to connect, and three for each probe"
+    assert done.stdout.strip() == "[] True", "these blocking calls ran on the event loop's thread"
     assert "Traceback" not in done.stderr

@@ -10,7 +10,7 @@ from confluent_kafka import Consumer, TopicPartition
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.kafka import KafkaPublisher
-from pillarbox.testing.conformance.publisher_order import in_order, resend
+from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order, resend
 from pillarbox.testing.conformance.publisher_world import Arrived, messages
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
@@ -35,7 +35,7 @@ def test_a_broken_producer_is_replaced_and_what_it_had_is_sent_again_in_order(lo
         assert publisher._client.producer("gapless") is not before
     ids = {one.event_id for one in sent}
     arrived = [one for one in records(lone_kafka, there.name) if one.headers["id"] in ids]
-    assert in_order(sent, arrived)
+    assert_delivered_in_order(sent, arrived)
     assert len(arrived) == 300, "nothing twice"
 
 

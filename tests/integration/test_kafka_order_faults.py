@@ -10,8 +10,9 @@ from pillarbox.event.destination import Topic
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Rejected, Unknown, Withheld
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import assert_stopped_at, in_order, resend
+from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
 from pillarbox.testing.conformance.publisher_world import Arrived, messages
+from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.matrix import in_rounds
 from tests.publisher_pump import OrderedPump
@@ -43,8 +44,7 @@ def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(
             broker.proxy.heal()
             pump.wait_for_confirms(400)
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
-    assert pump.longest < 5
-    assert in_order(pump.sent, arrived(broker, there.name))
+    assert_delivered_in_order(pump.sent, arrived(broker, there.name))
 
 
 def test_what_the_deadline_overtakes_is_unknown_and_not_confirmed_behind_it(broker: KafkaBroker) -> None:
@@ -82,10 +82,8 @@ def test_many_messages_that_are_too_large_stop_their_keys_and_no_other(broker: K
     sent = messages(there, 1_000, keys=100)
     for at in range(300, 360):  # keys 0 to 59, the fourth of each
         sent[at] = sent[at]._replace(payload=bytes(1_100_000 + (at * 7_919) % 1_000))
-    with closing(open_publisher(broker.url, deadline=20)) as publisher:
-        started = time.monotonic()
+    with closing(open_publisher(broker.url, deadline=FOREVER)) as publisher:
         outcomes = publisher.publish(sent)
-        assert time.monotonic() - started < 12
         kinds = [type(outcome) for outcome in outcomes]
         assert kinds[:300] == [Confirmed] * 300
         assert kinds[300:360] == [Rejected] * 60
@@ -94,7 +92,7 @@ def test_many_messages_that_are_too_large_stop_their_keys_and_no_other(broker: K
         rest = [one for one, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Withheld)]
         resend(publisher.publish, rest)
     good = [one for one, kind in zip(sent, kinds, strict=True) if kind is not Rejected]
-    assert in_order(good, arrived(broker, there.name))
+    assert_delivered_in_order(good, arrived(broker, there.name))
 
 
 def test_a_topic_that_takes_less_than_a_batch_gets_smaller_batches(broker: KafkaBroker) -> None:
@@ -106,10 +104,10 @@ def test_a_topic_that_takes_less_than_a_batch_gets_smaller_batches(broker: Kafka
         outcomes = publisher.publish(sent)
         assert_stopped_at(sent, outcomes, 250)
         rest = [one for one, outcome in zip(sent, outcomes, strict=True) if isinstance(outcome, Withheld)]
-        started = time.monotonic()
+        producer = publisher._client.producer("gapless")
         assert set(map(type, publisher.publish(rest))) == {Confirmed}
-        assert time.monotonic() - started < 2, "it has learnt"
-    assert in_order(sent[:250] + sent[251:], arrived(broker, there.name))
+        assert publisher._client.producer("gapless") is producer, "a second refused batch would have replaced it"
+    assert_delivered_in_order(sent[:250] + sent[251:], arrived(broker, there.name))
 
 
 @pytest.mark.parametrize("bad", [[3], [3, 400]], ids=["one", "two"])
@@ -123,11 +121,10 @@ def test_events_that_a_topic_finds_invalid_are_found_among_a_thousand(broker: Ka
         outcomes = publisher.publish(sent)
         assert [at for at, outcome in enumerate(outcomes) if not isinstance(outcome, Confirmed)] == bad
         assert all(isinstance(outcomes[at], Rejected) and outcomes[at].permanent for at in bad)  # type: ignore[union-attr]
-        started = time.monotonic()
         assert set(map(type, publisher.publish(messages(there, 1_000, keys=100)))) == {Confirmed}
-        assert time.monotonic() - started < 3, "in large batches again"
+        assert publisher._client._most is None, "record batches are no longer kept small"
     good = [one for at, one in enumerate(sent) if at not in bad]
-    assert in_order(good, [one for one in arrived(broker, there.name) if one.headers["id"] in ids(good)])
+    assert_delivered_in_order(good, [one for one in arrived(broker, there.name) if one.headers["id"] in ids(good)])
 
 
 def test_a_topic_that_finds_every_event_invalid_is_told_by_two_of_them(broker: KafkaBroker) -> None:
@@ -146,7 +143,9 @@ def test_a_message_larger_than_the_clients_queue_goes_alone_and_in_its_place(bro
     with closing(open_publisher(f"{broker.url}?queue.buffering.max.kbytes=1024", deadline=20)) as publisher:
         assert set(map(type, publisher.publish(sent[:30]))) == {Confirmed}
         assert set(map(type, publisher.publish(sent[30:]))) == {Confirmed}
-    assert in_order(sent[:30], [one for one in arrived(broker, there.name) if one.headers["id"] in ids(sent[:30])])
+    assert_delivered_in_order(
+        sent[:30], [one for one in arrived(broker, there.name) if one.headers["id"] in ids(sent[:30])]
+    )
 
 
 def test_a_topic_deleted_in_between_stops_no_other(broker: KafkaBroker) -> None:

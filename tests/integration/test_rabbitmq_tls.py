@@ -17,9 +17,10 @@ import pytest
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.ports import Confirmed, Rejected, Unavailable
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import in_order
+from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order
 from pillarbox.testing.conformance.publisher_world import Arrived, message, messages
 from tests.certificates import Authority
+from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_broker import QUEUE
@@ -110,18 +111,16 @@ def test_a_node_that_restarts_in_order_under_load_costs_waiting_and_nothing_else
         pump.wait_for_confirms(500)
     assert pump.odd
     assert not any(isinstance(outcome, Rejected) for outcome in pump.odd)
-    assert in_order(pump.sent, taken(node))
+    assert_delivered_in_order(pump.sent, taken(node))
 
 
 # Helpers ------------------------------------------------------------------------------------------------------------
 
 
 def refused(url: str, *says: str) -> None:
-    """It is, within its deadline, with a message that has these words and no password."""
-    started = time.monotonic()
+    """The connection fails without waiting for the deadline. The error contains these words and no password."""
     with pytest.raises(BrokerUnavailable) as caught:
-        open_publisher(url, deadline=8)
-    assert time.monotonic() - started < 8
+        open_publisher(url, deadline=FOREVER)
     for part in says:
         assert part in str(caught.value)
     assert "guest" not in str(caught.value)

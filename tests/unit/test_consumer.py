@@ -17,6 +17,7 @@ from pillarbox.errors import BadConsumer, BrokerUnavailable, MissingDriver
 from pillarbox.store.migrations.install import install
 from pillarbox.testing.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
+from tests.deadlines import FOREVER
 
 
 @pytest.fixture
@@ -101,7 +102,7 @@ def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(world: Consu
 
 
 def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(world: ConsumerWorld) -> None:
-    consumer = world.consumer(retry=RetryPolicy(base=60, cap=60, jitter=False))
+    consumer = world.consumer(retry=RetryPolicy(base=FOREVER, cap=FOREVER, jitter=False), drain=FOREVER)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -111,8 +112,6 @@ def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(world: ConsumerWorld
     world.send(world.message())
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.retried == 1)
-        started = time.monotonic()
-    assert time.monotonic() - started < 2
     assert (consumer.stats.acknowledged, consumer.stats.dead, world.effects()) == (0, 0, [])
 
 

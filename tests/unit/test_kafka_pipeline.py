@@ -107,10 +107,8 @@ def test_a_batch_that_is_confirmed_late_ends_at_once_and_takes_no_producer_from_
     lab = Lab(slow)
     one, two = lab.begin(*batches())
     slow.slow_until = time.monotonic() + 1.0
-    started = time.monotonic()
     assert kinds(ended(one)) == [Confirmed] * 6
-    assert time.monotonic() - started < 2.5, "nor does it wait for the other's reports"
-    assert two(0.01) is None
+    assert two(0.01) is None, "the first batch ended while the second still waited for its reports"
     slow.answers = True
     assert kinds(ended(two)) == [Confirmed] * 6
     assert slow.handed == [str(n).encode() for n in range(12)], "nothing was sent twice"

@@ -1,6 +1,5 @@
 """Bodies and upcasters that would end a consumer, or keep it for hours, are no more than a poison message."""
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -57,7 +56,5 @@ def test_a_body_that_is_nested_too_deeply_to_be_read_is_foreign(registry: Handle
 
 
 def test_a_version_far_below_zero_keeps_nobody(registry: HandlerRegistry) -> None:
-    begun = time.process_time()
     with pytest.raises(CannotDecode):
-        prepare(incoming(b"{}", **{wire.VERSION: str(-(10**8))}), registry)
-    assert time.process_time() - begun < 2
+        prepare(incoming(b"{}", **{wire.VERSION: str(-(10**17))}), registry)

@@ -3,7 +3,6 @@
 import asyncio
 import sys
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -17,6 +16,7 @@ from pillarbox.testing.conformance.consumer_world import QUICK_RETRY, WAIT, Thin
 from tests.conformance.async_face import AsyncWorld
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
+from tests.deadlines import FOREVER
 
 
 @pytest.fixture(scope="module")
@@ -98,17 +98,16 @@ def test_a_handler_that_blocks_the_loop_does_not_keep_the_consumer_long_after_it
     @consumer.on("thing.happened")
     async def handle(event: Received[Thing]) -> None:
         entered.set()
-        let_go.wait(40)
+        let_go.wait(FOREVER)
 
     world.send(world.message())
     running = consumer.start()
     assert entered.wait(WAIT)
-    begun = time.monotonic()
     consumer.stop()
     running._thread.join(30)
-    took = time.monotonic() - begun
+    stopped_while_blocked = not running._thread.is_alive()
     let_go.set()
-    assert took < 20
+    assert stopped_while_blocked
 
 
 def test_a_forgotten_task_cannot_write_into_the_next_events_transaction(world: AsyncWorld) -> None:

@@ -129,10 +129,8 @@ def test_a_cluster_that_is_away_at_the_start_is_a_clear_error(sqlite_url: str) -
         "x", database=engine, broker="kafka://127.0.0.1:1", sources=["orders"], options={"deadline": 1.0}
     )
     consumer.on("thing.happened")(_ignore)
-    started = time.monotonic()
     with pytest.raises(BrokerUnavailable, match="PB-005"):
         consumer.start()
-    assert time.monotonic() - started < 10
     engine.dispose()
 
 

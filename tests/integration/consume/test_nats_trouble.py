@@ -96,12 +96,11 @@ def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(world: Consu
     with consumer.start() as running:
         running.wait_until(lambda: running.alive, WAIT)
         server.send(signal.SIGSTOP)
-        started = time.monotonic()
         try:
             running.stop()
+            assert not running._thread.is_alive()
         finally:
             server.send(signal.SIGCONT)
-    assert time.monotonic() - started < 10
 
 
 def test_a_consumer_deleted_at_the_server_is_made_again(world: ConsumerWorld, nats: Nats) -> None:

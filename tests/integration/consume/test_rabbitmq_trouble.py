@@ -191,11 +191,10 @@ def test_refused_access_is_a_clear_error(behind: BehindProxy, change: dict[str, 
 
 def test_a_frozen_broker_does_not_hold_up_the_end(behind: BehindProxy) -> None:
     consumer = behind.consumer()
-    with consumer.start():
+    with consumer.start() as running:
         behind.proxy.freeze()
-        started = time.monotonic()
         consumer.stop()
-    assert time.monotonic() - started < 9
+    assert not running._thread.is_alive()
     behind.proxy.thaw()
 
 

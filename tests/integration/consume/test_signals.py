@@ -14,6 +14,7 @@ from pillarbox.consume.engine import consumer_engine
 from pillarbox.store.migrations.install import install
 from pillarbox.testing.conformance.consumer_world import ConsumerWorld
 from tests.conformance.test_consumer_embedded import Embedded
+from tests.deadlines import FOREVER
 
 SCRIPT = """
     import signal, time
@@ -78,11 +79,9 @@ def test_a_signal_lets_the_handler_finish_and_acknowledges_it(
 def test_a_handler_that_outlasts_the_drain_time_is_interrupted_in_its_system_call_and_rolled_back(
     world: ConsumerWorld, tmp_path: Path
 ) -> None:
-    process = start(world, tmp_path, seconds=30, drain=0.5)
-    started = time.monotonic()
+    process = start(world, tmp_path, seconds=FOREVER, drain=0.5)
     process.terminate()
-    out, err = process.communicate(timeout=10)
-    assert time.monotonic() - started < 5
+    out, err = process.communicate(timeout=30)
     assert (out, process.returncode != 0) == ("", True)
     assert "DrainInterrupted" in err
     assert world.effects() == []

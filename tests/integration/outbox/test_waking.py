@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 
 import psycopg
@@ -201,10 +200,10 @@ def test_a_listener_wakes_at_once_and_comes_back_after_its_connection_was_killed
 
 @through("postgres-psycopg")
 def test_a_listener_waits_for_a_server_that_is_away_and_ends_when_told(engine: Engine) -> None:
-    began = time.monotonic()
+    threads = set(threading.enumerate())
     with listening("postgresql://nobody@127.0.0.1:1/nothing", lambda: None) as listener:
         assert not listener.connected
-    assert time.monotonic() - began < 5
+    assert set(threading.enumerate()) <= threads
 
 
 def kill_listeners(engine: Engine) -> None:

@@ -5,10 +5,11 @@ import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import pytest
-from sqlalchemy import make_url
+from sqlalchemy import Connection, make_url
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.policy.partitions import PARTITIONS
@@ -73,13 +74,25 @@ def test_a_database_that_takes_no_writes_for_a_while_is_waited_for(lab: Lab, bro
     at_work(lab, broker, read_only)
 
 
+def lock_all_rows(connection: Connection, table: str) -> bool:
+    """Return False if the server chose this session, rather than the relay's, as the victim of a deadlock."""
+    try:
+        connection.exec_driver_sql(f"SELECT * FROM {table} FOR UPDATE").all()
+    except DBAPIError as error:
+        if "deadlock" not in str(error.orig).lower():
+            raise
+        connection.rollback()
+        return False
+    return True
+
+
 def test_rows_that_a_foreign_session_keeps_locked_are_waited_for(lab: Lab, broker: MemoryPublisher) -> None:
     """Longer than the lock time-out, and longer than half a lease."""
 
     def lock() -> None:
         for table in ("outbox_partition", "outbox_ready"):
             with lab.world.engine.connect() as foreign:
-                foreign.exec_driver_sql(f"SELECT * FROM {table} FOR UPDATE").all()
+                wait_until(partial(lock_all_rows, foreign, table), 30, f"locking {table}")
                 time.sleep(1.5)  # not for a result: so long it keeps them
                 foreign.rollback()
 

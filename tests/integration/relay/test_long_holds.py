@@ -1,13 +1,13 @@
 """Very many events that wait: parked by few statements, out of the way of others, and drained in order."""
 
 import resource
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count as count_up
 from itertools import islice
 
 import pytest
+from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.policy.partitions import hash_of, partition_of
@@ -42,34 +42,39 @@ def written(lab: Lab, key: str, count: int, payload: bytes = b"{}") -> None:
 def test_successors_of_a_dead_event_are_parked_and_drained_in_order(
     lab: Lab, broker: MemoryPublisher, count: int
 ) -> None:
-    """The rates of parking and draining are at least half of the normal one; other keys feel nothing."""
-    written(lab, "plain", count)
-    with relay(lab.url, broker):
-        normal = count / wait_until(lambda: lab.sent() >= count, 120, "the normal run")
+    """Events are parked and released in bulk, not with a statement each, and other keys are still published."""
     broker.answer = lambda one: Rejected("no", permanent=True) if one.payload == b"poison" else None
     written(lab, "k", 1, b"poison")
     written(lab, "k", count)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    with relay(lab.url, broker) as one:
-        began = time.monotonic()
+    with writes_of_relays() as writes, relay(lab.url, broker) as one:
         wait_until(lambda: one.stats.held > 0, 20, "parking")
         lab.add("other")
-        felt = wait_until(lambda: any(message.key == "other" for message in broker.arrived[count:]), 10, "another key")
+        wait_until(lambda: any(message.key == "other" for message in broker.arrived), 20, "another key")
         wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == count, 120, "parking")
-        parking = count / (time.monotonic() - began)
         broker.answer = None
         assert lab.world.replay_dead() == 1
-        draining = count / wait_until(lambda: lab.waiting() == 0, 120, "draining")
-    grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / MIB
-    print(
-        f"{lab.world.engine.dialect.name}: {normal:.0f}/s normal, {parking:.0f}/s parked, {draining:.0f}/s drained,"
-        f" another key waited {felt:.2f} s, memory grew by {grown:.0f} MiB"
-    )
+        wait_until(lambda: lab.waiting() == 0, 120, "draining")
     assert wrong(lab, broker) == []
-    assert felt < 2.0
-    assert grown < 150
-    # Measured one after the other on a machine that others use, too; half is promised, and shows in the long run.
-    assert min(parking, draining) > normal / (2 if count > 50_000 else 5)
+    assert (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / MIB < 150
+    assert 0 < len(writes) < count / 10
+
+
+@contextmanager
+def writes_of_relays() -> Iterator[list[str]]:
+    """Collect the statements with which relays change ``outbox_parked`` or ``outbox_ready``."""
+    writes: list[str] = []
+
+    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        is_write = any(verb in statement for verb in ("INSERT", "DELETE", "UPDATE outbox_"))
+        if is_write and ("outbox_parked" in statement or "outbox_ready" in statement):
+            writes.append(statement)
+
+    sqlalchemy_event.listen(Engine, "before_cursor_execute", record)
+    try:
+        yield writes
+    finally:
+        sqlalchemy_event.remove(Engine, "before_cursor_execute", record)
 
 
 @contextmanager

@@ -25,15 +25,14 @@ def store(lab: Lab, name: str, lease: float = 60.0) -> DatabaseStore:
 def test_a_relay_started_again_under_its_name_takes_over_when_the_leases_end(lab: Lab, broker: MemoryPublisher) -> None:
     died = Owner(store(lab, "a", LEASE), LEASE).enter()
     assert len(died.owned) == PARTITIONS
-    began = time.monotonic()
+    lease_end = lab.one("SELECT MIN(leased_until) FROM outbox_partition")
     lab.add("k")
     with relay(lab.world.url, broker, "a", lease=LEASE) as again:
         wait_until(lambda: lab.sent() == 1 and again.stats.partitions == PARTITIONS, 20)
-        took = time.monotonic() - began
         time.sleep(LEASE * 2)  # not for a result: so long it must not be taken for two
         lab.add("k")
         wait_until(lambda: lab.sent() == 2, 20)
-    assert took > LEASE / 2
+    assert lab.one("SELECT MIN(sent_at) FROM outbox_receipt") >= lease_end
     died.store.close()
 
 

@@ -3,7 +3,6 @@
 import multiprocessing
 import os
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -29,6 +28,7 @@ from pillarbox.store.connections.engines import (
 )
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox.testing.conformance.store_world import event, park
+from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox
 
 LEVEL = {
@@ -56,14 +56,15 @@ def test_a_relays_session_is_read_committed_and_in_utc(outbox: SqlOutbox) -> Non
 
 def test_a_wait_for_a_lock_has_an_end(outbox: SqlOutbox) -> None:
     outbox.add([event()])
-    impatient = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
+    impatient = relay_engine(outbox.url, timeouts=Timeouts(lock=1, statement=FOREVER))
     change = "UPDATE outbox_ready SET attempts = 1"
     with outbox.engine.begin() as holder:
         holder.exec_driver_sql(change)
-        begun = time.monotonic()
-        with pytest.raises(OperationalError), impatient.begin() as connection:
+        with (
+            pytest.raises(OperationalError, match=r"(?i)lock (wait )?timeout|database is locked"),
+            impatient.begin() as connection,
+        ):
             connection.exec_driver_sql(change)
-        assert time.monotonic() - begun < 5
     impatient.dispose()
 
 
@@ -71,11 +72,11 @@ def test_a_slow_statement_has_an_end(outbox: SqlOutbox) -> None:
     if outbox.dialect == "sqlite":
         return  # nobody to wait for
     impatient = relay_engine(outbox.url, timeouts=Timeouts(statement=1))
-    sleep = "SELECT pg_sleep(20)" if outbox.dialect == "postgresql" else "SELECT SLEEP(20) FROM outbox_meta FOR UPDATE"
-    begun = time.monotonic()
+    sleep = f"SELECT SLEEP({FOREVER}) FROM outbox_meta FOR UPDATE"
+    if outbox.dialect == "postgresql":
+        sleep = f"SELECT pg_sleep({FOREVER})"
     with pytest.raises((DBAPIError, AssertionError)), impatient.begin() as connection:
         assert connection.exec_driver_sql(sleep).scalar() == 0  # MariaDB says 1 when its limit ended the sleep
-    assert time.monotonic() - begun < 10
     impatient.dispose()
 
 
@@ -83,13 +84,11 @@ def test_a_slow_statement_has_an_end(outbox: SqlOutbox) -> None:
 def test_a_postgresql_server_that_never_answers_is_given_up(postgres_url: str) -> None:
     """As a frozen server: connected, but silent. Here the server's own limit is taken away."""
     engine = relay_engine(postgres_url, timeouts=Timeouts(statement=1))
-    begun = time.monotonic()
     with engine.connect() as connection:
         connection.exec_driver_sql("SET statement_timeout = 0")
-        with pytest.raises(OperationalError, match="no answer") as caught:
-            connection.exec_driver_sql("SELECT pg_sleep(30)")
+        with pytest.raises(OperationalError, match="no answer from the server within 2 s") as caught:
+            connection.exec_driver_sql(f"SELECT pg_sleep({FOREVER})")
         assert caught.value.connection_invalidated
-    assert 1.5 < time.monotonic() - begun < 10
     with engine.connect() as connection:
         assert connection.exec_driver_sql("SELECT 1").scalar() == 1
     engine.dispose()

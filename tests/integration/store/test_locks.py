@@ -1,6 +1,5 @@
 """A relay and an application never wait for each other's rows. SQLite has one lock for everything and is left out."""
 
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -13,6 +12,7 @@ from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert import insert
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox.testing.conformance.store_world import Owner, event, hold_on, park
+from tests.deadlines import FOREVER
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 
@@ -63,18 +63,18 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
 def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutbox, business: Engine) -> None:
     """C015, C042: on a small table MySQL would rather scan it, and wait for each row that is locked."""
     publisher = MemoryPublisher()
-    store = DatabaseStore(relay_engine(outbox.url, timeouts=Timeouts(lock=30)), relay_id="r", lease=30.0)
+    store = DatabaseStore(
+        relay_engine(outbox.url, timeouts=Timeouts(lock=FOREVER, statement=FOREVER)), relay_id="r", lease=30.0
+    )
     expected = 0
     with business.connect() as application:
         insert.insert(application, [insert.row_of(event(key=f"open-{n}")) for n in range(40)])
         for count in (1, 10, 30, 100, 300):
             outbox.add([event(key=f"key-{n}") for n in range(count)])
             expected += count
-            began = time.monotonic()
             settings = RelaySettings(batch=max(5, count // 2), lease=30.0, broker_deadline=10.0)
             Relay(store, publisher, settings).run(until_empty=True)
             assert len(publisher.arrived) == expected
-            assert time.monotonic() - began < 20, f"{count} events"  # a wait for a lock takes 30
         application.rollback()
 
 

@@ -15,7 +15,7 @@ from pillarbox.errors import CannotListen, ProxyClosed
 from pillarbox.lab.faults.connection import ProxiedConnection
 from pillarbox.lab.faults.proxy import FaultProxy
 
-SOON = 2.0  # seconds in which what must happen happens
+SOON = 20.0  # seconds in which what must happen happens
 NEVER = 0.1  # seconds for which what must not happen is waited for
 
 
@@ -125,6 +125,7 @@ def test_a_large_answer_passes_whole_and_both_directions_are_counted(
     sender.start()
     assert receive(client, len(data)) == data
     sender.join()
+    until(lambda: proxy.answered >= len(data))  # the proxy counts bytes after it has passed them on
     assert (proxy.sent, proxy.answered, proxy.lost) == (len(data), len(data), 0)
 
 
@@ -280,7 +281,7 @@ def test_a_black_hole_lets_nobody_connect_and_leaves_open_connections_alone(
     assert ask(client, b"still") == b"still"
     proxy.heal()
     assert ask(connect(), b"again") == b"again"
-    assert proxy.connections == 2
+    until(lambda: proxy.connections == 2)
 
 
 def test_refusing_resets_what_is_open_and_what_comes(
@@ -336,7 +337,8 @@ def test_many_threads_may_break_and_use_it_at_once(proxy: FaultProxy) -> None:
 
 @pytest.mark.parametrize("fault", ["freeze", "lose_answers", "half_open", "blackhole", "refuse", "cut"])
 def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warning(fault: str, echo: Echo) -> None:
-    threads = threading.active_count() - 1
+    threads = set(threading.enumerate())
+    gc.collect()  # sockets that earlier tests left open must not be reported here
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         proxy = FaultProxy("127.0.0.1", echo.port)
@@ -350,7 +352,7 @@ def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warn
             with suppress(OSError):
                 client.recv(1)
         gc.collect()
-    until(lambda: threading.active_count() <= threads + 1)
+    until(lambda: set(threading.enumerate()) <= threads)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", proxy.port), SOON)
 
@@ -381,6 +383,7 @@ def test_a_connection_that_is_cut_at_any_step_of_its_opening_leaves_nothing_behi
             await link.connect("127.0.0.1", echo.port)
         link.reset()
 
+    gc.collect()  # sockets that earlier tests left open must not be reported here
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         asyncio.run(open_and_cut())

@@ -52,7 +52,7 @@ class PublisherOrderConformance:
                 assert kinds(publisher.publish(sent[start : start + 200])) == {"Confirmed": 200}
         arrived = world.under_test.arrived(there, 600)
         assert same(sent, arrived)
-        assert in_order(sent, arrived)
+        assert_delivered_in_order(sent, arrived)
 
     def test_a_batch_larger_than_any_window_keeps_its_order(self, world: PublisherWorld) -> None:
         there = world.under_test.new_destination()
@@ -61,7 +61,7 @@ class PublisherOrderConformance:
             assert kinds(publisher.publish(sent)) == {"Confirmed": 5_000}
         arrived = world.under_test.arrived(there, 5_000)
         assert same(sent, arrived)
-        assert in_order(sent, arrived)
+        assert_delivered_in_order(sent, arrived)
 
     def test_an_empty_batch_is_no_work(self, world: PublisherWorld) -> None:
         with world.publisher() as publisher:
@@ -81,7 +81,7 @@ class PublisherOrderConformance:
             for thread in threads:
                 thread.join(30)
         assert kinds(outcomes) == {"Confirmed": 400}
-        assert in_order([one for batch in batches for one in batch], world.under_test.arrived(there, 400))
+        assert_delivered_in_order([one for batch in batches for one in batch], world.under_test.arrived(there, 400))
 
     # One is refused ---------------------------------------------------------------------------------------------------
 
@@ -103,7 +103,8 @@ class PublisherOrderConformance:
             assert len(rest) == 19 - at
             assert set(kinds(publisher.publish(rest))) <= {"Confirmed"}
         good = sent[:bad] + sent[bad + 1 :]
-        assert at == 19 or in_order(good, arrived + world.under_test.arrived(there, 19 - at))
+        if at != 19:
+            assert_delivered_in_order(good, arrived + world.under_test.arrived(there, 19 - at))
 
     def test_two_refused_messages_stop_their_own_keys_each(self, world: PublisherWorld, too_large: int) -> None:
         there = world.under_test.new_destination()
@@ -126,7 +127,7 @@ class PublisherOrderConformance:
         with world.publisher() as publisher:
             outcomes = publisher.publish(sent)
         assert_stopped_at(sent, outcomes, 4)
-        assert in_order(sent[10:], world.under_test.arrived(there, 10))
+        assert_delivered_in_order(sent[10:], world.under_test.arrived(there, 10))
 
     def test_messages_without_a_key_wait_for_nobody(self, world: PublisherWorld, too_large: int) -> None:
         there = world.under_test.new_destination()
@@ -155,7 +156,7 @@ class PublisherOrderConformance:
         arrived = world.under_test.arrived(there, 38)
         assert {one.key for one in arrived} == {"k-0"}, "the key travels with all of them"
         ordered = {one.event_id for one in sent[::2]} - {sent[12].event_id}
-        assert in_order(sent[:12:2] + sent[14::2], [one for one in arrived if one.headers["id"] in ordered])
+        assert_delivered_in_order(sent[:12:2] + sent[14::2], [one for one in arrived if one.headers["id"] in ordered])
 
     # The next batch is begun while the one before is under way -------------------------------------------------------
 
@@ -167,7 +168,7 @@ class PublisherOrderConformance:
                 assert kinds(some) == {"Confirmed": 200}
         arrived = world.under_test.arrived(there, 2_000)
         assert same(sent, arrived)
-        assert in_order(sent, arrived)
+        assert_delivered_in_order(sent, arrived)
 
     @pytest.mark.parametrize("at", [0, 1, 2, 3, 4], ids="batch-{}".format)
     def test_behind_a_refused_message_its_key_waits_in_the_batches_begun_ahead_as_well(
@@ -185,7 +186,7 @@ class PublisherOrderConformance:
         arrived = world.under_test.arrived(there, len(confirmed_ids(sent, outcomes)))
         assert {one.headers["id"] for one in arrived} == confirmed_ids(sent, outcomes)
         others = [one for one in sent if one.key != sent[bad].key]
-        assert in_order(others, [one for one in arrived if one.key != sent[bad].key])
+        assert_delivered_in_order(others, [one for one in arrived if one.key != sent[bad].key])
 
     def test_unordered_messages_begun_ahead_arrive_behind_a_refused_one_of_their_key(
         self, world: PublisherWorld, too_large: int
@@ -213,8 +214,8 @@ class PublisherOrderConformance:
             assert all(is_missing(one) or isinstance(one, Withheld) for one in outcomes[1::2])
             world.under_test.create(missing)
             resend(publisher.publish, late)
-        assert in_order(good, world.under_test.arrived(there, 60))
-        assert in_order(late, world.under_test.arrived(missing, 60))
+        assert_delivered_in_order(good, world.under_test.arrived(there, 60))
+        assert_delivered_in_order(late, world.under_test.arrived(missing, 60))
 
 
 # Helpers --------------------------------------------------------------------------------------------------------------
@@ -243,15 +244,31 @@ def ended(wait: UnderWay, seconds: float = 30.0) -> list[Outcome]:
     return outcomes
 
 
-def in_order(sent: Sequence[Message], arrived: Sequence[Arrived]) -> bool:
-    """All arrived, and the first occurrences of each key follow the order of ``sent``."""
-    firsts: dict[str | None, list[str]] = {}
-    for one in {one.headers["id"]: one for one in reversed(arrived)}.values():
-        firsts.setdefault(one.key, []).append(one.headers["id"])
-    wanted: dict[str | None, list[str]] = {}
-    for this in sent:
-        wanted.setdefault(this.key, []).append(this.event_id)
-    return {key: ids[::-1] for key, ids in firsts.items()} == wanted
+def assert_delivered_in_order(sent: Sequence[Message], arrived: Sequence[Arrived]) -> None:
+    """Check that exactly the sent messages arrived, and that their first copies are in order for each key.
+
+    Raises:
+        AssertionError: Messages are missing, unexpected or out of order. The text reports each kind separately.
+    """
+    position = {(one.key, one.event_id): index for index, one in enumerate(sent)}
+    first_copies = dict.fromkeys((one.key, one.headers["id"]) for one in arrived)
+    out_of_order = []
+    latest: dict[str | None, int] = {}
+    for key, event_id in first_copies:
+        if (index := position.get((key, event_id))) is None:
+            continue
+        if index < latest.get(key, -1):
+            out_of_order.append((key, event_id))
+        latest[key] = max(index, latest.get(key, -1))
+    problems = {
+        "missing": [identity for identity in position if identity not in first_copies],
+        "unexpected": [identity for identity in first_copies if identity not in position],
+        "out of order": out_of_order,
+    }
+    if any(problems.values()):
+        counts = ", ".join(f"{len(found)} {kind}" for kind, found in problems.items())
+        examples = "; ".join(f"{kind}: {found[:3]}" for kind, found in problems.items() if found)
+        raise AssertionError(f"Of {len(sent)} messages: {counts}. Examples (key, event ID): {examples}")
 
 
 def assert_stopped_at(sent: Sequence[Message], outcomes: Sequence[Outcome], bad: int) -> None:

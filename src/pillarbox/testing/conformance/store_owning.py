@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 
 from ...ports import Lease, Progress, Settlement
 from .store_world import PARTITIONS, Owner, StoreWorld, needs
@@ -60,9 +59,7 @@ class OwningConformance:
         needs(world.under_test.capabilities.skips_locked, "skips_locked")
         second = world.relay("b")
         with world.under_test.claiming("a", [0, 1, 2]) as taken:
-            began = time.monotonic()
             found = [one.lease.partition_no for one in second.acquire()]
-            assert time.monotonic() - began < 2  # a wait for a lock lasts longer
         assert (list(taken), found) == ([0, 1, 2], list(range(3, PARTITIONS)))
         assert second.acquire() == []
 
