@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from ..errors import EffectInDoubt, EffectPending, EffectRefused
+from ..event.error_text import error_text
 from ..masking import mask_url
 from ..policy.retry import RetryPolicy
 from .settings import Verdict
@@ -121,7 +122,7 @@ def after_failure(
 
 def reason_of(error: BaseException) -> str:
     """An error as one readable line that fits a header."""
-    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+    text = f"{type(error).__name__}: {error_text(error)}" if str(error) else type(error).__name__
     line = " ".join(mask_url(text).split())
     clean = line.replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")
     return clean if len(clean) <= MAX_REASON else clean[: MAX_REASON - 1] + "…"

@@ -11,6 +11,7 @@ from django.db import transaction
 from django.db.models import OuterRef, Subquery
 from django.http import HttpRequest, QueryDict
 from django.urls import URLPattern, path
+from django.utils.html import format_html
 
 from ..ports import EVERY_KEY
 from ..store.operator.replay import replay
@@ -20,7 +21,6 @@ from .models import DeadLetter, HeldKey, OutboxEvent, Overview
 from .shared_connection import joined
 
 NEWEST: Final = 10_000
-SHOWN_BYTES: Final = 2_048
 
 
 class _Newest(Paginator):
@@ -68,12 +68,18 @@ class _ReadOnlyAdmin(admin.ModelAdmin):
 @admin.register(OutboxEvent)
 class EventAdmin(_ReadOnlyAdmin):
     list_display = ("event_id", "event_type", "event_key", "destination", "status", "occurred_at")
-    fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "headers", "body")
+    fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "contents")
     search_fields = ("event_id__exact",)
     search_help_text = f"The newest {NEWEST:,} are listed; any event is found by its id."
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        return super().get_queryset(request).defer("payload")
+        return super().get_queryset(request).defer("payload", "headers")
+
+    def lookup_allowed(self, lookup: str, *args: Any, **kwargs: Any) -> bool:
+        """Django accepts a filter on any column; ``?headers__contains=`` would reveal the headers."""
+        return lookup.partition("__")[0] not in ("payload", "headers") and super().lookup_allowed(
+            lookup, *args, **kwargs
+        )
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
         # MySQL refuses to compare ids, which are ASCII, with other text.
@@ -89,9 +95,10 @@ class EventAdmin(_ReadOnlyAdmin):
             _add_states([event], event._state.db)
         return ", ".join(event.states)
 
-    def body(self, event: OutboxEvent) -> str:
-        payload = bytes(event.payload)
-        return payload[:SHOWN_BYTES].decode(errors="replace") + (" …" if len(payload) > SHOWN_BYTES else "")
+    def contents(self, event: OutboxEvent) -> str:
+        """Only the dashboard shows payloads and headers, because it enforces the ``payloads`` and ``mask`` options."""
+        link = '<a href="../../../overview/{}/event?id={}">Show the payload and headers in the dashboard</a>'
+        return format_html(link, event._state.db, event.event_id)
 
 
 def _add_states(events: Any, alias: str) -> None:

@@ -16,6 +16,7 @@ from ..errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, Pi
 from ..errors import EffectNotDone as NotDone
 from ..errors import EffectRefused as Refused
 from ..event.codec import encode
+from ..event.error_text import error_text
 from ..event.limits import check_name
 from ..logs import get_logger
 from ..store.connections.engines import relay_engine
@@ -170,7 +171,7 @@ def _told(effect: EffectKey, found: EffectRecord) -> Any:
 
 
 def _line(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}"
+    return f"{type(error).__name__}: {error_text(error)}"
 
 
 def _check_function(function: object, step: str) -> None:

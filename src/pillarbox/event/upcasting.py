@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from ..errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
+from .error_text import error_text
 from .types import EventType, accepts_newer, check_version, declared_type
 
 _ATTRIBUTE: Final = "__pillarbox_upcasters__"
@@ -89,7 +90,7 @@ def lift(into: type, payload: Any, version: int) -> Any:
         except Exception as error:  # whatever the user's function raises
             name = getattr(known[step], "__qualname__", repr(known[step]))
             raise CannotDecode(
-                f"The upcaster {name} from version {step} failed: {type(error).__name__}: {error}.",
+                f"The upcaster {name} from version {step} failed: {type(error).__name__}: {error_text(error)}.",
                 fix="Correct it, and replay the dead letter.",
             ) from error
     return payload

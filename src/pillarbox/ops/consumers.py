@@ -41,6 +41,7 @@ class GivenUp:
     event_ids: Sequence[str]
     first_at: datetime
     last_at: datetime
+    reason_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +70,14 @@ def of_inbox(connection: Connection, within: float | None, *, optional: bool) ->
         groups[row.consumer, row.answer, reason_id(row.error)].append(row)
     given_up = [
         GivenUp(
-            name, source, rows[0].error, [r.event_id for r in rows], *(clock.aware(rows[n].started_at) for n in (0, -1))
+            name,
+            source,
+            rows[0].error,
+            [r.event_id for r in rows],
+            *(clock.aware(rows[n].started_at) for n in (0, -1)),
+            reason,
         )
-        for (name, source, _), rows in groups.items()
+        for (name, source, reason), rows in groups.items()
     ]
     abandoned = in_doubt(connection, states=["started"], older_than=facts.CALL.total_seconds())
     doubts = [*in_doubt(connection, states=["unknown"]), *abandoned]

@@ -13,7 +13,7 @@ from ..consume import dead_letters as of_consumers
 from ..consume.brokers import open_dead_letters
 from ..errors import PillarboxError
 from ..ops import consumers, effects, held, previews, replay, requeue
-from ..ops.dead_letters import DeadFilter, reason_id
+from ..ops.dead_letters import DeadFilter
 from ..ops.diagnose import SETTLED_BY_HAND
 from ..ops.discrepancies import Discrepancy, Kind
 from ..ops.find import event_id_of, moment_of
@@ -172,7 +172,7 @@ def _inbox(sources: Sources, name: str) -> InboxPlace:
 
 def _given_up(sources: Sources, query: Fields) -> Proposal:
     for one in sources.read_inbox(_inbox(sources, query["inbox"])).given_up:
-        if (one.consumer, one.source, reason_id(one.error)) == (query["consumer"], query["source"], query["why"]):
+        if (one.consumer, one.source, one.reason_id) == (query["consumer"], query["source"], query["why"]):
             broker_url(sources.config)  # without one, say so before a reason is typed
             data = [query["inbox"], one.consumer, one.source, one.event_ids]
             return Proposal(

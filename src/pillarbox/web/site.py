@@ -20,6 +20,7 @@ from .rendering import assets, render
 from .screens import SCREENS
 from .sources import Sources
 from .tickets import Ticket, Tickets
+from .visibility import visible_to
 
 log = get_logger("pillarbox.web")
 
@@ -127,6 +128,7 @@ class Site:
     def _html(self, request: Request, template: str, code: int = 200, /, **shown: Any) -> Response:
         language = preferred(request.headers.get("accept-language", ""))
         options = self._options if request.user else PageOptions()
+        shown = visible_to(request.user, options, shown)
         again = f"./{request.path}?{request.query}" if request.method == "POST" and request.path in ACTIONS else None
         return Response(
             code, render(template, language, user=request.user, options=options, again=again, **shown).encode()

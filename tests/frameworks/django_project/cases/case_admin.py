@@ -2,6 +2,7 @@
 
 import re
 from unittest.mock import patch
+from urllib.parse import urljoin
 
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
@@ -11,7 +12,7 @@ from django.urls import path
 
 from pillarbox import Event, relay_for
 from pillarbox.django import clear_tables, conf, engines, outbox, page
-from pillarbox.django.models import DeadLetter
+from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.ports import Rejected, Withheld
 from pillarbox.testing import MemoryPublisher
 
@@ -39,7 +40,7 @@ class Admin(TransactionTestCase):
         self.assertContains(self.client.get("/pillarbox/outboxevent/"), "HELD")
         self.assertNotContains(self.client.get(f"/pillarbox/outboxevent/?q={first.id}"), "HELD")
         self.assertNotContains(self.client.get("/pillarbox/outboxevent/?q=📮"), "HELD")
-        self.assertContains(self.client.get(f"/pillarbox/outboxevent/{dead.pk}/change/"), "&lt;b&gt;")
+        self.assertContains(self.client.get(f"/pillarbox/outboxevent/{dead.pk}/change/"), "order-7")
         self.assertContains(self.client.get("/pillarbox/deadletter/"), "far too large")
         self.assertContains(self.client.get("/pillarbox/heldkey/"), "order-7")
 
@@ -51,6 +52,33 @@ class Admin(TransactionTestCase):
         relay_for(engines.login_of("default"), "memory:").run(until_empty=True)
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
+
+    @patch("pillarbox.web.readings.PATIENCE", 60)
+    def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
+        self.addCleanup(clear_tables)
+        self.addCleanup(page.site_of(conf.current(), "default").close)
+        with atomic():
+            outbox.add(Event({"item": "teapot", "password": "hush"}, type="order.placed", headers={"shop": "north"}))
+        user = User.objects.create(username="ada", is_staff=True)
+        user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
+        self.client.force_login(user)
+
+        def visible(url):
+            response = self.client.get(url)
+            assert response.status_code == 200
+            return re.findall("teapot|hush|north", response.content.decode())
+
+        detail = f"/pillarbox/outboxevent/{OutboxEvent.objects.get().pk}/change/"
+        assert visible(detail) == []
+        # A filter would reveal the contents one character at a time.
+        for lookup in ("headers__contains=nor", "payload__isnull=0"):
+            assert self.client.get(f"/pillarbox/outboxevent/?{lookup}").status_code == 400
+        link = urljoin(
+            detail, re.search(r'href="([^"]*/event\?id=[^"]*)"', self.client.get(detail).content.decode())[1]
+        )
+        assert visible(link) == []
+        user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
+        assert visible(link) == ["teapot", "north"]
 
     @patch("pillarbox.web.readings.PATIENCE", 60)
     def test_the_page_is_behind_the_admins_login_and_permissions(self):
