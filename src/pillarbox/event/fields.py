@@ -24,7 +24,7 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
     if issubclass(cls, tuple):
         return getattr(cls, "_fields", None)
     names = getattr(cls, "model_fields", getattr(cls, "__struct_fields__", None))
-    return None if names is None else tuple(names)
+    return tuple(names) if isinstance(names, (dict, tuple)) else None  # on a metaclass, these are descriptors
 
 
 def children(value: Any) -> dict[Any, Any] | None:
