@@ -74,7 +74,8 @@ def of_inbox(connection: Connection, within: float | None, *, optional: bool) ->
             source,
             rows[0].error,
             [r.event_id for r in rows],
-            *(clock.aware(rows[n].started_at) for n in (0, -1)),
+            clock.aware(rows[0].started_at),
+            clock.aware(rows[-1].started_at),
             reason,
         )
         for (name, source, reason), rows in groups.items()

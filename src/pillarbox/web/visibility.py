@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from ..ops import audit, places, trace
 from ..ops.consumers import GivenUp
+from ..ops.trace.story import timeline, verdict
 from ..ports import facts
 from ..store.operator.effects import EffectDetails
 from ..store.operator.marks import EffectRow
@@ -50,7 +51,7 @@ def _redact(value: Any) -> Any:
             return replace(value, detail=_hide_message(value.detail))
         case trace.Trace():  # its sentences quote the errors, so they are built again
             redacted = _redact(value.facts)
-            return trace.Trace(trace.verdict(redacted), trace.timeline(redacted), redacted)
+            return trace.Trace(verdict(redacted), timeline(redacted), redacted)
     return _redact_children(value)
 
 
