@@ -90,11 +90,13 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    where = _WHERE.get(name)
-    if where is None:
-        raise AttributeError(f"module 'pillarbox' has no attribute {name!r}")
-    return getattr(import_module(f".{where}", __name__), name)
+if not TYPE_CHECKING:  # a type checker that sees __getattr__ accepts every misspelled name
+
+    def __getattr__(name: str) -> object:
+        where = _WHERE.get(name)
+        if where is None:
+            raise AttributeError(f"module 'pillarbox' has no attribute {name!r}")
+        return getattr(import_module(f".{where}", __name__), name)
 
 
 def __dir__() -> list[str]:

@@ -10,13 +10,14 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict
 from datetime import datetime
-from typing import Any, Final, overload
+from typing import Any, Final, Unpack, overload
 
 from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 from .consume import Consumer
 from .consume.engine import is_async_url
+from .consume.hints import ConsumerOptions
 from .errors import BadConsumer, ConfigError
 from .event.destination import To
 from .event.event import Event
@@ -148,7 +149,7 @@ class Pillarbox:
         """The same for several, as :meth:`.Outbox.add_all`."""
         return self._outbox_for(session).add_all(session, events, to, available_at=available_at)
 
-    def consumer(self, name: str, *, sources: Sequence[str], **settings: Any) -> Consumer:
+    def consumer(self, name: str, *, sources: Sequence[str], **settings: Unpack[ConsumerOptions]) -> Consumer:
         """A :class:`.Consumer` on this database and broker. BadConsumer (PB-041) for a name that is taken."""
         if name in self.consumers:
             raise BadConsumer(
@@ -159,7 +160,7 @@ class Pillarbox:
         ours: dict[str, Any] = {"database": self._consumers_database, "broker": self.broker}
         if self._options and "config" in self._options and "broker" not in settings:
             ours["options"] = {"config": self._options["config"]}  # how Kafka's client logs in
-        self.consumers[name] = Consumer(name, sources=sources, **ours | settings)
+        self.consumers[name] = Consumer(name, sources=sources, **{**ours, **settings})
         return self.consumers[name]
 
     # Tables ------------------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ import secrets
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from inspect import signature
 from typing import TYPE_CHECKING, Any, cast
 
 from sqlalchemy import URL, Engine, event, make_url
@@ -17,6 +16,7 @@ from . import __version__
 from .errors import ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
 from .masking import mask_whole_url
 from .memory_limit import within_memory
+from .signatures import signature_of
 from .store.connections.engines import Timeouts, check_schema, connect_error, relay_engine
 from .store.connections.failures import parse_url
 from .store.connections.logins import Database, url_of
@@ -185,7 +185,7 @@ def _unfit(publisher: object) -> str:
     if missing:
         return f"has no {', '.join(missing)}"
     try:
-        signature(cast("Publisher", publisher).publish).bind([], ())
+        signature_of(cast("Publisher", publisher).publish).bind([], ())
     except TypeError:
         return "has a method publish that does not take (messages, unordered=())"
     return ""

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar, overload
 
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -30,10 +30,12 @@ from .engine import consumer_async_engine, consumer_engine, is_async_url
 from .handler_signature import HandlerKind
 from .handlers import HandlerRegistry, make_handler
 from .health import Vitals, judge
+from .hints import HandlerDecorator
 from .inbox_connection import InboxConnection
 from .instruments import Instruments
 from .lifecycle import PauseFlag, Running, StopFlag, draining_signals
 from .poll_loop import POLL_SECONDS, PollLoop
+from .received import Received
 from .settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
 from .stats import ConsumerStats
 from .workers import PollingThreadWorker, ThreadWorkers, Workers
@@ -42,6 +44,7 @@ _log = get_logger("pillarbox.consume")
 
 _PAUSE: Final = 1.0  # seconds before everything is opened again, at least
 
+T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., object])
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,100}\Z")
@@ -141,7 +144,11 @@ class Consumer:
         self._loop: PollLoop | None = None
         self.instruments = Instruments(name, broker.partition(":")[0].lower() if isinstance(broker, str) else "other")
 
-    def on(self, event_type: type | str) -> Callable[[H], H]:
+    @overload
+    def on(self, event_type: str) -> Callable[[H], H]: ...
+    @overload
+    def on(self, event_type: type[T]) -> HandlerDecorator[Received[T], Received[bytes]]: ...
+    def on(self, event_type: type | str) -> Callable[[Any], Any]:
         """Decorator: run the function for each event of this type, in the transaction that also marks it as applied.
 
         ``event_type`` is an ``@event_type`` class or a name. The function takes one ``Received[T]`` and, if it wants,
@@ -152,7 +159,11 @@ class Consumer:
 
         return self._register(event_type, sys._getframe(1).f_locals, many=False)
 
-    def on_batch(self, event_type: type | str) -> Callable[[H], H]:
+    @overload
+    def on_batch(self, event_type: str) -> Callable[[H], H]: ...
+    @overload
+    def on_batch(self, event_type: type[T]) -> HandlerDecorator[list[Received[T]], list[Received[bytes]]]: ...
+    def on_batch(self, event_type: type | str) -> Callable[[Any], Any]:
         """Decorator like :meth:`on` for a function that takes ``list[Received[T]]``: many events in one call.
 
         With ``batch=500`` it is called with up to 500 events of its type, in the order of their keys, all in one

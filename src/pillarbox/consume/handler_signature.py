@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from ..errors import BadHandler
+from ..signatures import signature_of
 from .received import Received
 
 Fill = Literal["event", "events", "session", "connection"]
@@ -91,7 +92,7 @@ def _check_colour(function: Callable[..., object], name: str, kind: HandlerKind)
 
 def _parameters(function: Callable[..., object], name: str, kind: HandlerKind) -> list[inspect.Parameter]:
     try:
-        found = inspect.signature(function).parameters.values()
+        found = signature_of(function).parameters.values()
     except (TypeError, ValueError) as error:
         raise BadHandler(f"The handler {name!r} has no readable signature: {error}.", fix="Use a function.") from error
     wanted = [p for p in found if not (p.annotation is p.empty and p.default is not p.empty)]

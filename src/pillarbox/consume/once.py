@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from .. import faultpoints
 from ..errors import BadConsumer, BadHandler, WrongColour
 from ..inbox import Inbox
+from ..signatures import signature_of
 from .inbox_connection import TransactionGuard
 from .inbox_transaction import check_mark
 
@@ -45,7 +46,7 @@ class OnceHandler:
         self._inbox = inbox
         self._function = function
         self._name = function.__name__
-        self._whole = inspect.signature(function)
+        self._whole = signature_of(function)
         self._gives = gives_session and SESSION in self._whole.parameters
         shown = [one for one in self._whole.parameters.values() if not (self._gives and one.name == SESSION)]
         self._shown = self._whole.replace(parameters=shown)

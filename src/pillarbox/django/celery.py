@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
-from inspect import signature
 from typing import Any
 
 from django.db import connections, transaction
@@ -16,6 +15,7 @@ from ..celery.sending import call_of, submit
 from ..consume.once import Function, check_function
 from ..errors import HandlerEndedTransaction
 from ..inbox import Inbox
+from ..signatures import signature_of
 from . import conf, inbox, outbox
 from .transactions import in_atomic
 
@@ -50,7 +50,7 @@ def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Fun
             marked = partial(_marked, consumer, conf.alias_of(using))
             return run_once(consumer, marked, lambda: function(*args, **kwargs))
 
-        run.__dict__["__signature__"] = signature(function)  # Celery checks a call's arguments by it
+        run.__dict__["__signature__"] = signature_of(function)  # Celery checks a call's arguments by it
         return run
 
     return decorate

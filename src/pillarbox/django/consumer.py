@@ -11,7 +11,7 @@ from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Unpack
 
 from django.apps import apps
 from django.db import Error, connections, reset_queries
@@ -23,6 +23,7 @@ from sqlalchemy.orm import Session
 from .. import consume
 from ..consume.consumer import H
 from ..consume.handlers import Handler
+from ..consume.hints import ConsumerOptions
 from ..consume.inbox_connection import InboxConnection
 from ..consume.workers import check_pool
 from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction, NotImportable, PillarboxError
@@ -151,12 +152,12 @@ class Consumer(consume.Consumer):
 
     _inbox_connection = _DjangoConnection
 
-    def __init__(self, name: str, *, sources: Sequence[str], using: conf.Using = None, **settings: Any) -> None:
+    def __init__(
+        self, name: str, *, sources: Sequence[str], using: conf.Using = None, **settings: Unpack[ConsumerOptions]
+    ) -> None:
         self.using = using
-        broker = settings.pop("broker", None) or broker_to_read(conf.current().broker)
-        super().__init__(
-            name, sources=sources, broker=broker, database=lambda: atomic_engine(conf.alias_of(using)), **settings
-        )
+        settings["broker"] = settings.get("broker") or broker_to_read(conf.current().broker)
+        super().__init__(name, sources=sources, database=lambda: atomic_engine(conf.alias_of(using)), **settings)
 
     @property
     def asynchronous(self) -> bool:

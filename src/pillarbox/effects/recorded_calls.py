@@ -19,6 +19,7 @@ from ..event.codec import encode
 from ..event.error_text import error_text
 from ..event.limits import check_name
 from ..logs import get_logger
+from ..signatures import signature_of
 from ..store.connections.engines import relay_engine
 from ..store.connections.logins import Database
 from ..store.connections.transactions import Transactions
@@ -183,7 +184,7 @@ def _check_function(function: object, step: str) -> None:
             fix="Give a plain function of the key; in an async handler, await asyncio.to_thread(effects.call, …).",
         )
     try:
-        inspect.signature(function).bind("key")
+        signature_of(function).bind("key")
     except TypeError as error:
         raise ConfigError(
             f"The function of step {step!r} cannot be called with the key: {error}.", fix="Write lambda key: …"

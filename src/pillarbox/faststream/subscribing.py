@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, ForwardRef
 
 from faststream import AckPolicy, StreamMessage
 from faststream._internal.configs import BrokerConfig
@@ -22,6 +22,7 @@ from ..event.cloudevents import SOURCE, to_plain
 from ..event.identity import decode_header, read_event_id
 from ..event.message import ID
 from ..inbox import Inbox
+from ..signatures import signature_of
 
 _ids: ContextVar[list[str]] = ContextVar("pillarbox.faststream")
 
@@ -174,13 +175,13 @@ def _only_new(kwargs: dict[str, Any], ids: list[str], new: list[str]) -> dict[st
 
 
 def _check_one_session(function: Function, sessions: Sessions | None) -> None:
-    found = inspect.signature(function).parameters.get(SESSION)
+    found = signature_of(function).parameters.get(SESSION)
     with suppress(NameError):
         found = inspect.signature(function, eval_str=True).parameters.get(SESSION)
     injected = found is not None and (found.default is not found.empty or hasattr(found.annotation, "__metadata__"))
     if injected and sessions is not None:
         raise _not_one_session(function, "two sessions")
-    if not injected and sessions is None and not (found and isinstance(found.annotation, str)):
+    if not injected and sessions is None and not (found and isinstance(found.annotation, (str, ForwardRef))):
         raise _not_one_session(function, "no session")
 
 

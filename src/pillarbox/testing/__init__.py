@@ -41,8 +41,10 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    where = _WHERE.get(name)
-    if where is None:
-        raise AttributeError(f"module 'pillarbox.testing' has no attribute {name!r}")
-    return getattr(import_module(where, __name__), name)
+if not TYPE_CHECKING:  # a type checker that sees __getattr__ accepts every misspelled name
+
+    def __getattr__(name: str) -> object:
+        where = _WHERE.get(name)
+        if where is None:
+            raise AttributeError(f"module 'pillarbox.testing' has no attribute {name!r}")
+        return getattr(import_module(where, __name__), name)

@@ -1,0 +1,40 @@
+"""Type checkers report mistakes in code that uses Pillarbox, and accept correct code."""
+
+import inspect
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from pillarbox import Consumer
+
+SAMPLE = Path(__file__).with_name("typing_mistakes.py")
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param([sys.executable, "-m", "mypy"], id="mypy"),
+        pytest.param(
+            ["pyright", "--pythonpath", sys.executable],
+            id="pyright",
+            marks=pytest.mark.skipif(not shutil.which("pyright"), reason="pyright is not on the PATH"),
+        ),
+    ],
+)
+def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str]) -> None:
+    output = subprocess.run([*command, SAMPLE], cwd=SAMPLE.parents[2], capture_output=True, text=True).stdout
+    reported = {int(line) for line in re.findall(r"typing_mistakes\.py:(\d+):(?:\d+ -)? error", output)}
+    planted = {number for number, line in enumerate(SAMPLE.read_text().splitlines(), 1) if line.endswith("# WRONG")}
+    assert reported == planted, output
+
+
+def test_the_typed_consumer_options_match_the_constructor() -> None:
+    from pillarbox.consume.hints import ConsumerOptions
+
+    parameters = inspect.signature(Consumer).parameters.keys()
+    assert ConsumerOptions.__annotations__.keys() == parameters - {"name", "sources", "database"}

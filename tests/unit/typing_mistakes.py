@@ -1,0 +1,76 @@
+"""Input for type checkers; never run. Each line that ends in WRONG must be reported, and no other line."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from pillarbox import Event, Pillarbox, Received, event_type
+from pillarbox.django import Consumer as DjangoConsumer
+from pillarbox.django import outbox
+
+# isort: split
+from pillarbox import OutBox  # noqa: F401  # WRONG
+from pillarbox.testing import FakeClok  # noqa: F401  # WRONG
+
+
+@event_type("a")
+@dataclass
+class A:
+    n: int
+
+
+@event_type("b")
+@dataclass
+class B:
+    text: str
+
+
+box = Pillarbox(create_engine("sqlite://"), broker="embedded:log.db", routes={A: "a"})
+stock = box.consumer("stock", sources=["a"], workers=8)
+box.consumer("other", sources=["a"], wokers=8)  # WRONG
+DjangoConsumer("third", sources=["a"], workers="8")  # WRONG
+
+
+@stock.on(A)
+def event_first(event: Received[A], session: Session) -> None:
+    print(event.payload.n + 1)
+    print(event.payload.text)  # WRONG
+
+
+@stock.on(A)
+async def session_first(session: AsyncSession, event: Received[A]) -> None: ...
+
+
+@stock.on(A)
+def raw(event: Received[bytes]) -> None: ...
+
+
+@stock.on(A)
+def plain(event: Received[Any]) -> None: ...
+
+
+@stock.on("a")
+def by_name(*, event: Received[dict[str, int]]) -> None: ...
+
+
+@stock.on_batch(A)
+def batch(events: list[Received[A]], session: Session) -> None: ...
+
+
+@stock.on(A)  # WRONG
+def other_class(event: Received[B]) -> None: ...
+
+
+@stock.on_batch(A)  # WRONG
+def batch_of_other_class(events: list[Received[B]]) -> None: ...
+
+
+async def add_without_await(session: AsyncSession) -> None:
+    box.add(session, Event(A(1)))  # WRONG
+    await box.add(session, Event(A(1), aggregate=("a", 1)))
+
+
+outbox.add(A(1))  # WRONG
