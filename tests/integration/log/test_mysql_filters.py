@@ -34,3 +34,10 @@ def test_init_refuses_a_database_that_is_excluded_from_the_binary_log(
         with world_at(server.url) as included:
             included.add()
             assert included.drain() == [1]
+
+
+def test_init_refuses_a_comma_separated_list_that_matches_no_database() -> None:
+    with own_mysql("--binlog-do-db=pillarbox,shop") as server, world_at(server.url, log=False) as world:
+        with pytest.raises(LogUnfit, match="separate binlog-do-db line"):
+            use_log(world.engine)
+        assert world.count("outbox_log") == 0

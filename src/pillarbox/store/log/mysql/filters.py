@@ -5,6 +5,7 @@ from __future__ import annotations
 from sqlalchemy import Connection
 
 from ....errors import LogUnfit
+from ...connections import clock
 from ...connections.raw import fetch
 from .position import binlog_status
 
@@ -35,3 +36,28 @@ def check_database_is_logged(connection: Connection) -> None:
         f"The server does not write changes to the database {database} to its binary log ({option}).",
         fix=f"{remedy} the server's options and restart it, or use polling.",
     )
+
+
+def check_write_is_logged(connection: Connection) -> None:
+    """Refuse ``binlog-do-db=a,b``, which MySQL takes for the name of one database.
+
+    The server reports it exactly like two separate options, so only a write shows the difference. A concurrent write to
+    a logged database hides the fault; the reader's audit then finds the missing events.
+
+    Args:
+        connection: An autocommit connection to the outbox's database. ``outbox_log`` must have its row.
+
+    Raises:
+        LogUnfit: The write did not reach the binary log (PB-101).
+    """
+    file, size, included, _ = binlog_status(connection)
+    if "," not in included:
+        return
+    written = connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE one = 1")
+    if written.rowcount and binlog_status(connection)[:2] == (file, size):
+        raise LogUnfit(
+            f"A write to the outbox did not reach the binary log (binlog-do-db={included}). "
+            "The server reads a list with commas as the name of one database.",
+            fix="Put a separate binlog-do-db line for each database in the server's options and restart it, "
+            "or use polling.",
+        )

@@ -17,7 +17,7 @@ from ...connections.transactions import Transactions
 from ...tables.naming import naming_of
 from ..source import COLUMNS, Logged, Retained
 from .binlog import Decoder
-from .filters import check_database_is_logged
+from .filters import check_database_is_logged, check_write_is_logged
 from .login import by_pymysql
 from .position import Position, as_number, current, is_mariadb
 from .stream import MysqlStream
@@ -50,6 +50,7 @@ class MysqlSource:
 
     def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
         """See Source.prepare. It reads a little, which proves the right to."""
+        check_write_is_logged(connection)
         end = current(connection)
         with closing(self.open(connection, slot, str(end))) as stream:
             return str(end._replace(born=stream.born))
