@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import event
 
 from pillarbox import faultpoints
-from pillarbox.errors import InitBusy
+from pillarbox.errors import InitBusy, SchemaMismatch
 from pillarbox.ops.status import Monitor
 from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.migrations.install import downgrade
@@ -127,3 +127,18 @@ def test_a_relay_that_refuses_the_source_leaves_all_partitions_to_the_others_unt
         for key in "abcdefghijklmnop":
             world.add(1, key)
         until(lambda: only_polling.stats.sent == 16 and only_polling.stats.partitions == 16)
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+def test_tables_from_a_version_with_no_table_mode_are_refused_and_keep_their_slot(world: World) -> None:
+    slot = f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{world.slot}'"
+    world.sql("ALTER TABLE outbox_log ADD messages SMALLINT DEFAULT 1", "UPDATE outbox_meta SET mode = 'message'")
+
+    for switch in (use_polling, use_log):
+        with pytest.raises(SchemaMismatch, match="ALTER TABLE outbox_log DROP COLUMN messages"):
+            switch(world.engine)
+    assert world.sql(slot)
+
+    world.sql("ALTER TABLE outbox_log DROP COLUMN messages")
+    use_polling(world.engine)
+    assert not world.sql(slot)

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from ... import faultpoints
-from ...errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, WrongSource
+from ...errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
 from ...logs import get_logger
 from ..connections import clock
 from ..connections.raw import fetch
@@ -27,6 +27,8 @@ from ..prune.dialect import dialect_of
 from ..prune.ranges import drop_stale, waiting
 from ..relay.connection import KeptConnection
 from ..tables import modes
+from ..tables.catalog import columns
+from ..tables.naming import naming_of
 from . import state
 from .buffer import Mark
 from .capture import forget_skipped
@@ -174,6 +176,7 @@ class _Switch:
 
     def _claim(self, connection: Connection) -> tuple[str, state.State]:
         """The slot's name is written before the slot is made: none is ever left that nobody knows of."""
+        _check_log_table(connection)
         _lock_partitions(connection)
         mode = state.mode_of(connection)
         if not connection.exec_driver_sql(f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE one = 1").rowcount:
@@ -274,6 +277,17 @@ class _Switch:
         ids = waiting(connection, self._dialect, first, last, partitions)
         state.queue_rows(connection, ids, partitions)
         return len(ids), last
+
+
+def _check_log_table(connection: Connection) -> None:
+    """Refuse tables that allowed ``--no-table``. Their slot may hold events without a row, so it must be kept."""
+    if "messages" in columns(connection, "outbox_log"):
+        table = naming_of(connection).name("outbox_log")
+        raise SchemaMismatch(
+            f"The table {table} has the column `messages`, so an earlier version of Pillarbox created it.",
+            fix="If you used `init --no-table`, first run `pillarbox init --source polling` with that version. "
+            f"Then run `ALTER TABLE {table} DROP COLUMN messages;` and repeat this command.",
+        )
 
 
 def _first_id(connection: Connection) -> int:
