@@ -4,7 +4,8 @@ import threading
 
 import pytest
 
-from tests.integration.log.world import World, until
+from pillarbox.store.relay import connection
+from tests.integration.log.world import World, findings, until
 
 
 def test_an_event_deleted_during_a_broker_outage_is_not_published(
@@ -41,3 +42,25 @@ def test_an_event_deleted_while_the_broker_hangs_is_not_published(world: World) 
         until(lambda: 3 in world.arrived)
 
     assert world.arrived == [1, 3]
+
+
+@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+@pytest.mark.parametrize(("first_deleted", "went_back"), [(3, False), (1, True)])
+def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_published(
+    world: World, monkeypatch: pytest.MonkeyPatch, first_deleted: int, went_back: bool
+) -> None:
+    monkeypatch.setattr(connection, "FRESH", 0.2)  # each new connection is checked for lost commits
+    world.add()
+    with world.relay().started() as relay:
+        until(lambda: world.count("outbox_range"))
+        world.broker.down = True
+        world.add(2)
+        newest = relay._store._newest
+        until(lambda: newest.newest.row == 3)
+        world.sql(f"DELETE FROM outbox_event WHERE id >= {first_deleted}")
+        until(lambda: newest.newest.row != 3)
+
+        assert (newest.lost is not None) == went_back
+        world.broker.down = False
+        world.add()
+        until(lambda: 4 in world.arrived and ("went-back" in findings(world)) == went_back)

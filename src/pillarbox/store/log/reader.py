@@ -17,7 +17,7 @@ from ... import faultpoints
 from ...errors import DatabaseUnavailable, LogLost, PillarboxError
 from ...logs import get_logger
 from ...memory_limit import within_memory
-from ...ports import Delivery, Reading, WorkKey
+from ...ports import Reading
 from ..connections.failures import connect_error
 from ..operator import notes
 from ..prune.dialect import PruneDialect
@@ -71,7 +71,7 @@ class LogReader:
         self.buffer = Buffer(self._partitions, self._checkpoint, self._share)
         self.unread = set(range(self._partitions))
         self.seen_id = stored.seen_id
-        self.newest: Delivery | None = None  # of those admitted last: with it gone, the database has lost commits
+        self.newest: Logged | None = None  # of those admitted last: with it gone, the database has lost commits
         self._engine, self._database, self._dialect = engine, database, dialect
         self._wake, self._beside, self._by_table = wake, beside, by_table
         self._stored = stored
@@ -220,8 +220,7 @@ class LogReader:
 
     def _note_newest(self, admitted: list[Logged]) -> None:
         if admitted:
-            newest = max(admitted, key=itemgetter(0))
-            self.newest = Delivery(WorkKey(0, newest.id, 0), 0, 0, 0, newest.message)
+            self.newest = max(admitted, key=itemgetter(0))
 
     def _without_table_bound(self, events: list[Logged]) -> list[Logged]:
         """A range cannot say that one of several destinations has an event."""

@@ -223,7 +223,7 @@ class LogStore(DatabaseStore):
             self._after_crash = False
         self._log.advance()
         if self._log.newest is not None:
-            self._newest.note(Reading([self._log.newest], (), False))
+            self._newest.note_buffered(self._log.newest.id, self._log.newest.message.event_id)
             self._log.newest = None
         return self._log
 
@@ -263,6 +263,8 @@ class LogStore(DatabaseStore):
             of_log = ids_of([one for one in settlement.sent if buffer.has(one.key)])
             of_table = [one for one in settlement.sent if not buffer.has(one.key)]
             settled = super().settle(replace(settlement, sent=of_table))
+        for event in buffer.get([WorkKey(number, max(rows), 0) for number, rows in of_log.items() if rows]):
+            self._newest.note_published(event.id, event.message.event_id)
         buffer.confirm(of_log)
         return settled._replace(sent=settled.sent + sum(map(len, of_log.values())))
 

@@ -40,6 +40,7 @@ class NewestRead:
         self._owner = owner
         self._keep_sent = keep_sent
         self.newest = Landmark()
+        self._published = Landmark()  # like ``newest``, but without the events that only wait in the log's buffer
         self.receipt: WorkKey | None = None
         """The delivery that was last settled as sent."""
         self.lost: Landmark | None = None
@@ -47,13 +48,23 @@ class NewestRead:
 
     def note(self, reading: Reading) -> Reading:
         """These were read; returns them."""
-        row, event_id, _ = self.newest
+        row, event_id, _ = self._published
         for one in reading.deliveries:
             if one.key.id > row:
                 row, event_id = one.key.id, one.message.event_id
-        if row != self.newest.row:
-            self.newest = Landmark(row, event_id, time.monotonic())
+        self.note_published(row, event_id)
         return reading
+
+    def note_published(self, row: int, event_id: str) -> None:
+        """Note an event that the broker has, or may have."""
+        if row > self._published.row:
+            self._published = Landmark(row, event_id, time.monotonic())
+        self.note_buffered(row, event_id)
+
+    def note_buffered(self, row: int, event_id: str) -> None:
+        """Note an event that was read from the log and waits in memory."""
+        if row > self.newest.row:
+            self.newest = Landmark(row, event_id, time.monotonic())
 
     @property
     def sql(self) -> str:
@@ -79,6 +90,10 @@ class NewestRead:
             return False
         run(lambda connection: ownership.end_leases(connection, self._owner))
         row, event_id, _ = self.newest
+        if not after_error and run(self._only_unpublished_are_gone):
+            log.warning("event %s in row %d was deleted before it was published", event_id, row)
+            self.newest = self._published
+            return True
         if certain:
             self.lost = self.newest
             log.error(
@@ -86,8 +101,16 @@ class NewestRead:
             )
         else:
             log.warning("event %s is not in row %d any more (pruned?): the partitions are taken anew", event_id, row)
-        self.newest, self.receipt = Landmark(), None
+        self.newest, self._published, self.receipt = Landmark(), Landmark(), None
         return True
+
+    def _only_unpublished_are_gone(self, connection: Connection) -> bool:
+        """Deleting a waiting event is how an operator withdraws it, and is not a sign of a restore."""
+        row, event_id, _ = self._published
+        if row == self.newest.row:
+            return False
+        sql = f"SELECT event_id FROM outbox_event WHERE id IN ({row:d}, {self.newest.row:d})"
+        return [found for (found,) in fetch(connection, sql)] == ([event_id] if row else [])
 
     def _look(self, connection: Connection, after_error: bool) -> tuple[bool, bool]:
         sql = f"SELECT {self.sql}, (SELECT event_id FROM outbox_event WHERE id = {self.newest.row:d})"
