@@ -54,7 +54,7 @@ class ScriptedProducer:
 
     def list_topics(self, name: str, timeout: float) -> Any:
         one = SimpleNamespace(leader=1, isrs=list(range(self.isrs)), replicas=[0, 1, 2])
-        return SimpleNamespace(topics={name: SimpleNamespace(error=None, partitions={0: one})})
+        return SimpleNamespace(cluster_id="test", topics={name: SimpleNamespace(error=None, partitions={0: one})})
 
 
 class ScriptedClient(Client):

@@ -58,7 +58,7 @@ def test_a_lease_without_sense_is_refused(lease: float) -> None:
 @pytest.mark.parametrize(
     ("url", "message"),
     [
-        ("nonsense", "cannot be used"),
+        ("nonsense", "cannot be parsed"),
         ("oracle://host/db", "not one that relay and commands work with"),
         ("sqlite://", "in-memory"),
         ("sqlite:///:memory:", "in-memory"),

@@ -1,8 +1,8 @@
 """Type checkers report mistakes in code that uses Pillarbox, and accept correct code."""
 
 import inspect
+import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -19,15 +19,13 @@ SAMPLE = Path(__file__).with_name("typing_mistakes.py")
     "command",
     [
         pytest.param([sys.executable, "-m", "mypy"], id="mypy"),
-        pytest.param(
-            ["pyright", "--pythonpath", sys.executable],
-            id="pyright",
-            marks=pytest.mark.skipif(not shutil.which("pyright"), reason="pyright is not on the PATH"),
-        ),
+        pytest.param([sys.executable, "-m", "pyright", "--pythonpath", sys.executable], id="pyright"),
     ],
 )
 def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str]) -> None:
-    output = subprocess.run([*command, SAMPLE], cwd=SAMPLE.parents[2], capture_output=True, text=True).stdout
+    environment = os.environ | {"PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # do not ask the network for a newer version
+    done = subprocess.run([*command, SAMPLE], cwd=SAMPLE.parents[2], env=environment, capture_output=True, text=True)
+    output = done.stdout + done.stderr
     reported = {int(line) for line in re.findall(r"typing_mistakes\.py:(\d+):(?:\d+ -)? error", output)}
     planted = {number for number, line in enumerate(SAMPLE.read_text().splitlines(), 1) if line.endswith("# WRONG")}
     assert reported == planted, output

@@ -1,0 +1,49 @@
+"""Pillarbox works with versions that the development environment does not have. These tests download them."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from services import conda
+from services.place import Place
+
+ROOT = Path(__file__).parents[2]
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+def run(*command: str | Path, cwd: Path) -> str:
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def install(python: str | Path, folder: Path, *packages: str) -> Path:
+    """Install Pillarbox and these packages into a new virtual environment, and return its ``bin`` folder."""
+    run(python, "-m", "venv", "venv", cwd=folder)
+    run(folder / "venv/bin/pip", "install", "--quiet", "--no-compile", ROOT, *packages, cwd=folder)
+    return folder / "venv/bin"
+
+
+def test_the_lazy_annotation_tests_pass_on_python_3_14(tmp_path: Path) -> None:
+    python = conda.unpack(Place.of_checkout(), "python=3.14", "python3.14") / "bin/python"
+    programs = install(python, tmp_path, "pytest", "django", "celery", "dramatiq", "faststream<0.8")
+    tests = tmp_path / "test_lazy_annotations.py"
+    tests.write_text((ROOT / "tests/unit" / tests.name).read_text())
+
+    summary = run(programs / "pytest", "-q", tests, cwd=tmp_path).splitlines()[-1]
+
+    assert "passed" in summary
+    assert "skipped" not in summary
+
+
+def test_commands_run_with_the_lowest_declared_typer(tmp_path: Path) -> None:
+    (lowest,) = re.findall(r'"typer>=([\d.]+)"', (ROOT / "pyproject.toml").read_text())
+    programs = install(sys.executable, tmp_path, f"typer=={lowest}")
+
+    run(programs / "pillarbox", "init", "--database", "sqlite:///shop.db", cwd=tmp_path)
+
+    assert (tmp_path / "shop.db").exists()
