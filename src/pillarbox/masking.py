@@ -21,10 +21,10 @@ _SAFE_OPTIONS: Final = frozenset(
         *("host", "port", "user", "dbname", "unix_socket", "charset", "application_name", "target_session_attrs"),
         *("connect_timeout", "read_timeout", "write_timeout", "timeout", "prepare_threshold", "mode", "uri"),
         *("ssl", "sslmode", "sslrootcert", "sslcert", "ssl_ca", "ssl_cert", "ssl_disabled", "ssl_check_hostname"),
-        *("ssl_verify_cert", "ssl_verify_identity"),
+        *("ssl_verify_cert", "ssl_verify_identity", "ssl_mode"),
         # RabbitMQ, NATS and the embedded broker
         *("ca", "cert", "verify", "tls", "password_file", "heartbeat", "declare", "stream", "deduplicate"),
-        "partitions",
+        *("partitions", "allow_delivery_limit"),
         # Kafka
         *("security.protocol", "sasl.mechanism", "sasl.mechanisms", "client.id", "cloudevents.source", "partitioner"),
         *("ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "compression.type", "linger.ms"),

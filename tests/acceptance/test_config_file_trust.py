@@ -15,6 +15,7 @@ from .processes import Inline
         'database = "planted:engine"',
         'broker = "planted:publisher"',
         'broker = "kafka://127.0.0.1:1?plugin%2Elibrary.paths=./planted.so"',
+        'broker = "kafka://127.0.0.1:1?sasl.kerberos.principal=$(touch%20ran)"',
         '[outboxes.shop]\ndatabase = "planted:engine"',
         '[retention]\narchive = "planted:archive"',
     ],

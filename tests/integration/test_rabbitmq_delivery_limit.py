@@ -18,6 +18,7 @@ from pillarbox.publish.rabbitmq import inspect
 from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.conformance.publisher_world import message
 from tests.management import Management, with_api
+from tests.sql_outbox import wait_until
 
 QUORUM = {"x-queue-type": "quorum"}
 
@@ -85,6 +86,19 @@ def test_a_policy_decides_if_the_management_api_is_available(rabbitmq4_url: str,
         start_consumer(url, "added")
     queues = [inspect(url, [Exchange("", name)])[0].queues[0] for name in ("removed", "added")]
     assert [queue.name for queue in queues if "came back more than" in " ".join(queue.warnings)] == ["added"]
+
+
+def test_a_queue_that_is_declared_again_with_a_limit_is_refused_on_reconnection(
+    rabbitmq4_url: str, channel: BlockingChannel
+) -> None:
+    channel.queue_declare("orders", durable=True)
+    with closing(RabbitSource(without_api(rabbitmq4_url), "stock", ["orders"])) as source:
+        source.open()
+        channel.queue_delete("orders")
+        channel.queue_declare("orders", durable=True, arguments=QUORUM)
+        wait_until(lambda: "delivery limit of 20" in source.trouble)
+        assert "?allow_delivery_limit=QUEUE" in source.trouble  # masking must not hide the remedy
+        assert channel.queue_declare("orders", passive=True).method.consumer_count == 0
 
 
 def test_a_queue_that_cannot_be_inspected_is_refused(rabbitmq4_url: str, channel: BlockingChannel) -> None:

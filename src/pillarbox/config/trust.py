@@ -15,7 +15,10 @@ from .named import is_name
 
 # With these options, librdkafka loads a shared library or runs a shell command.
 _KAFKA_CODE_OPTIONS: Final = frozenset(
-    {"plugin.library.paths", "ssl.engine.location", "ssl.providers", "sasl.kerberos.kinit.cmd"}
+    {
+        *("plugin.library.paths", "ssl.engine.location", "ssl.providers", "sasl.kerberos.kinit.cmd"),
+        *("sasl.kerberos.principal", "sasl.kerberos.keytab"),  # inserted into the default kinit command, unescaped
+    }
 )
 
 

@@ -40,26 +40,30 @@ _CURRENT: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type 
 
 
 async def refuse_delivery_limits(
-    connection: Connection, url: RabbitUrl, queues: Iterable[str], *, verified_before: bool = False
-) -> None:
+    connection: Connection, url: RabbitUrl, queues: Iterable[str], *, accepted: Mapping[str, str] | None = None
+) -> Mapping[str, str]:
     """Check the queues before any message is fetched from them.
 
     Args:
         connection: An open connection to the queues' virtual host.
         url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
         queues: The names of existing queues.
-        verified_before: The queues passed this check earlier. An unavailable management API is then no reason to
-            refuse them, so that a consumer can reconnect without it.
+        accepted: The result of the previous check. A consumer can reconnect while the management API is unavailable,
+            unless a queue's arguments or the broker's version now give the queue a different limit.
+
+    Returns:
+        A description of each queue's limit without policies, to pass as ``accepted`` next time.
 
     Raises:
         DeliveryLimitSet: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
     """
     version = connection.version
     probed = {name: await _probe_queue(connection, name) for name in queues if name not in url.allow_delivery_limit}
-    problems = {name: _describe_limit(queue, version) for name, queue in probed.items()}
+    limits = {name: _describe_limit(queue, version) for name, queue in probed.items()}
+    problems = {name: "" if accepted and accepted.get(name) == limit else limit for name, limit in limits.items()}
     # Only the management API knows the policies, which can both set and remove a limit.
     candidates = [name for name, queue in probed.items() if queue.get("type") != "classic"]
-    seconds = _API_SECONDS if any(problems.values()) and not verified_before else _OPTIONAL_API_SECONDS
+    seconds = _API_SECONDS if any(problems.values()) else _OPTIONAL_API_SECONDS
     api, api_error = ManagementApi(url, time.monotonic() + seconds), ""
     for name in sorted(candidates, key=lambda name: not problems[name]):
         try:
@@ -67,14 +71,13 @@ async def refuse_delivery_limits(
                 problems[name] = _describe_limit(queue, version)
         except PillarboxError as error:
             _log.debug("the policies of the queue %r were not checked: %s", name, error.message)
-            if verified_before:
-                return
             api_error = f" Policies could not be checked: {error.message}"
         if problems[name]:
             raise DeliveryLimitSet(
                 f"The queue {name!r} at {url.shown} {problems[name]}. RabbitMQ counts a delivery each time a consumer "
                 f"stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
             )
+    return limits
 
 
 def _describe_limit(queue: Mapping[str, Any], version: str) -> str:

@@ -78,6 +78,7 @@ class RabbitSource(ThreadedSource):
         self._queues = {one.name: name for name, one in self._retries.items()} | {name: name for name in sources}
         self._own_queues = OwnQueues(self._url, consumer)
         self._max_properties = MAX_PROPERTIES
+        self._accepted_queues: Mapping[str, str] = {}
         self._epoch = 0  # grows with every channel: a tag of an older one means another message now
         self._connection: Connection | None = None
         self._channel: Channel | None = None
@@ -128,7 +129,9 @@ class RabbitSource(ThreadedSource):
         await self._own_queues.declare(own)
         self._connection = self._connection or await self._connect()
         self._max_properties = self._connection.raw.params.frame_max - FRAME_OVERHEAD
-        await refuse_delivery_limits(self._connection, self._url, self._queues, verified_before=self._epoch > 0)
+        self._accepted_queues = await refuse_delivery_limits(
+            self._connection, self._url, self._queues, accepted=self._accepted_queues
+        )
         self._channel = channel = await self._connection.channel()
         self._epoch += 1
         self._cancelled = asyncio.get_running_loop().create_future()
