@@ -499,7 +499,7 @@ class NotForDebezium(PillarboxError, code="PB-114"):
 
 
 class EventsSkipped(PillarboxError, code="PB-135"):
-    """Debezium has passed events in the database's log that are not in Kafka."""
+    """Debezium has read past events in the database's log, but these events are not in Kafka."""
 
     fix = "Remove the cause, then run `pillarbox cdc register --snapshot` and `pillarbox cdc settle`."
 
