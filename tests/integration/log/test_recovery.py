@@ -2,11 +2,13 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
 from pillarbox import faultpoints
 from pillarbox.store.log import audit, switching
+from pillarbox.store.log.mysql.source import MysqlSource
 from pillarbox.store.log.postgres.source import PostgresSource
 from pillarbox.store.log.switching import use_polling
 from tests.integration.log.test_mysql import add_with
@@ -45,6 +47,23 @@ def test_events_missing_from_the_log_are_published_oldest_first(world: World, mo
 
     assert world.drain() == [*range(1, 201)]
     assert "log-incomplete" in findings(world)
+
+
+@pytest.mark.parametrize("database_name", ["mysql"], indirect=True)
+def test_queued_events_are_marked_as_sent_although_the_position_is_lost_again_at_once(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare = MysqlSource.prepare
+
+    def lose_new_position(*arguments: Any) -> str:
+        position = prepare(*arguments)
+        lose_position(world)
+        return position
+
+    lose_position(world)
+    monkeypatch.setattr(MysqlSource, "prepare", lose_new_position)
+    with world.relay().started():
+        until(lambda: world.states().get("SENT", 0) >= 3, 30)
 
 
 @on_postgres

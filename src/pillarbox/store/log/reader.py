@@ -70,6 +70,7 @@ class LogReader:
         self._share = within_memory(BYTES) / BYTES
         self.buffer = Buffer(self._partitions, self._checkpoint, self._share)
         self.unread = set(range(self._partitions))
+        self.paused_until = 0.0  # until this monotonic time, nothing is taken from the log while partitions are unread
         self.seen_id = stored.seen_id
         self.newest: Logged | None = None  # of those admitted last: with it gone, the database has lost commits
         self._engine, self._database, self._dialect = engine, database, dialect
@@ -100,6 +101,7 @@ class LogReader:
 
     def catch_up(self, seconds: float) -> bool:
         """Read on until all that is committed now is here. False: memory was full before, or the time was over."""
+        self.paused_until = 0.0
         self.advance()
         audit = self._begin_audit()
         until = time.monotonic() + seconds
@@ -152,7 +154,9 @@ class LogReader:
         if self._pool is not self._engine.pool:  # a connection was lost: the name may lead to another server by now
             self.hang_up()
         feed, admission = self._open or self._connect()
-        if not self.buffer.is_full:
+        if not self.unread:
+            self.paused_until = 0.0
+        if not self.buffer.is_full and time.monotonic() >= self.paused_until:
             self._admit(self._take(feed, seconds), admission)
         now = time.monotonic()
         if now - self._heartbeat_at >= HEARTBEAT_SECONDS:

@@ -6,6 +6,7 @@ A change of the mode ends all leases, so the mode that is read with a claim hold
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -32,6 +33,11 @@ from .state import Deposed, Fence, load, mode_of
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}
 _CATCH_UP: Final = 3.0  # seconds
+_QUEUED_FIRST: Final = 5.0
+"""After a recovery, the events that it queued are published before the log is read, for at most this many seconds.
+
+If the cause persists, reading the log ends the leases at once. No batch could then be marked as sent, and each recovery
+would publish the same events again."""
 
 
 class LogStore(DatabaseStore):
@@ -140,6 +146,8 @@ class LogStore(DatabaseStore):
         with self._fenced():
             found = super().has_work(spans)
             if (reader := self._current()) is not None:
+                if not found.ready:
+                    reader.paused_until = 0.0
                 reader.unread.update([span.partition_no for span in spans if found.ready])
                 return found._replace(ready=found.ready or len(reader.buffer) > 0, relays=1)
         return found._replace(relays=0) if self._by_log else found  # another number: it looks at the members
@@ -213,10 +221,13 @@ class LogStore(DatabaseStore):
             return None
         if self._log is None:
             fence = Fence(self.relay_id, frozenset(one.lease for one in self._claimed.values()))
+            was_recovering = self._is_recovering
             if self._recovers(fence):
                 return None
             parts = (self._engine, self._database, dialect_of(self._look()[0]), fence, self._wake, self._write_progress)
             self._log = LogReader(*parts, by_table=not self._keep_sent)
+            if was_recovering:
+                self._log.paused_until = time.monotonic() + _QUEUED_FIRST
             self._after_crash = any(one.crashes for one in self._claimed.values())
         if self._after_crash:  # an empty read would mean that all which was on its way is through
             self._log.catch_up(_CATCH_UP)
