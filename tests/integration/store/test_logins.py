@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.errors import AccessRefused, ConfigError
+from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.store.connections.engines import relay_engine
 from tests.crash.relay_lab import wait_until
 from tests.own_postgres import own_postgres
@@ -84,11 +85,9 @@ def send_one(writer: Engine) -> None:
 
 @pytest.mark.services
 @pytest.mark.parametrize("make", [with_listener, with_connecting_listener, with_creator, asynchronous])
-def test_a_relay_gets_a_new_token_for_each_connection(
-    postgres: Server, make: Callable[[Server], Any], tmp_path: Path
-) -> None:
+def test_a_relay_gets_a_new_token_for_each_connection(postgres: Server, make: Callable[[Server], Any]) -> None:
     writer = create_engine(postgres.url.set(username="pillarbox"))  # trusted: a token of its own would end the relay's
-    relay = relay_for(make(postgres), f"embedded://{tmp_path / 'log.db'}")
+    relay = relay_for(make(postgres), MemoryPublisher())  # all cases share one outbox, so they need the same broker
     with relay.started():
         for sent in (1, 2):
             send_one(writer)
