@@ -81,6 +81,7 @@ def test_a_frozen_broker_does_not_block_publish(broker: KafkaBroker) -> None:
         wait_for(lambda: confirmed(publisher.publish([message(there)])) == 1)
 
 
+@pytest.mark.long
 def test_a_quota_of_the_cluster_is_nobodys_fault(broker: KafkaBroker, caplog: pytest.LogCaptureFixture) -> None:
     """The broker answers, and then reads nothing more from the client for half a minute."""
     there, client = Topic(broker.topic(unique("t"))), unique("c")

@@ -9,6 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pika
+import pytest
 
 from pillarbox import Consumer, Received
 from pillarbox.consume.engine import consumer_engine
@@ -20,11 +21,13 @@ KEYS, EVENTS = 5, 200
 
 
 def test_the_successor_of_a_stopped_consumer_keeps_the_order_of_each_key(
-    each_rabbitmq_url: str, tmp_path: Path
+    each_rabbitmq_url: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     """With a single active consumer: what the first one had fetched comes back before the second one is served."""
     with closing(pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url))) as connection:
         arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True}
+        if "rabbitmq4_url" in request.fixturenames:
+            arguments["x-delivery-limit"] = -1  # consumers refuse RabbitMQ 4's default limit
         connection.channel().queue_declare("things", durable=True, arguments=arguments)
     engine = consumer_engine(f"sqlite:///{tmp_path / 'inbox.db'}")
     install(engine, ["inbox"])

@@ -1,4 +1,4 @@
-"""A relay that polls goes on with the rights that it had before there was a journal or a log."""
+"""A polling relay needs no privileges on the statistics tables or on the tables of the log reader."""
 
 from sqlalchemy import make_url
 
@@ -10,7 +10,7 @@ def test_a_relay_with_rights_to_the_tables_of_sending_alone_outlives_a_reconnect
     user = f"relay_{url.database}"
     tables = "outbox_meta, outbox_event, outbox_ready, outbox_parked, outbox_partition, outbox_lane, outbox_relay"
     with world_at(postgres_url, log=False) as world:
-        world.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt TO {user}")
+        world.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_note TO {user}")
         world.url = str(url.set(username=user))
         with world.relay().started() as relay:
             world.add()
