@@ -77,7 +77,15 @@ class InboxConnection:
 
     def is_outage(self, error: BaseException) -> bool:
         """Whether a handler's error is the database's fault, and would be the same for any event."""
-        return self.lost or takes_no_writes(error)
+        return self.lost or takes_no_writes(error) or self._is_stuck
+
+    @property
+    def _is_stuck(self) -> bool:
+        """If a connection breaks while psycopg sends a statement, libpq can go on reporting it as busy, not closed."""
+        connection = self._connection
+        if connection is None or connection.closed or connection.invalidated:
+            return False
+        return driver_of(connection).busy(connection)
 
     def check(self) -> None:
         """Raise TablesMissing (PB-006), or why the database cannot be reached (PB-004, PB-008)."""

@@ -152,6 +152,30 @@ def test_an_event_whose_handler_loses_the_database_each_time_is_set_aside(
     assert consumer.stats.database_away >= 9  # more where the server keeps the mark for a moment after the cut
 
 
+@pytest.mark.parametrize("write", [write_effect, write_and_swallow])
+def test_a_postgresql_connection_that_is_stuck_in_a_statement_is_not_the_handlers_fault(
+    postgres_url: str, write: Callable[[Session, str, str], None]
+) -> None:
+    """If a connection breaks while psycopg sends a statement, libpq can go on reporting it as busy, not as closed."""
+    engine = consumer_engine(postgres_url)
+    install(engine, ["inbox"])
+    world = ConsumerWorld(InMemory(), engine)
+    consumer, tries = world.consumer(retry=RetryPolicy(max_attempts=1)), list[int]()
+
+    @consumer.on("thing.happened")
+    def handle(event: Received[Thing], session: Session) -> None:
+        tries.append(1)
+        if len(tries) == 1:
+            session.connection().connection.driver_connection.pgconn.send_query(b"SELECT 1")
+        write(session, event.id, "written")
+
+    world.send(world.message())
+    with consumer.start() as running:
+        running.wait_until(lambda: consumer.stats.acknowledged == 1)
+    assert (world.notes(), consumer.stats.dead) == (["written"], 0)
+    engine.dispose()
+
+
 @pytest.mark.parametrize("statement", ["ROLLBACK", "SELECT nothing FROM no_such_table"])
 def test_a_transaction_that_the_server_undid_is_never_taken_for_applied(behind: BehindProxy, statement: str) -> None:
     """MySQL undoes it at a deadlock and goes on in a new one, PostgreSQL at any error; past SQLAlchemy, too."""

@@ -10,6 +10,7 @@ from sqlalchemy import Connection
 
 _IN_TRANSACTION: Final = 1  # SERVER_STATUS_IN_TRANS of MySQL's protocol
 _IDLE: Final = 0  # PQTRANS_IDLE of libpq
+_ACTIVE: Final = 1  # PQTRANS_ACTIVE
 _IN_ERROR: Final = 3  # PQTRANS_INERROR
 _LEGACY: Final = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL, from Python 3.12
 
@@ -19,12 +20,13 @@ class Driver(NamedTuple):
 
     ``commits_alone``: each statement commits by itself. ``in_transaction``: the server has a transaction open; None
     where the driver does not tell. ``failed``: a statement failed, and nothing but a rollback is left; False where the
-    driver does not tell.
+    driver does not tell. ``busy``: the driver still waits for the result of a statement, and accepts no other.
     """
 
     commits_alone: Callable[[Connection], bool]
     in_transaction: Callable[[Connection], bool | None]
     failed: Callable[[Connection], bool] = lambda _connection: False
+    busy: Callable[[Connection], bool] = lambda _connection: False
 
 
 def is_autocommit(connection: Connection) -> bool:
@@ -80,6 +82,10 @@ def _libpq_failed(connection: Connection) -> bool:
     return bool(_driver(connection).info.transaction_status == _IN_ERROR)
 
 
+def _libpq_busy(connection: Connection) -> bool:
+    return bool(_driver(connection).info.transaction_status == _ACTIVE)
+
+
 def _asyncpg_in_transaction(connection: Connection) -> bool:
     return bool(_driver(connection).is_in_transaction())
 
@@ -110,7 +116,7 @@ UNTESTED: Final = Driver(_any_commits_alone, _untold)
 
 _MYSQL: Final = Driver(_mysql_commits_alone, _mysql_in_transaction)
 _MYSQL_WITHOUT_FLAG: Final = Driver(_mysql_commits_alone, _untold)
-_LIBPQ: Final = Driver(_libpq_commits_alone, _libpq_in_transaction, _libpq_failed)
+_LIBPQ: Final = Driver(_libpq_commits_alone, _libpq_in_transaction, _libpq_failed, _libpq_busy)
 _SQLITE: Final = Driver(_sqlite_commits_alone, _sqlite_in_transaction)
 
 DRIVERS: Final[Mapping[str, Driver]] = {
