@@ -5,13 +5,12 @@ It may be frozen, cut off and killed without disturbing the shared cluster.
 
 from __future__ import annotations
 
-import os
 import shutil
 import socket
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import STDOUT, Popen, run
@@ -37,6 +36,7 @@ from services.kafka import JVM, LIBRARIES
 from services.maven import jars
 from services.place import Place
 from tests.certificates import Authority
+from tests.ports import reserve_ports
 
 _HOSTS = {"SSL": "localhost", "SASL_SSL": "localhost", "MUTUAL": "localhost"}
 """By listener: where the client verifies the broker's name, it has one."""
@@ -170,7 +170,8 @@ def kafka_broker() -> Iterator[KafkaBroker]:
     """Start a broker (about 5 s) and stop it afterwards."""
     java = ["java", "-Xmx256m", *JVM, "-cp", f"{jars(Place.of_checkout(), 'kafka-4.4.0', *LIBRARIES)}/*"]
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-kafka-"))
-    ports = Ports(*_free_ports(len(Ports._fields)))
+    first_port = reserve_ports(len(Ports._fields))
+    ports = Ports(*range(first_port, first_port + len(Ports._fields)))
     try:
         with FaultProxy("127.0.0.1", ports.plain) as proxy:
             broker = KafkaBroker(proxy, folder, ports, Authority(folder / "tls"), java)
@@ -286,18 +287,3 @@ def _wait_until_ready(process: Popen[bytes], port: int, log: Path) -> None:
             continue
         return
     raise TimeoutError(f"the broker is not ready: {log.read_text(errors='replace')[-2_000:]}")
-
-
-def _free_ports(count: int) -> list[int]:
-    # Below 32768: above it an outgoing connection may hold the port by the time the broker starts.
-    found: list[int] = []
-    # Each process looks in a place of its own: they start at the same moment when tests run side by side.
-    for port in range(22_000 + os.getpid() % 600 * 16, 32_000):
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            with suppress(OSError):
-                probe.bind(("127.0.0.1", port))
-                found.append(port)
-        if len(found) == count:
-            return found
-    raise RuntimeError("no free ports")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import tempfile
 from collections.abc import Callable, Iterator
@@ -19,7 +18,8 @@ from pillarbox.publish.nats.headers import read
 from pillarbox.publish.nats.url import parse_nats_url
 from pillarbox.testing.conformance.publisher_world import Arrived
 from services.nats import PORT, Nats, answers, program
-from services.place import PORTS_IN_A_BLOCK, Place, port_is_free
+from services.place import PORTS_IN_A_BLOCK, Place
+from tests.ports import reserve_ports
 from tests.servers import unique
 
 
@@ -155,18 +155,9 @@ def own_nats(extra: str = "", ready: Callable[[int], bool] = answers) -> Iterato
     """Started in a tenth of a second; its data goes with it."""
     with tempfile.TemporaryDirectory(prefix="pillarbox-nats-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        server = OwnNats(Place(folder, folder, folder, _free_ports()), extra=extra, ready=ready)
+        server = OwnNats(Place(folder, folder, folder, reserve_ports(PORTS_IN_A_BLOCK)), extra=extra, ready=ready)
         try:
             server.start()
             yield server
         finally:
             server.end()
-
-
-def _free_ports() -> int:
-    # Below 32768: above it an outgoing connection may hold a port by the time the server starts.
-    first = 26_000 + os.getpid() % 60 * 60
-    for block in (*range(first, 30_000, PORTS_IN_A_BLOCK), *range(26_000, first, PORTS_IN_A_BLOCK)):
-        if port_is_free(block + PORT):
-            return block
-    raise RuntimeError("no free ports")

@@ -14,7 +14,8 @@ from pathlib import Path
 import pymysql
 
 from services.mysql import MySQL, mysql9
-from services.place import Place, port_is_free, user_for
+from services.place import Place, user_for
+from tests.ports import reserve_ports
 
 SMALL_MIB = 8
 OPTIONS = (
@@ -37,7 +38,7 @@ class OwnMySQL:
         self.data = folder / "data"
         shared = Place.of_checkout()
         found = kind(shared)
-        place = Place(shared.checkout, folder, shared.cache, _free_port() - found.port_offset)
+        place = Place(shared.checkout, folder, shared.cache, reserve_ports() - found.port_offset)
         # Tablespaces outside of the data folder have to be in a known one, and there from the start on.
         own = (*OPTIONS, f"--innodb-directories={self._small}") if kind is mysql9 else OPTIONS[-3:]
         self._server: MySQL = replace(found, place=place, options=(*found.options, *own, *options))
@@ -108,9 +109,3 @@ def _in_memory() -> Path | None:
     # A new data folder is a hundred fsyncs, which take ten seconds on a busy disk. It has 150 MiB.
     memory = Path("/dev/shm")
     return memory if memory.is_dir() and shutil.disk_usage(memory).free > 2**30 else None
-
-
-def _free_port() -> int:
-    # Below 32768: above it an outgoing connection may hold the port by the time the server starts.
-    first = 26_000 + os.getpid() % 4_000
-    return next(port for port in range(first, 32_000) if port_is_free(port))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -17,6 +16,7 @@ import psycopg
 
 from services.place import Place, user_for
 from services.postgres import binaries
+from tests.ports import reserve_ports
 
 VERSION = int(os.environ.get("PILLARBOX_OWN_POSTGRES", "15"))
 """The major version, unless a test asks for one."""
@@ -39,7 +39,7 @@ class OwnPostgres:
         self._programs = programs
         self.data = folder / "data"
         self._user = user_for("postgres")
-        self._port = _free_port()
+        self._port = reserve_ports()
         self._process: subprocess.Popen[bytes] | None = None
         self.small: Path | None = None
         self.url = f"postgresql+psycopg://pillarbox@127.0.0.1:{self._port}/postgres"
@@ -116,12 +116,3 @@ def own_postgres(primary: OwnPostgres | None = None, version: int = VERSION, **o
     finally:
         server.close()
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _free_port() -> int:
-    # Below 32768: above it an outgoing connection may hold the port by the time the server starts.
-    for port in range(26_000 + os.getpid() % 4_000, 32_000):
-        with socket.socket() as probe, suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise RuntimeError("no free port")

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from services.place import PORTS_IN_A_BLOCK, Place, port_is_free
+from services.place import PORTS_IN_A_BLOCK, Place
 from services.rabbitmq import AMQP, MANAGEMENT, SERVER, RabbitMQ
 from tests.certificates import Authority
+from tests.ports import reserve_ports
 
 TLS = 34
 LISTENER = """\
@@ -68,18 +68,9 @@ def own_rabbitmq() -> Iterator[OwnRabbitMQ]:
         authority = Authority(folder / "tls")
         authority.issue("server", "localhost")
         authority.issue("client", "relay.example")
-        node = OwnRabbitMQ(Place(folder, folder, folder, _free_ports()), certificates=folder / "tls")
+        node = OwnRabbitMQ(Place(folder, folder, folder, reserve_ports(PORTS_IN_A_BLOCK)), certificates=folder / "tls")
         try:
             node.start()
             yield node
         finally:
             node.end()
-
-
-def _free_ports() -> int:
-    # Below 32768: above it an outgoing connection may hold a port by the time the node starts.
-    first = 22_000 + os.getpid() % 60 * 60
-    for block in (*range(first, 26_000, PORTS_IN_A_BLOCK), *range(22_000, first, PORTS_IN_A_BLOCK)):
-        if all(port_is_free(block + offset) for offset in range(AMQP, TLS + 1)):
-            return block
-    raise RuntimeError("no free ports")

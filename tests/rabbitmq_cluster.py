@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import tempfile
 import threading
 import urllib.parse
@@ -15,9 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from services.place import PORTS_IN_A_BLOCK, Place, port_is_free
+from services.place import PORTS_IN_A_BLOCK, Place
 from services.process import Process
 from services.rabbitmq import AMQP, EPMD, MANAGEMENT, SERVER, RabbitMQ
+from tests.ports import reserve_ports
 
 CLUSTERED = """\
 cluster_partition_handling = pause_minority
@@ -99,7 +99,7 @@ def rabbitmq_cluster() -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(prefix="pillarbox-cluster-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         folder.chmod(0o755)
-        first = _free_ports()
+        first = reserve_ports(PORTS_IN_A_BLOCK * len(NUMBERS))
         places = [Place(folder, folder, folder, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
         nodes = [
             Node(place, f"rabbitmq{number}", number=number, epmd_port=first + EPMD)
@@ -133,14 +133,3 @@ def together(nodes: list[Node]) -> None:
         thread.join()
     if failures:
         raise failures[0]
-
-
-def _free_ports() -> int:
-    # Below 32768: above it an outgoing connection may hold a port by the time the node starts.
-    step = PORTS_IN_A_BLOCK * len(NUMBERS)
-    start = 26_000 + os.getpid() % 20 * step
-    for first in (*range(start, 30_000, step), *range(26_000, start, step)):
-        ports = [first + block * PORTS_IN_A_BLOCK + offset for block in range(3) for offset in range(AMQP, EPMD + 1)]
-        if all(port_is_free(port) for port in ports):
-            return first
-    raise RuntimeError("no free ports")

@@ -110,7 +110,8 @@ def test_a_dump_that_is_restored_is_a_lost_position(postgres_url: str) -> None:
         subprocess.run([programs / "psql", "-Xq1", "-vON_ERROR_STOP=1", login], input=dump, check=True, timeout=60)
         world.add(3)
 
-        check_loss_is_said_and_cured(world, "restored")
+        # Which symptom shows first depends on whether the slot had advanced before the restore.
+        check_loss_is_said_and_cured(world, "tables were restored|publication .* does not exist")
 
 
 @pytest.mark.long
