@@ -21,7 +21,8 @@ _AFTER: Final = {
 }
 _AGE: Final = {
     "postgresql": "EXTRACT(EPOCH FROM clock_timestamp() - {moment})",
-    "sqlite": "(julianday('now') - julianday({moment})) * 86400.0",
+    # SQLite's clock has milliseconds. Julian days are floats, whose difference can be off by 40 microseconds.
+    "sqlite": "ROUND((julianday('now') - julianday({moment})) * 86400.0, 3)",
     "mysql": "TIMESTAMPDIFF(MICROSECOND, {moment}, UTC_TIMESTAMP(6)) / 1000000.0",
     "mariadb": "TIMESTAMPDIFF(MICROSECOND, {moment}, UTC_TIMESTAMP(6)) / 1000000.0",
 }
