@@ -22,6 +22,7 @@ from services.kafka import LIBRARIES
 from services.maven import jars
 from services.place import Place, locked
 from tests.kafka_broker import KafkaBroker
+from tests.ports import reserve_ports
 from tests.servers import read_settings
 
 EVENTS = 5
@@ -165,7 +166,7 @@ def test_clients_stay_behind_the_proxies_of_a_whole_cluster(cluster: Cluster) ->
 @pytest.mark.services
 def test_a_broker_that_advertises_another_address_is_refused(lone_kafka: KafkaBroker) -> None:
     """A client would go past the proxy, and the fault would strike nobody."""
-    free = lone_kafka.ports.controller + 7
+    free = reserve_ports()
     mapping = f"127.0.0.1:{free}=127.0.0.1:{lone_kafka.ports.direct}"
     with pytest.raises(LabError, match="none of the proxies"), kafka_via(mapping):
         pass
