@@ -11,53 +11,53 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .application import Pillarbox
-    from .commit_hook import after_commit
-    from .consume import Consumer, Received
-    from .errors import PillarboxError, PillarboxWarning
-    from .event.destination import Destination, Exchange, Topic
-    from .event.event import Event
-    from .event.types import event_type
-    from .event.upcasting import upcaster
-    from .inbox import AsyncInbox, Inbox
-    from .outbox import AsyncOutbox, Outbox, Queued
-    from .policy.retry import RetryPolicy
-    from .relay import Relay, RelaySettings
-    from .store.connections.engines import sqlite_engine, use_explicit_begin
-    from .store.migrations.ddl import include_object
-    from .store.migrations.install import install
-    from .store.migrations.metadata import tables
-    from .wiring import relay_for
+    from pillarbox.application import Pillarbox
+    from pillarbox.commit_hook import after_commit
+    from pillarbox.consume import Consumer, Received
+    from pillarbox.errors import PillarboxError, PillarboxWarning
+    from pillarbox.event.destination import Destination, Exchange, Topic
+    from pillarbox.event.event import Event
+    from pillarbox.event.types import event_type
+    from pillarbox.event.upcasting import upcaster
+    from pillarbox.inbox import AsyncInbox, Inbox
+    from pillarbox.outbox import AsyncOutbox, Outbox, Queued
+    from pillarbox.policy.retry import RetryPolicy
+    from pillarbox.relay import Relay, RelaySettings
+    from pillarbox.store.connections.engines import sqlite_engine, use_explicit_begin
+    from pillarbox.store.migrations.ddl import include_object
+    from pillarbox.store.migrations.install import install
+    from pillarbox.store.migrations.metadata import tables
+    from pillarbox.wiring import relay_for
 
 __version__ = "0.1.0"
 
 _WHERE = {
-    "AsyncInbox": "inbox",
-    "AsyncOutbox": "outbox",
-    "Consumer": "consume",
-    "Destination": "event.destination",
-    "Event": "event.event",
-    "Exchange": "event.destination",
-    "Inbox": "inbox",
-    "Outbox": "outbox",
-    "Pillarbox": "application",
-    "PillarboxError": "errors",
-    "PillarboxWarning": "errors",
-    "Queued": "outbox",
-    "Received": "consume",
-    "Relay": "relay",
-    "RelaySettings": "relay",
-    "RetryPolicy": "policy.retry",
-    "Topic": "event.destination",
-    "after_commit": "commit_hook",
-    "event_type": "event.types",
-    "include_object": "store.migrations.ddl",
-    "install": "store.migrations.install",
-    "relay_for": "wiring",
-    "sqlite_engine": "store.connections.engines",
-    "tables": "store.migrations.metadata",
-    "upcaster": "event.upcasting",
-    "use_explicit_begin": "store.connections.engines",
+    "AsyncInbox": "pillarbox.inbox",
+    "AsyncOutbox": "pillarbox.outbox",
+    "Consumer": "pillarbox.consume",
+    "Destination": "pillarbox.event.destination",
+    "Event": "pillarbox.event.event",
+    "Exchange": "pillarbox.event.destination",
+    "Inbox": "pillarbox.inbox",
+    "Outbox": "pillarbox.outbox",
+    "Pillarbox": "pillarbox.application",
+    "PillarboxError": "pillarbox.errors",
+    "PillarboxWarning": "pillarbox.errors",
+    "Queued": "pillarbox.outbox",
+    "Received": "pillarbox.consume",
+    "Relay": "pillarbox.relay",
+    "RelaySettings": "pillarbox.relay",
+    "RetryPolicy": "pillarbox.policy.retry",
+    "Topic": "pillarbox.event.destination",
+    "after_commit": "pillarbox.commit_hook",
+    "event_type": "pillarbox.event.types",
+    "include_object": "pillarbox.store.migrations.ddl",
+    "install": "pillarbox.store.migrations.install",
+    "relay_for": "pillarbox.wiring",
+    "sqlite_engine": "pillarbox.store.connections.engines",
+    "tables": "pillarbox.store.migrations.metadata",
+    "upcaster": "pillarbox.event.upcasting",
+    "use_explicit_begin": "pillarbox.store.connections.engines",
 }
 
 __all__ = [
@@ -96,7 +96,7 @@ if not TYPE_CHECKING:  # a type checker that sees __getattr__ accepts every miss
         where = _WHERE.get(name)
         if where is None:
             raise AttributeError(f"module 'pillarbox' has no attribute {name!r}")
-        return getattr(import_module(f".{where}", __name__), name)
+        return getattr(import_module(where), name)
 
 
 def __dir__() -> list[str]:

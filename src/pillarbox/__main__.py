@@ -1,6 +1,6 @@
 """``python -m pillarbox`` is the command line."""
 
-from .cli import main
+from pillarbox.cli import main
 
 if __name__ == "__main__":
     main()

@@ -15,21 +15,21 @@ from typing import Any, Final, Unpack, overload
 from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
-from .consume import Consumer
-from .consume.engine import is_async_url
-from .consume.hints import ConsumerOptions
-from .errors import BadConsumer, ConfigError
-from .event.destination import To
-from .event.event import Event
-from .logs import get_logger
-from .outbox import AsyncOutbox, Queued
-from .outbox.drafts import Routes
-from .ports import Publisher
-from .relay import Relay, RelaySettings
-from .store.connections.application import AsyncTarget, Target
-from .store.connections.failures import shown
-from .store.connections.logins import Database, url_of
-from .wiring import publisher_for, relay_for
+from pillarbox.consume import Consumer
+from pillarbox.consume.engine import is_async_url
+from pillarbox.consume.hints import ConsumerOptions
+from pillarbox.errors import BadConsumer, ConfigError
+from pillarbox.event.destination import To
+from pillarbox.event.event import Event
+from pillarbox.logs import get_logger
+from pillarbox.outbox import AsyncOutbox, Queued
+from pillarbox.outbox.drafts import Routes
+from pillarbox.ports import Publisher
+from pillarbox.relay import Relay, RelaySettings
+from pillarbox.store.connections.application import AsyncTarget, Target
+from pillarbox.store.connections.failures import shown
+from pillarbox.store.connections.logins import Database, url_of
+from pillarbox.wiring import publisher_for, relay_for
 
 log = get_logger("pillarbox.application")
 
@@ -167,13 +167,13 @@ class Pillarbox:
 
     def install(self) -> list[str]:
         """Create or migrate the tables, as :func:`.install`."""
-        from .store.migrations.install import install
+        from pillarbox.store.migrations.install import install
 
         return install(self._given(), table_prefix=self._prefix)
 
     def tables(self, metadata: MetaData) -> None:
         """Put the tables into your metadata, for your Alembic and ``create_all``, as :func:`.tables`."""
-        from .store.migrations.metadata import tables
+        from pillarbox.store.migrations.metadata import tables
 
         tables(metadata, table_prefix=self._prefix)
 

@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
-from .errors import ConfigError, WrongColour
-from .logs import get_logger
+from pillarbox.errors import ConfigError, WrongColour
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.after_commit")
 

@@ -11,21 +11,21 @@ from inspect import unwrap
 from typing import Any, Final, overload
 from uuid import UUID
 
-from .consume.once import Function, OnceHandler, Sessions, check_function
-from .errors import BadConsumer, InvalidEvent, NotSerialisable
-from .event.amqp import AmqpProperties
-from .event.codec import JSON
-from .event.destination import Exchange
-from .event.event import Event
-from .event.identity import storable_id
-from .event.message import Message
-from .inbox import Inbox
-from .outbox import Outbox
-from .outbox.outgoing import Outgoing, in_colour
-from .ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
-from .publish.clients import importing
-from .publish.one_by_one import one_by_one
-from .store.connections.application import AsyncTarget, Target
+from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.errors import BadConsumer, InvalidEvent, NotSerialisable
+from pillarbox.event.amqp import AmqpProperties
+from pillarbox.event.codec import JSON
+from pillarbox.event.destination import Exchange
+from pillarbox.event.event import Event
+from pillarbox.event.identity import storable_id
+from pillarbox.event.message import Message
+from pillarbox.inbox import Inbox
+from pillarbox.outbox import Outbox
+from pillarbox.outbox.outgoing import Outgoing, in_colour
+from pillarbox.ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
+from pillarbox.publish.clients import importing
+from pillarbox.publish.one_by_one import one_by_one
+from pillarbox.store.connections.application import AsyncTarget, Target
 
 with importing("dramatiq"):
     import dramatiq

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from .masking import mask_url
+from pillarbox.masking import mask_url
 
 
 class PillarboxError(Exception):

@@ -9,14 +9,14 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from .errors import InvalidEvent, NoTransaction, SavepointTrap
-from .event.identity import MAX_EVENT_ID
-from .event.limits import check_name
-from .store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
-from .store.connections.drivers import begins_by_itself, is_autocommit
-from .store.connections.pending import Pending, waiting_on
-from .store.connections.session_parts import follow_sessions
-from .store.consumer.inbox import mark, mark_many
+from pillarbox.errors import InvalidEvent, NoTransaction, SavepointTrap
+from pillarbox.event.identity import MAX_EVENT_ID
+from pillarbox.event.limits import check_name
+from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
+from pillarbox.store.connections.drivers import begins_by_itself, is_autocommit
+from pillarbox.store.connections.pending import Pending, waiting_on
+from pillarbox.store.connections.session_parts import follow_sessions
+from pillarbox.store.consumer.inbox import mark, mark_many
 
 MAX_CONSUMER: Final = 100
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 
-from .application import Pillarbox
-from .publish.clients import importing
+from pillarbox.application import Pillarbox
+from pillarbox.publish.clients import importing
 
 with importing("litestar"):
     from litestar.config.app import AppConfig

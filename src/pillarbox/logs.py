@@ -6,7 +6,7 @@ import logging
 import traceback
 from typing import Final
 
-from .masking import MAX_TEXT, mask_url, printable
+from pillarbox.masking import MAX_TEXT, mask_url, printable
 
 _MAX_TRACEBACK_LINES: Final = 400
 

@@ -8,15 +8,15 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
-from .config import Config
-from .consume.brokers import browser_class, open_dead_letters
-from .errors import BrokerUnavailable
-from .ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
-from .store.connections.engines import Timeouts
-from .store.connections.failures import shown
-from .store.connections.logins import Database
-from .store.connections.transactions import Transactions
-from .wiring import broker_to_read, config_for, open_engine, refuse_missing_file
+from pillarbox.config import Config
+from pillarbox.consume.brokers import browser_class, open_dead_letters
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
+from pillarbox.store.connections.engines import Timeouts
+from pillarbox.store.connections.failures import shown
+from pillarbox.store.connections.logins import Database
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.wiring import broker_to_read, config_for, open_engine, refuse_missing_file
 
 
 @contextmanager

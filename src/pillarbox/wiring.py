@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, Any, cast
 from sqlalchemy import URL, Engine, event, make_url
 from sqlalchemy.exc import SQLAlchemyError
 
-from . import __version__
-from .errors import ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
-from .masking import mask_whole_url
-from .memory_limit import within_memory
-from .signatures import signature_of
-from .store.connections.engines import Timeouts, check_schema, connect_error, relay_engine
-from .store.connections.failures import parse_url
-from .store.connections.logins import Database, url_of
-from .store.connections.transactions import Transactions
+from pillarbox import __version__
+from pillarbox.errors import ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
+from pillarbox.masking import mask_whole_url
+from pillarbox.memory_limit import within_memory
+from pillarbox.signatures import signature_of
+from pillarbox.store.connections.engines import Timeouts, check_schema, connect_error, relay_engine
+from pillarbox.store.connections.failures import parse_url
+from pillarbox.store.connections.logins import Database, url_of
+from pillarbox.store.connections.transactions import Transactions
 
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
-    from .config import Config, RelayConfig
-    from .ops.prune import HandOver, PruneRules
-    from .ops.status import Monitor
-    from .ports import Backlog, Publisher
-    from .relay import Relay, RelaySettings
+    from pillarbox.config import Config, RelayConfig
+    from pillarbox.ops.prune import HandOver, PruneRules
+    from pillarbox.ops.status import Monitor
+    from pillarbox.ports import Backlog, Publisher
+    from pillarbox.relay import Relay, RelaySettings
 
 
 @contextmanager
@@ -67,7 +67,7 @@ def open_tables(config: Config) -> Iterator[Transactions]:
 @contextmanager
 def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
     """A monitor of the configured outbox. Nothing is connected yet. ``inboxes``: further databases of consumers."""
-    from .ops.status import QUICK, Monitor
+    from pillarbox.ops.status import QUICK, Monitor
 
     refuse_missing_file(url_of(database_of(config)))
     with open_engine(config, pool_size=2, timeouts=QUICK) as engine, ExitStack() as stack:
@@ -80,8 +80,8 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 
 def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """One look for the metrics, with a new login. That the database does not answer is a finding, too."""
-    from .ops.diagnose.database import unreachable
-    from .ports import Backlog
+    from pillarbox.ops.diagnose.database import unreachable
+    from pillarbox.ports import Backlog
 
     try:
         with open_monitor(config, inboxes) as monitor:
@@ -99,8 +99,8 @@ def open_pruning_engine(config: Config) -> Iterator[Engine]:
 
 def prune_rules(config: Config, archive_function: HandOver | None = None) -> PruneRules:
     """The configured retention. ``archive_function`` is what ``retention.archive`` names, unless that is a table."""
-    from .ops.prune import TO_TABLE, PruneRules
-    from .policy.retention import Keep
+    from pillarbox.ops.prune import TO_TABLE, PruneRules
+    from pillarbox.policy.retention import Keep
 
     found = config.retention
     archive = TO_TABLE if found.archive == TO_TABLE else archive_function
@@ -150,7 +150,7 @@ def relay_for(
     wait for it. Nothing is connected yet, and nothing that is away keeps the application from starting: see
     :meth:`.Relay.run`. Raises BadUrl, MissingDriver or BadTablePrefix.
     """
-    from .relay import RelaySettings
+    from pillarbox.relay import RelaySettings
 
     settings = settings or RelaySettings()
     publisher = publisher_for(broker, settings, options)
@@ -166,7 +166,7 @@ def publisher_for(
             fix = "Give a broker's URL, or an object like pillarbox.ports.Publisher, made with all that it needs."
             raise ConfigError(f"The publisher {type(broker).__name__} {why}.", fix=fix)
         return broker
-    from .publish.registry import make_publisher
+    from pillarbox.publish.registry import make_publisher
 
     try:
         return make_publisher(broker, deadline=settings.broker_deadline, **options or {})
@@ -199,9 +199,9 @@ def _relay(
     *,
     keep_sent: bool = True,
 ) -> Relay:
-    from .publish.greenlets import beside_greenlets
-    from .relay import Relay
-    from .store.log.store import LogStore
+    from pillarbox.publish.greenlets import beside_greenlets
+    from pillarbox.relay import Relay
+    from pillarbox.store.log.store import LogStore
 
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))
@@ -222,8 +222,8 @@ def _relay(
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:
     """What the relay itself wants to know, out of the command line's tree."""
-    from .policy.retry import RetryPolicy
-    from .relay import RelaySettings
+    from pillarbox.policy.retry import RetryPolicy
+    from pillarbox.relay import RelaySettings
 
     retry = RetryPolicy(**relay.retry.model_dump())
     return RelaySettings(
@@ -262,7 +262,7 @@ def broker_url(config: Config) -> str:
 
 def config_for(database: Database, broker: str | None = None, table_prefix: str = "") -> Config:
     """Settings for a caller that has no file. An engine stays as it is, so that how it logs in is kept."""
-    from .config import Config
+    from pillarbox.config import Config
 
     if not isinstance(database, str) and not _is_database(database):
         raise ConfigError(f"The database is a {type(database).__name__}.", fix="Pass an engine or a URL.")
@@ -272,7 +272,7 @@ def config_for(database: Database, broker: str | None = None, table_prefix: str 
 def database_of(config: Config) -> Database:
     """The configured database: its URL, or what ``module:attribute`` names. ConfigError (PB-001), NotImportable
     (PB-051)."""
-    from .config.named import is_name
+    from pillarbox.config.named import is_name
 
     text = database_url(config)
     if _is_database(text) or not is_name(text):
@@ -293,8 +293,8 @@ def broker_to_read(text: str) -> Any:
 
 
 def _broker(text: str) -> Any:
-    from .config.named import is_name
-    from .publish.registry import PUBLISHERS
+    from pillarbox.config.named import is_name
+    from pillarbox.publish.registry import PUBLISHERS
 
     if not is_name(text) or text.partition(":")[0].lower() in PUBLISHERS:  # embedded:log
         return text
@@ -303,7 +303,7 @@ def _broker(text: str) -> Any:
 
 def _named(name: str, what: str, fits: Callable[[object], bool]) -> object:
     """The object, or what a function of that name returns: a new one for each use."""
-    from .config.named import load_named
+    from pillarbox.config.named import load_named
 
     found = load_named(name)
     if isinstance(found, type) or (callable(found) and not fits(found)):
@@ -331,7 +331,7 @@ def dialect_name(database: Database) -> str:
 def _needed(value: str | None, key: str, example: str) -> str:
     if value:
         return value
-    from .config import variable
+    from pillarbox.config import variable
 
     raise ConfigError(
         f"No {key} is given.",

@@ -9,18 +9,18 @@ from functools import partial
 
 from sqlalchemy import Connection, Engine
 
-from ..errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
-from ..ports.browsing import Browser
-from ..store.connections.transactions import Transactions
-from ..store.log import capture, state
-from ..store.log.sources import source_of
-from ..store.log.switching import use_connector, use_polling
-from ..store.tables import modes
-from . import plugin
-from .checks import OVERDUE, SYNCHRONOUS_STANDBY, Problem, Status, events_overdue, events_skipped, problems
-from .connect import Connect, Connector
-from .receipts import missing_from_kafka, write_receipts
-from .settings import Choices, connector_name, connector_settings, essential
+from pillarbox.cdc import plugin
+from pillarbox.cdc.checks import OVERDUE, SYNCHRONOUS_STANDBY, Problem, Status, events_overdue, events_skipped, problems
+from pillarbox.cdc.connect import Connect, Connector
+from pillarbox.cdc.receipts import missing_from_kafka, write_receipts
+from pillarbox.cdc.settings import Choices, connector_name, connector_settings, essential
+from pillarbox.errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
+from pillarbox.ports.browsing import Browser
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.log import capture, state
+from pillarbox.store.log.sources import source_of
+from pillarbox.store.log.switching import use_connector, use_polling
+from pillarbox.store.tables import modes
 
 
 def identify(connection: Connection, name: str | None) -> tuple[capture.CapturedTable, str]:

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ..store.log.capture import LogKept, Offset, Skipped
-from ..store.tables import modes
-from ..wording import counted
-from .connect import State
+from pillarbox.cdc.connect import State
+from pillarbox.store.log.capture import LogKept, Offset, Skipped
+from pillarbox.store.tables import modes
+from pillarbox.wording import counted
 
 FAR_BEHIND: Final = 2**30
 """Bytes of log."""

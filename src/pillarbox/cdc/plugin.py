@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 from zipfile import ZipFile
 
-from ..errors import ConfigError
+from pillarbox.errors import ConfigError
 
 CLASS: Final = "pillarbox.RelayHeaders"
 SOURCE: Final = Path(__file__).with_name("RelayHeaders.java")

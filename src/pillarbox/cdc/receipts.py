@@ -11,11 +11,11 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
-from ..errors import SourceMissing
-from ..ports.browsing import Browser, Stored
-from ..store.connections.transactions import Transactions
-from ..store.log import capture
-from ..store.log.capture import Skipped, Unsettled
+from pillarbox.errors import SourceMissing
+from pillarbox.ports.browsing import Browser, Stored
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.log import capture
+from pillarbox.store.log.capture import Skipped, Unsettled
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Connect worker may be behind the database's clock by this much."""

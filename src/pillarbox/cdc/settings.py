@@ -10,12 +10,12 @@ from typing import Final
 
 from sqlalchemy import URL
 
-from ..errors import BadUrl, ConfigError
-from ..event import message
-from ..masking import MASK, mask_whole_url
-from ..store.log.capture import HEARTBEAT, CapturedTable
-from . import plugin
-from .tls import database_tls_settings, history_tls_settings
+from pillarbox.cdc import plugin
+from pillarbox.cdc.tls import database_tls_settings, history_tls_settings
+from pillarbox.errors import BadUrl, ConfigError
+from pillarbox.event import message
+from pillarbox.masking import MASK, mask_whole_url
+from pillarbox.store.log.capture import HEARTBEAT, CapturedTable
 
 CONNECTORS: Final = {
     "PostgreSQL": "io.debezium.connector.postgresql.PostgresConnector",

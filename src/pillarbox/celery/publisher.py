@@ -9,10 +9,11 @@ from typing import Any
 
 from celery import Celery
 
-from ..errors import BrokerUnavailable
-from ..event.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
-from ..event.message import Message
-from ..ports import (
+from pillarbox.celery.recording import QUEUE
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.event.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
+from pillarbox.event.message import Message
+from pillarbox.ports import (
     BrokerIdentity,
     Confirmed,
     IdentifiesBroker,
@@ -22,9 +23,8 @@ from ..ports import (
     Unavailable,
     Unknown,
 )
-from ..publish.one_by_one import one_by_one
-from ..publish.registry import make_publisher
-from .recording import QUEUE
+from pillarbox.publish.one_by_one import one_by_one
+from pillarbox.publish.registry import make_publisher
 
 
 class CeleryPublisher:

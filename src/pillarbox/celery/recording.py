@@ -14,12 +14,12 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import Queue, compression, serialization
 from kombu.exceptions import EncodeError
 
-from ..errors import ConfigError, NotSerialisable
-from ..event.amqp import CORRELATION_ID, AmqpProperties
-from ..event.destination import Exchange
-from ..event.event import Event
-from ..event.ids import EventIds
-from ..outbox.outgoing import Outgoing
+from pillarbox.errors import ConfigError, NotSerialisable
+from pillarbox.event.amqp import CORRELATION_ID, AmqpProperties
+from pillarbox.event.destination import Exchange
+from pillarbox.event.event import Event
+from pillarbox.event.ids import EventIds
+from pillarbox.outbox.outgoing import Outgoing
 
 QUEUE: Final = "celeryQueue"
 """Header: the queue that Celery would have declared before it sent."""

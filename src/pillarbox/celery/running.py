@@ -14,12 +14,12 @@ from celery.backends.base import DisabledBackend
 from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Retry
 
-from ..consume.once import Function, OnceHandler, Sessions, check_function
-from ..errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
-from ..event.identity import storable_id
-from ..inbox import Inbox
-from ..store.connections.failures import Fault, fault_of
-from .sending import setup_of
+from pillarbox.celery.sending import setup_of
+from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
+from pillarbox.event.identity import storable_id
+from pillarbox.inbox import Inbox
+from pillarbox.store.connections.failures import Fault, fault_of
 
 AGAIN_IN: Final = 3
 """Seconds after which a task comes again whose mark or commit the database did not take."""

@@ -8,13 +8,13 @@ from typing import Any, Final, NamedTuple, overload
 from celery import Celery, Signature, Task
 from sqlalchemy.orm import Session, scoped_session
 
-from ..commit_hook import after_commit
-from ..consume.once import Sessions
-from ..errors import ConfigError, InvalidEvent
-from ..outbox import Outbox
-from ..outbox.outgoing import Outgoing, in_colour
-from ..store.connections.application import AsyncTarget, Target
-from .recording import parts_of, record
+from pillarbox.celery.recording import parts_of, record
+from pillarbox.commit_hook import after_commit
+from pillarbox.consume.once import Sessions
+from pillarbox.errors import ConfigError, InvalidEvent
+from pillarbox.outbox import Outbox
+from pillarbox.outbox.outgoing import Outgoing, in_colour
+from pillarbox.store.connections.application import AsyncTarget, Target
 
 _USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it call this task's delay() in the worker."
 

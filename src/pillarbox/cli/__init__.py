@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .command import Application
+    from pillarbox.cli.command import Application
 
 __all__ = ["main"]
 
@@ -19,9 +19,9 @@ def main(
     arguments: Sequence[str] | None = None, application: Application | None = None, name: str | None = None
 ) -> None:
     """Entry point of ``pillarbox``. Every PillarboxError ends as one sentence with code and fix, without traceback."""
-    from ..errors import PillarboxError
-    from .exit_codes import ExitCode, report
-    from .output import check_streams, forget_output, is_about_output
+    from pillarbox.cli.exit_codes import ExitCode, report
+    from pillarbox.cli.output import check_streams, forget_output, is_about_output
+    from pillarbox.errors import PillarboxError
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     check_streams()
@@ -31,7 +31,7 @@ def main(
         atexit.register(gc.freeze)
         os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of each installed package
     try:
-        from .app import make_app
+        from pillarbox.cli.app import make_app
 
         try:
             make_app(next(iter(arguments), None))(arguments, prog_name=name, obj=application)
@@ -51,7 +51,7 @@ def main(
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
     except Exception as error:  # noqa: BLE001 - Python would print the exception's message unescaped
-        from ..logs import safe_traceback
+        from pillarbox.logs import safe_traceback
 
         print(f"error: unexpected {type(error).__name__}\n{safe_traceback(error)}", file=sys.stderr)
         sys.exit(ExitCode.FAILED)

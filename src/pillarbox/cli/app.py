@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
-from .command import CommandGroup
+from pillarbox.cli.command import CommandGroup
 
 COMMANDS: Final = (
     *("init", "relay", "consume", "status", "dead", "held", "prune"),
@@ -43,7 +43,7 @@ def make_app(wanted: str | None = None) -> typer.Typer:
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        from .. import __version__
+        from pillarbox import __version__
 
         print(f"pillarbox {__version__}")
         raise typer.Exit
@@ -66,6 +66,6 @@ def main(
 ) -> None:
     """A transactional outbox: bring committed events to a broker, apply them once, and see how it goes."""
     if app:
-        from .loading import load_application
+        from pillarbox.cli.loading import load_application
 
         context.obj = load_application(app)

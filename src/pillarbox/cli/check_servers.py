@@ -7,7 +7,7 @@ def checked_database(url: str) -> str:
     """The URL with its driver, once a connection was made. Raises what is wrong with it."""
     from sqlalchemy.exc import SQLAlchemyError
 
-    from ..store.connections.engines import connect_error, relay_engine
+    from pillarbox.store.connections.engines import connect_error, relay_engine
 
     engine = relay_engine(url)
     try:
@@ -21,6 +21,6 @@ def checked_database(url: str) -> str:
 
 def check_broker(url: str) -> None:
     """Open a publisher and close it. Raises what is wrong with the URL or its server."""
-    from ..publish.registry import open_publisher
+    from pillarbox.publish.registry import open_publisher
 
     open_publisher(url).close()

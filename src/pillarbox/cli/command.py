@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec
 import typer
 from typer.core import TyperGroup
 
-from ..logs import get_logger
-from . import options
-from .exit_codes import ExitCode
-from .output import print_lines, show
+from pillarbox.cli import options
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.output import print_lines, show
+from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
-    from ..config import Config, Loaded
-    from ..consume import Consumer
-    from ..store.connections.transactions import Transactions
+    from pillarbox.config import Config, Loaded
+    from pillarbox.consume import Consumer
+    from pillarbox.store.connections.transactions import Transactions
 
 P = ParamSpec("P")
 
@@ -91,8 +91,8 @@ class Given:
 
     def load(self) -> Loaded:
         """Merge file, environment and options, configure logging, and warn about names that have no effect."""
-        from ..config import load
-        from . import logs
+        from pillarbox.cli import logs
+        from pillarbox.config import load
 
         if self.outbox is not None and (self.database, self._said["table_prefix"]) != (None, None):
             raise typer.BadParameter("not together with --database or --table-prefix", param_hint="--outbox")
@@ -110,7 +110,7 @@ class Given:
 
         Raises ConfigError (PB-001) that lists the outboxes when that leaves a choice.
         """
-        from ..config import of_outbox, only_outbox
+        from pillarbox.config import of_outbox, only_outbox
 
         found = self.load().config
         if "outbox" not in self._said or self.database is not None:
@@ -119,7 +119,7 @@ class Given:
 
     def each_outbox(self) -> dict[str, Config]:
         """The settings of each outbox by its name, for a command that looks at all unless one is chosen."""
-        from ..config.outboxes import each_outbox
+        from pillarbox.config.outboxes import each_outbox
 
         if self.outbox is None and self.database is None:
             return each_outbox(self.load().config)
@@ -127,7 +127,7 @@ class Given:
 
     def outbox_tables(self) -> AbstractContextManager[Transactions]:
         """The tables of the outbox that was chosen."""
-        from ..wiring import open_tables
+        from pillarbox.wiring import open_tables
 
         return open_tables(self.settings())
 
@@ -137,9 +137,9 @@ class Given:
 
         ``lock``: seconds that it waits for a lock. TablesMissing (PB-006) when there is no inbox.
         """
-        from ..store.connections.engines import Timeouts, check_schema
-        from ..store.connections.transactions import Transactions
-        from ..wiring import open_engine
+        from pillarbox.store.connections.engines import Timeouts, check_schema
+        from pillarbox.store.connections.transactions import Transactions
+        from pillarbox.wiring import open_engine
 
         with open_engine(self.settings(), pool_size=2, timeouts=Timeouts(lock=lock)) as engine:
             Transactions(engine).read(lambda connection: check_schema(connection, "inbox"))

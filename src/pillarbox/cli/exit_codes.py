@@ -7,10 +7,10 @@ import sys
 from enum import IntEnum
 from typing import Final
 
-from .. import errors
-from ..logs import get_logger
-from ..masking import printable, printable_json
-from .output import only_ascii
+from pillarbox import errors
+from pillarbox.cli.output import only_ascii
+from pillarbox.logs import get_logger
+from pillarbox.masking import printable, printable_json
 
 
 class ExitCode(IntEnum):

@@ -10,10 +10,10 @@ from typing import Protocol
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from ..lab.matrix.run import RunProgress
-from ..lab.model import CellResult, Planned
-from ..lab.report.texts import texts
-from ..lab.report.words import counted, state_of
+from pillarbox.lab.matrix.run import RunProgress
+from pillarbox.lab.model import CellResult, Planned
+from pillarbox.lab.report.texts import texts
+from pillarbox.lab.report.words import counted, state_of
 
 Keep = Callable[[CellResult], None]
 

@@ -8,17 +8,17 @@ from typing import Any
 
 from rich.console import Group
 
-from ..lab.consumers import WAYS
-from ..lab.model import CellKey, CellResult, Impossible, NotRun, Plan, Run
-from ..lab.report import terminal
-from ..lab.report.reading import by_severity, counts, in_reading_order
-from ..lab.report.texts import texts
-from ..lab.report.words import expected_of, state_of, surprise_lines
-from ..lab.strategies import STRATEGIES
-from ..lab.windows import WINDOWS
-from .command import Result
-from .exit_codes import ExitCode
-from .output import table
+from pillarbox.cli.command import Result
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.output import table
+from pillarbox.lab.consumers import WAYS
+from pillarbox.lab.model import CellKey, CellResult, Impossible, NotRun, Plan, Run
+from pillarbox.lab.report import terminal
+from pillarbox.lab.report.reading import by_severity, counts, in_reading_order
+from pillarbox.lab.report.texts import texts
+from pillarbox.lab.report.words import expected_of, state_of, surprise_lines
+from pillarbox.lab.strategies import STRATEGIES
+from pillarbox.lab.windows import WINDOWS
 
 # Plans ------------------------------------------------------------------------------------------------------------
 

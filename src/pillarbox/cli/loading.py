@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from ..config.named import load_named
-from ..errors import NotImportable
-from .command import Application
+from pillarbox.cli.command import Application
+from pillarbox.config.named import load_named
+from pillarbox.errors import NotImportable
 
 if TYPE_CHECKING:
-    from ..consume import Consumer
+    from pillarbox.consume import Consumer
 
 
 def load_application(name: str) -> Application:
     """What the Pillarbox at ``name`` knows. Raises what :func:`.load_named` raises."""
-    from ..application import Pillarbox
+    from pillarbox.application import Pillarbox
 
     found = load_named(name)
     if not isinstance(found, Pillarbox):
@@ -27,7 +27,7 @@ def load_application(name: str) -> Application:
 
 def load_consumer(name: str | None, application: Application | None = None) -> Consumer:
     """The Consumer at ``name``, or the application's of that name, or its only one. NotImportable (PB-051)."""
-    from ..consume import Consumer
+    from pillarbox.consume import Consumer
 
     if application is not None and ":" not in (name or ""):
         known = application.consumers()

@@ -8,9 +8,9 @@ import sys
 from datetime import UTC, datetime
 from typing import Final
 
-from ..config import LogConfig
-from ..logs import sanitize
-from ..masking import mask_url, printable_json
+from pillarbox.config import LogConfig
+from pillarbox.logs import sanitize
+from pillarbox.masking import mask_url, printable_json
 
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 

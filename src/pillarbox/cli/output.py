@@ -16,10 +16,10 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, TextIO
 
-from ..masking import MAX_TEXT, printable_json
-from ..masking import printable as printable
-from ..wording import age as age
-from ..wording import counted as counted
+from pillarbox.masking import MAX_TEXT, printable_json
+from pillarbox.masking import printable as printable
+from pillarbox.wording import age as age
+from pillarbox.wording import counted as counted
 
 if TYPE_CHECKING:
     from rich.console import Console

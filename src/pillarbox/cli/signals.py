@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final, NamedTuple
 
-from ..logs import get_logger
-from .exit_codes import ExitCode
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.cli")
 

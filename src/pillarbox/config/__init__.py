@@ -3,9 +3,9 @@
 Only the command line reads it. Library objects (Outbox, Relay, Consumer, …) know nothing but their arguments.
 """
 
-from .loading import Loaded, keys, load
-from .models import FLAGS, Config, KeepTime, LogConfig, OutboxConfig, Rate, RelayConfig, variable
-from .outboxes import alone, of_outbox, only_outbox
+from pillarbox.config.loading import Loaded, keys, load
+from pillarbox.config.models import FLAGS, Config, KeepTime, LogConfig, OutboxConfig, Rate, RelayConfig, variable
+from pillarbox.config.outboxes import alone, of_outbox, only_outbox
 
 __all__ = [
     "FLAGS",

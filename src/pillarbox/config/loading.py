@@ -14,10 +14,20 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
-from ..errors import ConfigError
-from ..masking import MASK, mask_url, mask_whole_url
-from .models import FILE_NAME, FILE_VARIABLE, FLAGS, NOT_SETTINGS, PREFIX, REMOVED, Config, OutboxConfig, variable
-from .trust import check_owner, check_runs_no_code
+from pillarbox.config.models import (
+    FILE_NAME,
+    FILE_VARIABLE,
+    FLAGS,
+    NOT_SETTINGS,
+    PREFIX,
+    REMOVED,
+    Config,
+    OutboxConfig,
+    variable,
+)
+from pillarbox.config.trust import check_owner, check_runs_no_code
+from pillarbox.errors import ConfigError
+from pillarbox.masking import MASK, mask_url, mask_whole_url
 
 _APPLICATION: Final = "the application's settings"
 

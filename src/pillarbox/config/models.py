@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from ..errors import DeadlineTooLong
+from pillarbox.errors import DeadlineTooLong
 
 # Names ------------------------------------------------------------------------------------------------------------
 

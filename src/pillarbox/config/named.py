@@ -7,7 +7,7 @@ import re
 import sys
 from typing import Final
 
-from ..errors import NotImportable, PillarboxError
+from pillarbox.errors import NotImportable, PillarboxError
 
 _NAME: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..errors import ConfigError
-from .models import Config
+from pillarbox.config.models import Config
+from pillarbox.errors import ConfigError
 
 
 def of_outbox(config: Config, name: str) -> Config:

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl
 
-from ..errors import UntrustedConfigFile
-from .named import is_name
+from pillarbox.config.named import is_name
+from pillarbox.errors import UntrustedConfigFile
 
 # With these options, librdkafka loads a shared library or runs a shell command.
 _KAFKA_CODE_OPTIONS: Final = frozenset(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from .. import faultpoints
-from ..clock import Clock
-from ..errors import BrokerUnavailable
-from ..logs import get_logger
-from ..ports import Incoming, Source
-from .stats import ConsumerStats
-from .work_queue import WorkQueue
+from pillarbox import faultpoints
+from pillarbox.clock import Clock
+from pillarbox.consume.stats import ConsumerStats
+from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.ports import Incoming, Source
 
 _log = get_logger("pillarbox.consume")
 

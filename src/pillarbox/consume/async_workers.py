@@ -18,17 +18,17 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from ..errors import HandlerTimedOut
-from ..logs import get_logger
-from ..publish.loop_thread import LoopThread
-from .handler_timeout import HandlerInterrupted, HandlerWatchdog
-from .handlers import Handler
-from .inbox_connection import InboxConnection
-from .processor import Process
-from .received import Received
-from .settings import ConsumerSettings
-from .work_queue import WorkQueue
-from .workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
+from pillarbox.consume.handler_timeout import HandlerInterrupted, HandlerWatchdog
+from pillarbox.consume.handlers import Handler
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.processor import Process
+from pillarbox.consume.received import Received
+from pillarbox.consume.settings import ConsumerSettings
+from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.consume.workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
+from pillarbox.errors import HandlerTimedOut
+from pillarbox.logs import get_logger
+from pillarbox.publish.loop_thread import LoopThread
 
 _log = get_logger("pillarbox.consume")
 

@@ -6,17 +6,17 @@ from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from ..effects.idempotency import OURS, effect_of, idempotency_key
-from ..errors import PillarboxError
-from ..event.identity import read_event_id
-from ..logs import get_logger
-from ..store.consumer.effects import EffectKey, count_attempt, note_dead
-from ..store.tables.limits import storable
-from . import dead_letters
-from .decisions import SetAside, reason_of
-from .handlers import Prepared
-from .inbox_connection import InboxConnection
-from .scheduler import Job
+from pillarbox.consume import dead_letters
+from pillarbox.consume.decisions import SetAside, reason_of
+from pillarbox.consume.handlers import Prepared
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.scheduler import Job
+from pillarbox.effects.idempotency import OURS, effect_of, idempotency_key
+from pillarbox.errors import PillarboxError
+from pillarbox.event.identity import read_event_id
+from pillarbox.logs import get_logger
+from pillarbox.store.consumer.effects import EffectKey, count_attempt, note_dead
+from pillarbox.store.tables.limits import storable
 
 _log = get_logger("pillarbox.consume")
 

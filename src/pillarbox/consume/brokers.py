@@ -7,27 +7,31 @@ from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Any, Final, Protocol, cast, runtime_checkable
 
-from ..errors import BadConsumer
-from ..ports import Source
-from ..ports.browsing import Browser
-from ..publish.clients import known_scheme, load
-from ..publish.subjects import takes
-from .dead_letters import DeadLetterQueue
+from pillarbox.consume.dead_letters import DeadLetterQueue
+from pillarbox.errors import BadConsumer
+from pillarbox.ports import Source
+from pillarbox.ports.browsing import Browser
+from pillarbox.publish.clients import known_scheme, load
+from pillarbox.publish.subjects import takes
 
 SOURCES: Final[Mapping[str, str]] = MappingProxyType(
     {
-        "kafka": "kafka:KafkaSource",
-        "amqp": "rabbitmq:RabbitSource",
-        "amqps": "rabbitmq:RabbitSource",
-        "nats": "nats:NatsSource",
-        "embedded": "embedded:EmbeddedSource",
+        "kafka": "pillarbox.consume.kafka.source:KafkaSource",
+        "amqp": "pillarbox.consume.rabbitmq.source:RabbitSource",
+        "amqps": "pillarbox.consume.rabbitmq.source:RabbitSource",
+        "nats": "pillarbox.consume.nats.source:NatsSource",
+        "embedded": "pillarbox.consume.embedded:EmbeddedSource",
     }
 )
 """Scheme -> module of this package : a Source that is made with ``(url, consumer, sources, **options)``, and whose
 ``dead_letters(url, consumer, source, **options)`` makes a DeadLetterQueue."""
 
 BROWSERS: Final[Mapping[str, str]] = MappingProxyType(
-    {"kafka": "kafka.browser:KafkaBrowser", "nats": "nats.browser:NatsBrowser", "embedded": "embedded:EmbeddedBrowser"}
+    {
+        "kafka": "pillarbox.consume.kafka.browser:KafkaBrowser",
+        "nats": "pillarbox.consume.nats.browser:NatsBrowser",
+        "embedded": "pillarbox.consume.embedded:EmbeddedBrowser",
+    }
 )
 """The same for brokers that keep what they have delivered: a Browser that is made with ``(url, deadline=seconds)``."""
 
@@ -73,7 +77,7 @@ def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], opt
     if not isinstance(broker, str):
         return broker.source(consumer, sources)
     scheme = check_scheme(broker)
-    source = load(scheme, SOURCES, __package__)
+    source = load(scheme, SOURCES)
     try:
         return cast("Source", source(broker, consumer, tuple(sources), **options))
     except TypeError as error:
@@ -95,7 +99,7 @@ def open_dead_letters(broker: str | Broker, consumer: str, source: str, **option
     """
     queue: DeadLetterQueue
     if isinstance(broker, str):
-        queue = load(check_scheme(broker), SOURCES, __package__).dead_letters(broker, consumer, source, **options)
+        queue = load(check_scheme(broker), SOURCES).dead_letters(broker, consumer, source, **options)
     elif isinstance(broker, KeepsDeadLetters):
         queue = broker.dead_letters(consumer, source)
     else:
@@ -112,7 +116,7 @@ def open_dead_letters(broker: str | Broker, consumer: str, source: str, **option
 def browser_class(broker: str | Broker) -> Callable[..., Browser] | None:
     """What reads this broker outside any group; None where nothing can. BadUrl (PB-002), MissingDriver (PB-003)."""
     scheme = check_scheme(broker) if isinstance(broker, str) else ""
-    return load(scheme, BROWSERS, __package__) if scheme in BROWSERS else None
+    return load(scheme, BROWSERS) if scheme in BROWSERS else None
 
 
 def may_reach(broker: str | Broker, destination: str, sources: Sequence[str]) -> bool:

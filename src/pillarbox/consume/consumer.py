@@ -15,30 +15,30 @@ from typing import Any, ClassVar, Final, TypeVar, overload
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from ..clock import Clock, SystemClock
-from ..errors import BadConsumer, BadHandler, PillarboxError
-from ..event.limits import check_name
-from ..logs import get_logger
-from ..policy.health import Health
-from ..policy.retry import RetryPolicy
-from ..policy.waiting import Waiting, may_pass
-from ..store.connections.logins import Database
-from .async_workers import AsyncWorkers
-from .brokers import Broker, check_scheme, make_source, may_reach
-from .crash_loop import keeps_restarting
-from .engine import consumer_async_engine, consumer_engine, is_async_url
-from .handler_signature import HandlerKind
-from .handlers import HandlerRegistry, make_handler
-from .health import Vitals, judge
-from .hints import HandlerDecorator
-from .inbox_connection import InboxConnection
-from .instruments import Instruments
-from .lifecycle import PauseFlag, Running, StopFlag, draining_signals
-from .poll_loop import POLL_SECONDS, PollLoop
-from .received import Received
-from .settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
-from .stats import ConsumerStats
-from .workers import PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.consume.async_workers import AsyncWorkers
+from pillarbox.consume.brokers import Broker, check_scheme, make_source, may_reach
+from pillarbox.consume.crash_loop import keeps_restarting
+from pillarbox.consume.engine import consumer_async_engine, consumer_engine, is_async_url
+from pillarbox.consume.handler_signature import HandlerKind
+from pillarbox.consume.handlers import HandlerRegistry, make_handler
+from pillarbox.consume.health import Vitals, judge
+from pillarbox.consume.hints import HandlerDecorator
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.instruments import Instruments
+from pillarbox.consume.lifecycle import PauseFlag, Running, StopFlag, draining_signals
+from pillarbox.consume.poll_loop import POLL_SECONDS, PollLoop
+from pillarbox.consume.received import Received
+from pillarbox.consume.settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
+from pillarbox.consume.stats import ConsumerStats
+from pillarbox.consume.workers import PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.errors import BadConsumer, BadHandler, PillarboxError
+from pillarbox.event.limits import check_name
+from pillarbox.logs import get_logger
+from pillarbox.policy.health import Health
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.policy.waiting import Waiting, may_pass
+from pillarbox.store.connections.logins import Database
 
 _log = get_logger("pillarbox.consume")
 

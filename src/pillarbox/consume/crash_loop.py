@@ -19,18 +19,18 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
-from ..effects.idempotency import OURS, idempotency_key
-from ..errors import PillarboxError
-from ..logs import get_logger
-from ..store.consumer import deaths
-from ..store.consumer.deaths import Note
-from ..store.consumer.effects import EffectKey
-from .attempts import key_of, note_set_aside, of_this_delivery
-from .decisions import Postponed, SetAside, Untouched, reason_of
-from .inbox_connection import InboxConnection
-from .processor import Process
-from .scheduler import Job
-from .work_queue import Settled
+from pillarbox.consume.attempts import key_of, note_set_aside, of_this_delivery
+from pillarbox.consume.decisions import Postponed, SetAside, Untouched, reason_of
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.processor import Process
+from pillarbox.consume.scheduler import Job
+from pillarbox.consume.work_queue import Settled
+from pillarbox.effects.idempotency import OURS, idempotency_key
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.store.consumer import deaths
+from pillarbox.store.consumer.deaths import Note
+from pillarbox.store.consumer.effects import EffectKey
 
 _log = get_logger("pillarbox.consume")
 

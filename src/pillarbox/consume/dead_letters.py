@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, Protocol
 
-from .. import faultpoints
-from ..event.cloudevents import to_plain
-from ..event.codec import as_utc_text
-from ..event.identity import read_event_id
-from ..event.message import ID, RESERVED_HEADERS, TYPE
-from ..logs import get_logger
-from ..ports import Incoming
-from . import retries
+from pillarbox import faultpoints
+from pillarbox.consume import retries
+from pillarbox.event.cloudevents import to_plain
+from pillarbox.event.codec import as_utc_text
+from pillarbox.event.identity import read_event_id
+from pillarbox.event.message import ID, RESERVED_HEADERS, TYPE
+from pillarbox.logs import get_logger
+from pillarbox.ports import Incoming
 
 _log = get_logger("pillarbox.consume.deadletters")
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from ..errors import EffectInDoubt, EffectPending, EffectRefused
-from ..event.error_text import error_text
-from ..masking import mask_url
-from ..policy.retry import RetryPolicy
-from .settings import Verdict
+from pillarbox.consume.settings import Verdict
+from pillarbox.errors import EffectInDoubt, EffectPending, EffectRefused
+from pillarbox.event.error_text import error_text
+from pillarbox.masking import mask_url
+from pillarbox.policy.retry import RetryPolicy
 
 MAX_REASON: Final = 2_000
 """Characters of a dead letter's reason: it travels as a header."""

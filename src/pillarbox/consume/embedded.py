@@ -7,14 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 
-from ..embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, Record, parse_embedded_url
-from ..errors import BrokerUnavailable, PillarboxError, SourceMissing
-from ..event.destination import Destination
-from ..event.message import ID
-from ..logs import get_logger
-from ..ports import Incoming
-from ..ports.browsing import Stored
-from .dead_letters import (
+from pillarbox.consume.dead_letters import (
     DeadMessage,
     ReplayRequest,
     dead_headers,
@@ -24,7 +17,20 @@ from .dead_letters import (
     note_headers,
     without_dead_headers,
 )
-from .retries import DelayedMessages, read_retry_headers, retry_headers, retry_name, without_retry_headers
+from pillarbox.consume.retries import (
+    DelayedMessages,
+    read_retry_headers,
+    retry_headers,
+    retry_name,
+    without_retry_headers,
+)
+from pillarbox.embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, Record, parse_embedded_url
+from pillarbox.errors import BrokerUnavailable, PillarboxError, SourceMissing
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import ID
+from pillarbox.logs import get_logger
+from pillarbox.ports import Incoming
+from pillarbox.ports.browsing import Stored
 
 _log = get_logger("pillarbox.consume.embedded")
 

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from ..errors import DatabaseBusy, PillarboxError
-from ..observe.consumers import ConsumerPages
-from ..observe.server import ListenAddress, serving_pages
-from ..policy.health import Health
-from ..store.connections.engines import Timeouts, relay_engine
-from ..store.connections.transactions import Transactions
-from ..store.consumer.effects import IN_DOUBT
-from ..store.operator.effects import in_doubt
-from .consumer import Consumer
+from pillarbox.consume.consumer import Consumer
+from pillarbox.errors import DatabaseBusy, PillarboxError
+from pillarbox.observe.consumers import ConsumerPages
+from pillarbox.observe.server import ListenAddress, serving_pages
+from pillarbox.policy.health import Health
+from pillarbox.store.connections.engines import Timeouts, relay_engine
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.consumer.effects import IN_DOUBT
+from pillarbox.store.operator.effects import in_doubt
 
 PACE: Final = 5.0
 """Seconds between two looks at the database."""

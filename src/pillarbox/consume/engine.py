@@ -10,10 +10,10 @@ from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from ..store.connections.engines import sqlite_engine, use_explicit_begin
-from ..store.connections.failures import connect_error, parse_url
-from ..store.connections.pooler import bear_poolers
-from ..store.connections.tls import enforce_tls
+from pillarbox.store.connections.engines import sqlite_engine, use_explicit_begin
+from pillarbox.store.connections.failures import connect_error, parse_url
+from pillarbox.store.connections.pooler import bear_poolers
+from pillarbox.store.connections.tls import enforce_tls
 
 E = TypeVar("E", Engine, AsyncEngine)
 

@@ -11,9 +11,9 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
-from ..errors import BadHandler
-from ..signatures import signature_of
-from .received import Received
+from pillarbox.consume.received import Received
+from pillarbox.errors import BadHandler
+from pillarbox.signatures import signature_of
 
 Fill = Literal["event", "events", "session", "connection"]
 

@@ -18,9 +18,9 @@ from typing import Any, Final, Protocol
 
 from sqlalchemy.engine import Connection
 
-from ..errors import HandlerTimedOut
-from ..logs import get_logger
-from .lifecycle import DrainInterrupted
+from pillarbox.consume.lifecycle import DrainInterrupted
+from pillarbox.errors import HandlerTimedOut
+from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consume")
 

@@ -7,16 +7,16 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from ..errors import BadHandler, CannotDecode, EventTypeTwice, NotAnEventType
-from ..event.codec import cannot_be_decoded, is_json
-from ..event.limits import check_name
-from ..event.message import Message, from_wire
-from ..event.types import EventType, declared_type
-from ..logs import get_logger
-from ..ports import Incoming
-from .handler_signature import HandlerKind, Signature, read_signature
-from .received import Received, receive
-from .settings import Policy
+from pillarbox.consume.handler_signature import HandlerKind, Signature, read_signature
+from pillarbox.consume.received import Received, receive
+from pillarbox.consume.settings import Policy
+from pillarbox.errors import BadHandler, CannotDecode, EventTypeTwice, NotAnEventType
+from pillarbox.event.codec import cannot_be_decoded, is_json
+from pillarbox.event.limits import check_name
+from pillarbox.event.message import Message, from_wire
+from pillarbox.event.types import EventType, declared_type
+from pillarbox.logs import get_logger
+from pillarbox.ports import Incoming
 
 _log = get_logger("pillarbox.consume")
 

@@ -9,10 +9,10 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
-from ..clock import Clock
-from ..policy.retry import RetryPolicy
-from .brokers import Broker
-from .settings import Policy, RetryIn, Verdict
+from pillarbox.clock import Clock
+from pillarbox.consume.brokers import Broker
+from pillarbox.consume.settings import Policy, RetryIn, Verdict
+from pillarbox.policy.retry import RetryPolicy
 
 
 class ConsumerOptions(TypedDict, total=False):

@@ -12,16 +12,16 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from ..errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
-from ..logs import get_logger
-from ..store.connections.drivers import driver_of
-from ..store.connections.endings import ends_transaction
-from ..store.connections.engines import BEGIN_OPTION, check_schema
-from ..store.connections.failures import connect_error, takes_no_writes
-from ..store.connections.pooler import prepare_nothing
-from .handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
-from .handlers import Handler
-from .received import Received
+from pillarbox.consume.handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
+from pillarbox.consume.handlers import Handler
+from pillarbox.consume.received import Received
+from pillarbox.errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.drivers import driver_of
+from pillarbox.store.connections.endings import ends_transaction
+from pillarbox.store.connections.engines import BEGIN_OPTION, check_schema
+from pillarbox.store.connections.failures import connect_error, takes_no_writes
+from pillarbox.store.connections.pooler import prepare_nothing
 
 T = TypeVar("T")
 

@@ -8,15 +8,15 @@ from typing import Any, NamedTuple, TypeVar
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from .. import faultpoints
-from ..errors import HandlerEndedTransaction, HandlerTimedOut
-from ..store.connections.failures import Fault, fault_of
-from ..store.connections.lock_holders import silent_holder
-from ..store.consumer.at_once import mark_at_once
-from ..store.consumer.inbox import is_marked, unmark
-from .handlers import Handler, Prepared
-from .inbox_connection import InboxConnection
-from .received import Received
+from pillarbox import faultpoints
+from pillarbox.consume.handlers import Handler, Prepared
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.received import Received
+from pillarbox.errors import HandlerEndedTransaction, HandlerTimedOut
+from pillarbox.store.connections.failures import Fault, fault_of
+from pillarbox.store.connections.lock_holders import silent_holder
+from pillarbox.store.consumer.at_once import mark_at_once
+from pillarbox.store.consumer.inbox import is_marked, unmark
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType, TracebackType
 
-from ..logs import get_logger
-from .stats import ConsumerStats
+from pillarbox.consume.stats import ConsumerStats
+from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consume")
 

@@ -10,10 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from ..errors import BrokerUnavailable, SourceMissing
-from ..event.message import Message, to_headers
-from ..ports import Incoming
-from .dead_letters import (
+from pillarbox.consume.dead_letters import (
     DeadMessage,
     ReplayRequest,
     dead_headers,
@@ -23,7 +20,10 @@ from .dead_letters import (
     note_headers,
     without_dead_headers,
 )
-from .retries import read_retry_headers, retry_headers, retry_name, without_retry_headers
+from pillarbox.consume.retries import read_retry_headers, retry_headers, retry_name, without_retry_headers
+from pillarbox.errors import BrokerUnavailable, SourceMissing
+from pillarbox.event.message import Message, to_headers
+from pillarbox.ports import Incoming
 
 
 class MemoryRecord(NamedTuple):

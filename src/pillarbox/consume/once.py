@@ -14,12 +14,12 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
-from .. import faultpoints
-from ..errors import BadConsumer, BadHandler, WrongColour
-from ..inbox import Inbox
-from ..signatures import signature_of
-from .inbox_connection import TransactionGuard
-from .inbox_transaction import check_mark
+from pillarbox import faultpoints
+from pillarbox.consume.inbox_connection import TransactionGuard
+from pillarbox.consume.inbox_transaction import check_mark
+from pillarbox.errors import BadConsumer, BadHandler, WrongColour
+from pillarbox.inbox import Inbox
+from pillarbox.signatures import signature_of
 
 SESSION: Final = "session"
 

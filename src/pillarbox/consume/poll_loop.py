@@ -13,23 +13,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from ..clock import Clock
-from ..memory_limit import within_memory
-from ..ports import Incoming, Source
-from .acknowledger import Acknowledger
-from .crash_loop import CrashGuard
-from .forwarder import Forwarder
-from .handler_timeout import HandlerWatchdog
-from .handlers import HandlerRegistry
-from .health import Vitals
-from .instruments import Instruments
-from .lifecycle import DrainInterrupted, StopFlag
-from .processor import Processor
-from .scheduler import Scheduler
-from .settings import ConsumerSettings
-from .stats import ConsumerStats
-from .work_queue import WorkQueue
-from .workers import Workers
+from pillarbox.clock import Clock
+from pillarbox.consume.acknowledger import Acknowledger
+from pillarbox.consume.crash_loop import CrashGuard
+from pillarbox.consume.forwarder import Forwarder
+from pillarbox.consume.handler_timeout import HandlerWatchdog
+from pillarbox.consume.handlers import HandlerRegistry
+from pillarbox.consume.health import Vitals
+from pillarbox.consume.instruments import Instruments
+from pillarbox.consume.lifecycle import DrainInterrupted, StopFlag
+from pillarbox.consume.processor import Processor
+from pillarbox.consume.scheduler import Scheduler
+from pillarbox.consume.settings import ConsumerSettings
+from pillarbox.consume.stats import ConsumerStats
+from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.consume.workers import Workers
+from pillarbox.memory_limit import within_memory
+from pillarbox.ports import Incoming, Source
 
 POLL_SECONDS: Final = 0.1  # also the longest a stop goes unnoticed
 BUSY_SECONDS: Final = 0.01  # while workers have something that may be finished at any moment

@@ -6,14 +6,10 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from .. import faultpoints
-from ..errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
-from ..logs import get_logger
-from ..policy.waiting import Waiting
-from ..ports import Incoming
-from . import retries
-from .attempts import failed_attempts, note_set_aside
-from .decisions import (
+from pillarbox import faultpoints
+from pillarbox.consume import retries
+from pillarbox.consume.attempts import failed_attempts, note_set_aside
+from pillarbox.consume.decisions import (
     MAX_BREAKS,
     Discard,
     Finish,
@@ -28,13 +24,17 @@ from .decisions import (
     reason_of,
     verdict_on,
 )
-from .handlers import ForeignMessage, HandlerRegistry, Prepared, Unhandled, prepare
-from .inbox_connection import InboxConnection
-from .inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
-from .instruments import Instruments
-from .scheduler import Job
-from .settings import ConsumerSettings, Policy
-from .work_queue import Settled
+from pillarbox.consume.handlers import ForeignMessage, HandlerRegistry, Prepared, Unhandled, prepare
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
+from pillarbox.consume.instruments import Instruments
+from pillarbox.consume.scheduler import Job
+from pillarbox.consume.settings import ConsumerSettings, Policy
+from pillarbox.consume.work_queue import Settled
+from pillarbox.errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
+from pillarbox.logs import get_logger
+from pillarbox.policy.waiting import Waiting
+from pillarbox.ports import Incoming
 
 Todo = tuple[Job, Prepared]
 Process = Callable[[Sequence[Job], InboxConnection], list[Settled]]

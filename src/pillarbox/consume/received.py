@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
-from ..errors import CannotDecode, NotSerialisable
-from ..event.codec import decode, decode_plain, encode, is_json
-from ..event.message import Message
-from ..event.upcasting import lift, needs_lift
+from pillarbox.errors import CannotDecode, NotSerialisable
+from pillarbox.event.codec import decode, decode_plain, encode, is_json
+from pillarbox.event.message import Message
+from pillarbox.event.upcasting import lift, needs_lift
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from itertools import count
 from typing import Final, NamedTuple
 
-from ..event.codec import as_utc_text
-from ..policy.retry import RetryPolicy
-from ..ports import Incoming
+from pillarbox.event.codec import as_utc_text
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.ports import Incoming
 
 OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
 """Pauses while a database or broker is away; never exhausted, because no event is at fault."""

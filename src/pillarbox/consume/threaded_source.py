@@ -15,12 +15,12 @@ from collections.abc import Coroutine
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, ClassVar, Final, TypeVar
 
-from ..errors import BrokerUnavailable, PillarboxError
-from ..logs import get_logger
-from ..policy.waiting import Waiting
-from ..ports import Incoming
-from ..publish.loop_thread import LoopThread
-from . import retries
+from pillarbox.consume import retries
+from pillarbox.errors import BrokerUnavailable, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.policy.waiting import Waiting
+from pillarbox.ports import Incoming
+from pillarbox.publish.loop_thread import LoopThread
 
 _log = get_logger("pillarbox.consume")
 

@@ -10,13 +10,24 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, assert_never
 
-from .. import faultpoints
-from ..clock import Clock
-from ..ports import Incoming
-from .decisions import Discard, Finish, Gone, Postponed, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
-from .lifecycle import StopFlag
-from .scheduler import Job, Scheduler
-from .stats import ConsumerStats
+from pillarbox import faultpoints
+from pillarbox.clock import Clock
+from pillarbox.consume.decisions import (
+    Discard,
+    Finish,
+    Gone,
+    Postponed,
+    PutBack,
+    RetryLater,
+    SetAside,
+    Step,
+    Untouched,
+    WaitOut,
+)
+from pillarbox.consume.lifecycle import StopFlag
+from pillarbox.consume.scheduler import Job, Scheduler
+from pillarbox.consume.stats import ConsumerStats
+from pillarbox.ports import Incoming
 
 Settled = tuple[Job, Step]
 

@@ -12,14 +12,14 @@ from weakref import WeakSet
 
 from sqlalchemy.engine import Engine
 
-from ..errors import BadConsumer
-from ..logs import get_logger
-from ..store.connections.application import same_engine
-from .handler_timeout import HandlerWatchdog
-from .inbox_connection import InboxConnection
-from .processor import Process
-from .settings import ConsumerSettings
-from .work_queue import WorkQueue
+from pillarbox.consume.handler_timeout import HandlerWatchdog
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.processor import Process
+from pillarbox.consume.settings import ConsumerSettings
+from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.errors import BadConsumer
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.application import same_engine
 
 _log = get_logger("pillarbox.consume")
 

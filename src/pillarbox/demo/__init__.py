@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 
-from .options import DemoOptions
+from pillarbox.demo.options import DemoOptions
 
 
 def run(options: DemoOptions) -> int:
@@ -22,8 +22,8 @@ def run(options: DemoOptions) -> int:
 
     The naive ways are shown, not judged. The last line is ``ghosts 0, losses 0, applied twice 0`` of the outbox way.
     """
-    from .screen import TITLES, announce, console, live, report
-    from .way import run_way
+    from pillarbox.demo.screen import TITLES, announce, console, live, report
+    from pillarbox.demo.way import run_way
 
     screen = console(quiet=options.json)
     announce(screen, options)
@@ -47,7 +47,7 @@ def run(options: DemoOptions) -> int:
 
 def run_with_page(options: DemoOptions) -> int:
     """A shop in which things go wrong, and the page on which to mend them, until Ctrl-C or for an hour."""
-    from .on_call import living_shop
+    from pillarbox.demo.on_call import living_shop
 
     announce = partial(print, "Open the page (each address works once):", flush=True)
     with _ended_by_signals(), living_shop(options, announce) as shop:

@@ -14,23 +14,23 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
-from ..consume import Consumer, Received
-from ..effects import Effects
-from ..event.event import Event
-from ..logs import get_logger
-from ..observe.server import ListenAddress
-from ..ops.status import acknowledge
-from ..outbox import Outbox
-from ..outbox.drafts import Routes
-from ..policy.retry import RetryPolicy
-from ..store.migrations.install import install
-from ..web import PageOptions, User
-from ..web.standalone import serving
-from ..wiring import config_for
-from .options import DemoOptions
-from .places import World, engine_for, new_world
-from .services import Movement, PlacedOrder, ShopTables, StockTables
-from .way import RELAY, Service
+from pillarbox.consume import Consumer, Received
+from pillarbox.demo.options import DemoOptions
+from pillarbox.demo.places import World, engine_for, new_world
+from pillarbox.demo.services import Movement, PlacedOrder, ShopTables, StockTables
+from pillarbox.demo.way import RELAY, Service
+from pillarbox.effects import Effects
+from pillarbox.event.event import Event
+from pillarbox.logs import get_logger
+from pillarbox.observe.server import ListenAddress
+from pillarbox.ops.status import acknowledge
+from pillarbox.outbox import Outbox
+from pillarbox.outbox.drafts import Routes
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.store.migrations.install import install
+from pillarbox.web import PageOptions, User
+from pillarbox.web.standalone import serving
+from pillarbox.wiring import config_for
 
 _ROUTES: Final[Routes] = {
     "order.placed": "orders",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from ..errors import ConfigError
+from pillarbox.errors import ConfigError
 
 Way = Literal["inside", "after", "outbox"]
 WAYS: dict[str, tuple[Way, ...]] = {

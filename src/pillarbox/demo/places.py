@@ -18,12 +18,12 @@ from typing import Any
 
 from sqlalchemy import Engine, create_engine
 
-from ..embedded import EmbeddedLog
-from ..errors import BrokerUnavailable, DemoFailed
-from ..event.destination import Destination, Topic
-from ..store.connections.engines import sqlite_engine
-from ..store.connections.tls import enforce_tls
-from .options import DemoOptions
+from pillarbox.demo.options import DemoOptions
+from pillarbox.embedded import EmbeddedLog
+from pillarbox.errors import BrokerUnavailable, DemoFailed
+from pillarbox.event.destination import Destination, Topic
+from pillarbox.store.connections.engines import sqlite_engine
+from pillarbox.store.connections.tls import enforce_tls
 
 PREFIX = "pillarbox_demo_"
 _SECONDS = 10.0  # for one question to NATS
@@ -83,7 +83,7 @@ def _databases(given: str | None, folder: Path) -> Iterator[tuple[str, str]]:
     if given is None:  # without the lab, which needs a POSIX system
         yield f"sqlite:///{(folder / 'shop.db').as_posix()}", f"sqlite:///{(folder / 'stock.db').as_posix()}"
         return
-    from ..lab.sandboxes import database_sandbox
+    from pillarbox.lab.sandboxes import database_sandbox
 
     with database_sandbox(given, "demo") as made:
         yield made.shop_url, made.consumers_url
@@ -98,7 +98,7 @@ def _broker(given: str | None, folder: Path) -> Iterator[Broker]:
         with _nats(given, name) as stream:
             yield stream
     else:
-        from ..lab.sandboxes import broker_sandbox
+        from pillarbox.lab.sandboxes import broker_sandbox
 
         with broker_sandbox(given, "demo") as made:
             consumer, reading = f"{made.destination.name}.stock", dict(made.source_options("stock-1"))
@@ -117,10 +117,10 @@ def _embedded(name: str, path: Path) -> Broker:
 @contextmanager
 def _nats(url: str, name: str) -> Iterator[Broker]:
     """A stream with one subject of the same name. Without the server's window: duplicates are what the demo shows."""
-    from ..publish.loop_thread import LoopThread
-    from ..publish.nats.connection import connect
-    from ..publish.nats.headers import parse
-    from ..publish.nats.url import parse_nats_url
+    from pillarbox.publish.loop_thread import LoopThread
+    from pillarbox.publish.nats.connection import connect
+    from pillarbox.publish.nats.headers import parse
+    from pillarbox.publish.nats.url import parse_nats_url
 
     loop = LoopThread("pillarbox-demo-nats")
     parsed = parse_nats_url(url)

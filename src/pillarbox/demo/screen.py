@@ -10,9 +10,9 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from .options import DemoOptions, Way
-from .tally import Tally
-from .way import Glance
+from pillarbox.demo.options import DemoOptions, Way
+from pillarbox.demo.tally import Tally
+from pillarbox.demo.way import Glance
 
 TITLES: Mapping[Way, str] = {
     "inside": "send inside the transaction",

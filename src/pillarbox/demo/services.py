@@ -22,20 +22,20 @@ from typing import Any
 from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from .. import faultpoints
-from ..consume import Consumer, Received
-from ..consume.brokers import make_source
-from ..event.destination import Destination
-from ..event.event import Event, to_message
-from ..event.ids import EventIds
-from ..event.types import event_type
-from ..outbox import Outbox
-from ..ports import Confirmed, Publisher
-from ..publish.registry import open_publisher
-from ..relay import RelaySettings
-from ..wiring import relay_for
-from .options import Way
-from .places import engine_for
+from pillarbox import faultpoints
+from pillarbox.consume import Consumer, Received
+from pillarbox.consume.brokers import make_source
+from pillarbox.demo.options import Way
+from pillarbox.demo.places import engine_for
+from pillarbox.event.destination import Destination
+from pillarbox.event.event import Event, to_message
+from pillarbox.event.ids import EventIds
+from pillarbox.event.types import event_type
+from pillarbox.outbox import Outbox
+from pillarbox.ports import Confirmed, Publisher
+from pillarbox.publish.registry import open_publisher
+from pillarbox.relay import RelaySettings
+from pillarbox.wiring import relay_for
 
 TASK_VARIABLE = "DEMO_TASK"
 

@@ -17,14 +17,14 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, func, select
 from sqlalchemy.exc import DBAPIError
 
-from ..errors import DemoFailed
-from ..store.connections.engines import BEGIN_OPTION
-from ..store.migrations.install import install
-from ..store.operator.inspect import overview
-from .options import DemoOptions, Way
-from .places import World, engine_for, new_world
-from .services import TASK_VARIABLE, Movement, PlacedOrder, ShopTables, StockTables
-from .tally import Tally, tally
+from pillarbox.demo.options import DemoOptions, Way
+from pillarbox.demo.places import World, engine_for, new_world
+from pillarbox.demo.services import TASK_VARIABLE, Movement, PlacedOrder, ShopTables, StockTables
+from pillarbox.demo.tally import Tally, tally
+from pillarbox.errors import DemoFailed
+from pillarbox.store.connections.engines import BEGIN_OPTION
+from pillarbox.store.migrations.install import install
+from pillarbox.store.operator.inspect import overview
 
 _KILLED: Final = (-9, 9)  # the latter on Windows
 

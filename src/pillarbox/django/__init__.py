@@ -3,12 +3,12 @@
 ``docs/frameworks/django.md`` is the guide. ``outbox`` and ``inbox`` are modules, as Django's ``transaction`` is.
 """
 
-from ..publish.clients import importing
+from pillarbox.publish.clients import importing
 
 with importing("django"):
-    from . import inbox, outbox
-    from .consumer import Consumer
-    from .relays import with_lifespan
-    from .testing import captured_events, clear_tables
+    from pillarbox.django import inbox, outbox
+    from pillarbox.django.consumer import Consumer
+    from pillarbox.django.relays import with_lifespan
+    from pillarbox.django.testing import captured_events, clear_tables
 
 __all__ = ["Consumer", "captured_events", "clear_tables", "inbox", "outbox", "with_lifespan"]

@@ -13,12 +13,12 @@ from django.http import HttpRequest, QueryDict
 from django.urls import URLPattern, path
 from django.utils.html import format_html
 
-from ..ports import EVERY_KEY
-from ..store.operator.replay import replay
-from ..store.operator.states import states_of
-from . import conf, page
-from .models import DeadLetter, HeldKey, OutboxEvent, Overview
-from .shared_connection import joined
+from pillarbox.django import conf, page
+from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
+from pillarbox.django.shared_connection import joined
+from pillarbox.ports import EVERY_KEY
+from pillarbox.store.operator.replay import replay
+from pillarbox.store.operator.states import states_of
 
 NEWEST: Final = 10_000
 

@@ -13,9 +13,9 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import post_migrate
 from sqlalchemy import Connection, text
 
-from . import conf, outbox, relays
-from .checks import check_databases, check_settings
-from .shared_connection import atomic_engine, joined
+from pillarbox.django import conf, outbox, relays
+from pillarbox.django.checks import check_databases, check_settings
+from pillarbox.django.shared_connection import atomic_engine, joined
 
 
 class PillarboxConfig(AppConfig):
@@ -36,7 +36,7 @@ class PillarboxConfig(AppConfig):
 
 def install_tables(alias: str) -> None:
     """Create or migrate outbox and inbox. Databases of other kinds are left alone; the checks name those in use."""
-    from ..store.migrations.install import install
+    from pillarbox.store.migrations.install import install
 
     if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
         # MySQL commits DDL by itself, and would take the savepoints of an atomic block along.

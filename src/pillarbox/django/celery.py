@@ -9,15 +9,15 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from .. import faultpoints
-from ..celery.running import run_once
-from ..celery.sending import call_of, submit
-from ..consume.once import Function, check_function
-from ..errors import HandlerEndedTransaction
-from ..inbox import Inbox
-from ..signatures import signature_of
-from . import conf, inbox, outbox
-from .transactions import in_atomic
+from pillarbox import faultpoints
+from pillarbox.celery.running import run_once
+from pillarbox.celery.sending import call_of, submit
+from pillarbox.consume.once import Function, check_function
+from pillarbox.django import conf, inbox, outbox
+from pillarbox.django.transactions import in_atomic
+from pillarbox.errors import HandlerEndedTransaction
+from pillarbox.inbox import Inbox
+from pillarbox.signatures import signature_of
 
 
 def delay(task: Any, /, *args: Any, **kwargs: Any) -> str:

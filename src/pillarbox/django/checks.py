@@ -11,7 +11,10 @@ from django import VERSION
 from django.core import checks
 from django.db import Error, connections
 
-from ..errors import (
+from pillarbox.django import conf, engines
+from pillarbox.django.consumer import Consumer, discover
+from pillarbox.django.shared_connection import joined
+from pillarbox.errors import (
     BadConsumer,
     DatabaseBusy,
     DatabaseUnavailable,
@@ -21,16 +24,13 @@ from ..errors import (
     SchemaMismatch,
     TablesMissing,
 )
-from ..store.connections.engines import check_schema
-from ..wiring import broker_of, publisher_for, relay_settings
-from . import conf, engines
-from .consumer import Consumer, discover
-from .shared_connection import joined
+from pillarbox.store.connections.engines import check_schema
+from pillarbox.wiring import broker_of, publisher_for, relay_settings
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
     """Settings, broker URL and consumers; nothing is connected."""
-    from ..config import load
+    from pillarbox.config import load
 
     try:
         config = load({}, os.environ, application=engines.command_settings()).config

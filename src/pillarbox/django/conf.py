@@ -12,12 +12,12 @@ from django.apps import apps
 from django.db import connections, router
 from django.db.models import Model
 
-from ..clock import SystemClock
-from ..errors import ConfigError
-from ..event.limits import DEFAULT_MAX_PAYLOAD_BYTES
-from ..outbox.drafts import Drafter
-from ..outbox.guards import Limits
-from ..outbox.outbox import MAX_BYTES, MAX_EVENTS
+from pillarbox.clock import SystemClock
+from pillarbox.errors import ConfigError
+from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.outbox.drafts import Drafter
+from pillarbox.outbox.guards import Limits
+from pillarbox.outbox.outbox import MAX_BYTES, MAX_EVENTS
 
 Using = str | Model | type[Model] | None
 """An alias of ``DATABASES``, or a model or its instance: the database that the routers write it to."""

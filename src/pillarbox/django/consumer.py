@@ -20,18 +20,18 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from .. import consume
-from ..consume.consumer import H
-from ..consume.handlers import Handler
-from ..consume.hints import ConsumerOptions
-from ..consume.inbox_connection import InboxConnection
-from ..consume.workers import check_pool
-from ..errors import BadConsumer, BadHandler, HandlerEndedTransaction, NotImportable, PillarboxError
-from ..logs import get_logger
-from ..wiring import broker_to_read
-from . import conf
-from .engines import login_of
-from .shared_connection import atomic_engine
+from pillarbox import consume
+from pillarbox.consume.consumer import H
+from pillarbox.consume.handlers import Handler
+from pillarbox.consume.hints import ConsumerOptions
+from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consume.workers import check_pool
+from pillarbox.django import conf
+from pillarbox.django.engines import login_of
+from pillarbox.django.shared_connection import atomic_engine
+from pillarbox.errors import BadConsumer, BadHandler, HandlerEndedTransaction, NotImportable, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.wiring import broker_to_read
 
 log = get_logger("pillarbox.consume")
 

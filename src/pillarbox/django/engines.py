@@ -8,8 +8,8 @@ from typing import Any, Final
 from django.db import connections
 from sqlalchemy import URL, Engine, create_engine, event
 
-from ..errors import ConfigError
-from . import conf
+from pillarbox.django import conf
+from pillarbox.errors import ConfigError
 
 _DRIVERS: Final = {
     "psycopg": "postgresql+psycopg",

@@ -6,10 +6,10 @@ from uuid import UUID
 
 from django.db import transaction
 
-from ..inbox import Inbox
-from . import conf
-from .shared_connection import joined
-from .transactions import in_atomic
+from pillarbox.django import conf
+from pillarbox.django.shared_connection import joined
+from pillarbox.django.transactions import in_atomic
+from pillarbox.inbox import Inbox
 
 
 def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bool:

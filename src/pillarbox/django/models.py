@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 from django.db import models
 
-from ..errors import ReadOnlyModel
+from pillarbox.errors import ReadOnlyModel
 
 
 def _refuse(*_: Any, **__: Any) -> NoReturn:

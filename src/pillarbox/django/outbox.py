@@ -11,8 +11,11 @@ from typing import Any, Final
 from django.db import DatabaseError, transaction
 from django.dispatch import Signal
 
-from .. import faultpoints
-from ..errors import (
+from pillarbox import faultpoints
+from pillarbox.django import conf, relays
+from pillarbox.django.shared_connection import joined
+from pillarbox.django.transactions import BrokenTransaction, in_atomic, is_atomic
+from pillarbox.errors import (
     AggregateIdMissing,
     ConfigError,
     ImplicitCommit,
@@ -21,16 +24,13 @@ from ..errors import (
     TablesMissing,
     TransactionTooLarge,
 )
-from ..event.destination import To
-from ..event.event import Event, utc_moment
-from ..outbox import Queued, guards
-from ..store.connections.endings import ends_transaction, undid_transaction
-from ..store.insert.insert import Row, said
-from ..store.tables import modes
-from ..store.tables.naming import PLAIN
-from . import conf, relays
-from .shared_connection import joined
-from .transactions import BrokenTransaction, in_atomic, is_atomic
+from pillarbox.event.destination import To
+from pillarbox.event.event import Event, utc_moment
+from pillarbox.outbox import Queued, guards
+from pillarbox.store.connections.endings import ends_transaction, undid_transaction
+from pillarbox.store.insert.insert import Row, said
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.naming import PLAIN
 
 written: Final = Signal()
 """Sent with ``rows`` by the alias that they were written to; they are not committed yet."""

@@ -10,12 +10,12 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.crypto import salted_hmac
 from django.views.decorators.csrf import csrf_exempt
 
-from ..errors import ConfigError, MissingDriver
-from ..wiring import config_for
-from . import conf, engines
+from pillarbox.django import conf, engines
+from pillarbox.errors import ConfigError, MissingDriver
+from pillarbox.wiring import config_for
 
 if TYPE_CHECKING:
-    from ..web.site import Site
+    from pillarbox.web.site import Site
 
 
 def first(request: HttpRequest) -> HttpResponse:
@@ -34,7 +34,7 @@ def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
         site = site_of(conf.current(), alias)
     except (MissingDriver, ConfigError) as error:
         return HttpResponse(str(error), status=500, content_type="text/plain; charset=utf-8")
-    from ..web.messages import Request, User
+    from pillarbox.web.messages import Request, User
 
     user = User(
         request.user.get_username(), "operator" if request.user.has_perm("pillarbox.operate_outbox") else "viewer"
@@ -45,8 +45,8 @@ def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
 
 @lru_cache(maxsize=64)
 def site_of(settings: conf.Settings, alias: str) -> Site:
-    from ..web import PageOptions
-    from ..web.site import Site
+    from pillarbox.web import PageOptions
+    from pillarbox.web.site import Site
 
     try:
         options = PageOptions(**({"name": alias} if settings.databases[1:] else {}) | settings.values["PAGE"])

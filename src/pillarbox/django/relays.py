@@ -11,13 +11,13 @@ from typing import Any, Final, NamedTuple
 
 from django.db import Error, connections
 
-from ..application import under_tests, wants_relay
-from ..errors import PillarboxError
-from ..logs import get_logger
-from ..relay import Relay
-from ..store.connections.wakeup import CHANNEL, listening
-from ..wiring import build_relay
-from . import conf, engines
+from pillarbox.application import under_tests, wants_relay
+from pillarbox.django import conf, engines
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.relay import Relay
+from pillarbox.store.connections.wakeup import CHANNEL, listening
+from pillarbox.wiring import build_relay
 
 log = get_logger("pillarbox.django")
 
@@ -61,8 +61,8 @@ def start(**_: Any) -> None:
 
 
 def _start(alias: str, running: ExitStack) -> Relay:
-    from ..cli.relays.pruning import PrunedCount, pruning
-    from ..config import load
+    from pillarbox.cli.relays.pruning import PrunedCount, pruning
+    from pillarbox.config import load
 
     config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
     relay = running.enter_context(build_relay(config))

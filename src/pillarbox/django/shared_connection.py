@@ -18,7 +18,7 @@ from sqlalchemy import URL, Connection, DateTime, Engine, NullPool, event
 from sqlalchemy.dialects.sqlite import DATETIME
 from sqlalchemy.exc import DBAPIError
 
-from .engines import url_of
+from pillarbox.django.engines import url_of
 
 _BLOCK: Final = "pillarbox.atomic"
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from django.db import transaction
 
-from ..store.insert.insert import OverCore, Row, standing
-from ..store.tables.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
-from ..testing.committed import Stored
-from ..testing.recorder import OutboxRecorder, stored_of
-from . import conf, outbox
-from .shared_connection import joined
+from pillarbox.django import conf, outbox
+from pillarbox.django.shared_connection import joined
+from pillarbox.store.insert.insert import OverCore, Row, standing
+from pillarbox.store.tables.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
+from pillarbox.testing.committed import Stored
+from pillarbox.testing.recorder import OutboxRecorder, stored_of
 
 
 class DjangoRecorder(OutboxRecorder):

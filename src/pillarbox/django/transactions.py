@@ -7,8 +7,8 @@ from typing import Any
 from django.db import connections
 from django.db.transaction import TransactionManagementError
 
-from ..errors import AddFailed, ForeignEngine, NoTransaction, SessionClosed
-from . import conf
+from pillarbox.django import conf
+from pillarbox.errors import AddFailed, ForeignEngine, NoTransaction, SessionClosed
 
 
 class OutsideAtomic(NoTransaction, TransactionManagementError):

@@ -3,8 +3,8 @@
 ``checks/`` has a file for each check and the list of them all; ``docs/doctor.md`` says what each can and cannot know.
 """
 
-from .examination import examine
-from .options import Options
-from .report import Evidence, Report, Result, Skipped, Verdict
+from pillarbox.doctor.examination import examine
+from pillarbox.doctor.options import Options
+from pillarbox.doctor.report import Evidence, Report, Result, Skipped, Verdict
 
 __all__ = ["Evidence", "Options", "Report", "Result", "Skipped", "Verdict", "examine"]

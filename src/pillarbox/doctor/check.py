@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from ..errors import BadUrl, CheckError, ConfigError, MissingDriver
-from ..logs import get_logger
-from .report import Evidence, Result, Skipped, Verdict
+from pillarbox.doctor.report import Evidence, Result, Skipped, Verdict
+from pillarbox.errors import BadUrl, CheckError, ConfigError, MissingDriver
+from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
-    from .installation import Installation
+    from pillarbox.doctor.installation import Installation
 
 log = get_logger("pillarbox.doctor")
 

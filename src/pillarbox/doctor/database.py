@@ -8,15 +8,15 @@ from typing import Literal, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine, exc
 
-from ..errors import AccessRefused, DatabaseUnavailable, TablesMissing
-from ..store.connections.engines import BEGIN_OPTION, check_schema
-from ..store.connections.failures import connect_error
-from ..store.connections.server import Capabilities, detect
-from ..store.doctor import activity, grants
-from ..store.tables.naming import naming_of
-from ..wiring import refuse_missing_file
-from .check import DoesNotApply, NotVisible
-from .patience import Patience
+from pillarbox.doctor.check import DoesNotApply, NotVisible
+from pillarbox.doctor.patience import Patience
+from pillarbox.errors import AccessRefused, DatabaseUnavailable, TablesMissing
+from pillarbox.store.connections.engines import BEGIN_OPTION, check_schema
+from pillarbox.store.connections.failures import connect_error
+from pillarbox.store.connections.server import Capabilities, detect
+from pillarbox.store.doctor import activity, grants
+from pillarbox.store.tables.naming import naming_of
+from pillarbox.wiring import refuse_missing_file
 
 T = TypeVar("T")
 More = TypeVarTuple("More")

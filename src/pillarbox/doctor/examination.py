@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Final
 
-from ..config import Config
-from ..errors import ConfigError
-from ..masking import mask_whole_url
-from ..store.connections.engines import Timeouts
-from ..store.connections.failures import shown
-from ..wiring import open_engine
-from .check import Check
-from .checks import CHECKS
-from .database import Database
-from .installation import Installation
-from .options import Options
-from .patience import ANSWER_SECONDS, Patience
-from .report import Report, Result, Skipped
+from pillarbox.config import Config
+from pillarbox.doctor.check import Check
+from pillarbox.doctor.checks import CHECKS
+from pillarbox.doctor.database import Database
+from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.options import Options
+from pillarbox.doctor.patience import ANSWER_SECONDS, Patience
+from pillarbox.doctor.report import Report, Result, Skipped
+from pillarbox.errors import ConfigError
+from pillarbox.masking import mask_whole_url
+from pillarbox.store.connections.engines import Timeouts
+from pillarbox.store.connections.failures import shown
+from pillarbox.wiring import open_engine
 
 _TIMEOUTS: Final = Timeouts(connect=ANSWER_SECONDS, statement=ANSWER_SECONDS, lock=1)
 

@@ -6,18 +6,18 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Final, TypeVar
 
-from ..config import Config
-from ..errors import AccessRefused, BrokerUnavailable
-from ..event.destination import Destination, Topic
-from ..publish.clients import known_scheme, load
-from ..publish.registry import PUBLISHERS
-from ..store.doctor import activity, rows
-from ..store.tables import modes
-from ..wiring import broker_to_read
-from .check import DoesNotApply, NotVisible, Seen, hidden
-from .database import Database
-from .options import Options
-from .patience import Patience
+from pillarbox.config import Config
+from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, hidden
+from pillarbox.doctor.database import Database
+from pillarbox.doctor.options import Options
+from pillarbox.doctor.patience import Patience
+from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.event.destination import Destination, Topic
+from pillarbox.publish.clients import known_scheme, load
+from pillarbox.publish.registry import PUBLISHERS
+from pillarbox.store.doctor import activity, rows
+from pillarbox.store.tables import modes
+from pillarbox.wiring import broker_to_read
 
 T = TypeVar("T")
 

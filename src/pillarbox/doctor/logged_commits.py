@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..store.doctor import binlog, definitions, settings
-from ..store.tables.naming import NAMES
-from ..wording import counted
-from .check import NotVisible, Seen, failed, passed, warned
-from .database import Database
+from pillarbox.doctor.check import NotVisible, Seen, failed, passed, warned
+from pillarbox.doctor.database import Database
+from pillarbox.store.doctor import binlog, definitions, settings
+from pillarbox.store.tables.naming import NAMES
+from pillarbox.wording import counted
 
 # What is written beside an event or a mark anyway. These two count for each other: a handler may only add an event.
 _BOOKKEEPING: Final = (*(NAMES - {"outbox_event"}), "inbox_effect")

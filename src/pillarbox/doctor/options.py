@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..errors import ConfigError
-from ..store.connections.logins import Database
-from ..store.doctor.grants import NEEDS
+from pillarbox.errors import ConfigError
+from pillarbox.store.connections.logins import Database
+from pillarbox.store.doctor.grants import NEEDS
 
 
 @dataclass(frozen=True, slots=True)

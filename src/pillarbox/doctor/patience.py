@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from ..errors import OutOfTime, PillarboxError
-from .check import NotVisible
+from pillarbox.doctor.check import NotVisible
+from pillarbox.errors import OutOfTime, PillarboxError
 
 ANSWER_SECONDS: Final = 5
 

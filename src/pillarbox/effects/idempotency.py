@@ -6,9 +6,9 @@ import json
 from typing import Final, Protocol
 from uuid import UUID, uuid5
 
-from ..errors import InvalidEvent
-from ..event.limits import check_name
-from ..store.consumer.effects import EffectKey
+from pillarbox.errors import InvalidEvent
+from pillarbox.event.limits import check_name
+from pillarbox.store.consumer.effects import EffectKey
 
 MAX_STEP: Final = 90
 MAX_NAME: Final = 100

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ..errors import ConfigError
+from pillarbox.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,22 +11,22 @@ from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine
 
-from .. import faultpoints
-from ..errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, PillarboxError
-from ..errors import EffectNotDone as NotDone
-from ..errors import EffectRefused as Refused
-from ..event.codec import encode
-from ..event.error_text import error_text
-from ..event.limits import check_name
-from ..logs import get_logger
-from ..signatures import signature_of
-from ..store.connections.engines import relay_engine
-from ..store.connections.logins import Database
-from ..store.connections.transactions import Transactions
-from ..store.consumer import effects as table
-from ..store.consumer.effects import EffectKey, EffectRecord
-from .idempotency import MAX_NAME
-from .in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed
+from pillarbox import faultpoints
+from pillarbox.effects.idempotency import MAX_NAME
+from pillarbox.effects.in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed
+from pillarbox.errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, PillarboxError
+from pillarbox.errors import EffectNotDone as NotDone
+from pillarbox.errors import EffectRefused as Refused
+from pillarbox.event.codec import encode
+from pillarbox.event.error_text import error_text
+from pillarbox.event.limits import check_name
+from pillarbox.logs import get_logger
+from pillarbox.signatures import signature_of
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.connections.logins import Database
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.consumer import effects as table
+from pillarbox.store.consumer.effects import EffectKey, EffectRecord
 
 log = get_logger("pillarbox.effects")
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from ..errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError, UsedAfterFork
+from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError, UsedAfterFork
 
 APPLICATION_ID: Final = 0x50424C47  # "PBLG" in the file's header tells our file from any other SQLite file
 FORMAT: Final = 1

@@ -12,9 +12,9 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
-from ..logs import get_logger
-from .file import LogFile
-from .records import Record
+from pillarbox.embedded.file import LogFile
+from pillarbox.embedded.records import Record
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.embedded")
 

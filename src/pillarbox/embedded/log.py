@@ -12,12 +12,12 @@ from os import PathLike
 from pathlib import Path
 from uuid import uuid4
 
-from ..errors import PillarboxError
-from ..logs import get_logger
-from .file import LogFile
-from .groups import GroupMember
-from .murmur2 import partition_of_key
-from .records import NewRecord, Position, Record
+from pillarbox.embedded.file import LogFile
+from pillarbox.embedded.groups import GroupMember
+from pillarbox.embedded.murmur2 import partition_of_key
+from pillarbox.embedded.records import NewRecord, Position, Record
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
 
 DEFAULT_PARTITIONS = 4
 log = get_logger("pillarbox.embedded")

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from ..errors import BadUrl
+from pillarbox.errors import BadUrl
 
 _FORMS = "Write embedded:///absolute/path or embedded:relative/path, e.g. embedded:///var/lib/shop/events.log."
 

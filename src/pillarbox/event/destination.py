@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ..errors import NoDestination
-from .limits import MAX_NAME, check_name
+from pillarbox.errors import NoDestination
+from pillarbox.event.limits import MAX_NAME, check_name
 
 
 class Destination(NamedTuple):

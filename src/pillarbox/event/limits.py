@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..errors import InvalidEvent
+from pillarbox.errors import InvalidEvent
 
 MAX_NAME = 255
 """Characters in a type, aggregate, key, topic or routing key (what the columns hold, and AMQP's short string)."""

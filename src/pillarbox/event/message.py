@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ..errors import CannotDecode
-from .cloudevents import SOURCE, to_plain
-from .codec import JSON, as_utc_text
-from .identity import escape_invalid_bytes, read_event_id
+from pillarbox.errors import CannotDecode
+from pillarbox.event.cloudevents import SOURCE, to_plain
+from pillarbox.event.codec import JSON, as_utc_text
+from pillarbox.event.identity import escape_invalid_bytes, read_event_id
 
 ID: Final = "id"
 TYPE: Final = "eventType"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from ..errors import InvalidEvent, NotAnEventType
-from .limits import check_name
+from pillarbox.errors import InvalidEvent, NotAnEventType
+from pillarbox.event.limits import check_name
 
 C = TypeVar("C", bound=type)
 _ATTRIBUTE = "__pillarbox_event_type__"

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from ..errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
-from .error_text import error_text
-from .types import EventType, accepts_newer, check_version, declared_type
+from pillarbox.errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
+from pillarbox.event.error_text import error_text
+from pillarbox.event.types import EventType, accepts_newer, check_version, declared_type
 
 _ATTRIBUTE: Final = "__pillarbox_upcasters__"
 

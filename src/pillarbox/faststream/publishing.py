@@ -10,15 +10,15 @@ from datetime import datetime
 from typing import Any, Final, TypedDict, Unpack, overload
 from uuid import uuid4
 
-from ..errors import NotAnEventType
-from ..event.amqp import CORRELATION_ID
-from ..event.codec import JSON
-from ..event.destination import Destination, Exchange, To
-from ..event.event import Event
-from ..event.types import declared_type
-from ..outbox import Outbox, Queued
-from ..outbox.outgoing import in_colour
-from ..store.connections.application import AsyncTarget, Target
+from pillarbox.errors import NotAnEventType
+from pillarbox.event.amqp import CORRELATION_ID
+from pillarbox.event.codec import JSON
+from pillarbox.event.destination import Destination, Exchange, To
+from pillarbox.event.event import Event
+from pillarbox.event.types import declared_type
+from pillarbox.outbox import Outbox, Queued
+from pillarbox.outbox.outgoing import in_colour
+from pillarbox.store.connections.application import AsyncTarget, Target
 
 _TRACE: Final = ("traceparent", "tracestate", "baggage")
 

@@ -16,13 +16,13 @@ from faststream.exceptions import AckMessage, IgnoredException
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from ..consume.once import SESSION, Function, OnceHandler, Sessions, check_function
-from ..errors import BadConsumer, BadHandler, CannotDecode
-from ..event.cloudevents import SOURCE, to_plain
-from ..event.identity import decode_header, read_event_id
-from ..event.message import ID
-from ..inbox import Inbox
-from ..signatures import signature_of
+from pillarbox.consume.once import SESSION, Function, OnceHandler, Sessions, check_function
+from pillarbox.errors import BadConsumer, BadHandler, CannotDecode
+from pillarbox.event.cloudevents import SOURCE, to_plain
+from pillarbox.event.identity import decode_header, read_event_id
+from pillarbox.event.message import ID
+from pillarbox.inbox import Inbox
+from pillarbox.signatures import signature_of
 
 _ids: ContextVar[list[str]] = ContextVar("pillarbox.faststream")
 

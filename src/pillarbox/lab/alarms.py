@@ -27,9 +27,9 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import DefaultClause
 
-from ..event.event import Event
-from ..event.types import event_type
-from ..store.connections.tls import enforce_tls
+from pillarbox.event.event import Event
+from pillarbox.event.types import event_type
+from pillarbox.store.connections.tls import enforce_tls
 
 ALARM_RAISED: Final = "lab.alarm-raised"
 

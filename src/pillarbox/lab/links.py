@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from .faults.proxy import FaultProxy
-from .kafka.via import KafkaVia, kafka_via
-from .model import NotVisible
-from .sandboxes import BrokerSandbox, DatabaseSandbox
+from pillarbox.lab.faults.proxy import FaultProxy
+from pillarbox.lab.kafka.via import KafkaVia, kafka_via
+from pillarbox.lab.model import NotVisible
+from pillarbox.lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
 Link = FaultProxy | KafkaVia
 

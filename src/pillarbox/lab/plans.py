@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from .model import Fail, Fault, Impossible, LoseAnswer, NotRun, Outcome, Plan, Planned
-from .windows import window as window_of
+from pillarbox.lab.model import Fail, Fault, Impossible, LoseAnswer, NotRun, Outcome, Plan, Planned
+from pillarbox.lab.windows import window as window_of
 
 _NO_NETWORK: Final = (
     "SQLite is a file that the process itself writes: there is no answer that could be lost on the way."

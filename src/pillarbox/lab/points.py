@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from .model import Lane
+from pillarbox.lab.model import Lane
 
 
 class Meaning(NamedTuple):

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ..errors import ConfigError
-from .model import CellResult, NotVisible, Run, RunFacts
+from pillarbox.errors import ConfigError
+from pillarbox.lab.model import CellResult, NotVisible, Run, RunFacts
 
 FORMAT: Final = 1
 """Of the files. A reader refuses a newer one; fields that are only added do not raise it."""

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Final
 
-from .model import Facts, NotVisible, Outcome, Row, Verdict
+from pillarbox.lab.model import Facts, NotVisible, Outcome, Row, Verdict
 
 
 class Prospect(Enum):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from .model import Window
+from pillarbox.lab.model import Window
 
 WINDOWS: Final = (
     Window(

@@ -6,11 +6,11 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from ..clock import Clock, SystemClock
-from ..errors import PillarboxError
-from ..logs import get_logger
-from ..policy.waiting import LONGEST, Waiting
-from ..ports.facts import Backlog, Finding
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.policy.waiting import LONGEST, Waiting
+from pillarbox.ports.facts import Backlog, Finding
 
 log = get_logger("pillarbox.observe")
 

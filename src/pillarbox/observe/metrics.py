@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
 
-from ..errors import MissingDriver
-from .backlog import BacklogReading
-from .snapshot import Observed, Snapshot
+from pillarbox.errors import MissingDriver
+from pillarbox.observe.backlog import BacklogReading
+from pillarbox.observe.snapshot import Observed, Snapshot
 
 if TYPE_CHECKING:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric

@@ -13,10 +13,10 @@ from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
-from ..errors import CannotListen, ConfigError
-from ..logs import get_logger
-from .metrics import Render, make_renderer
-from .snapshot import Observed, Snapshot
+from pillarbox.errors import CannotListen, ConfigError
+from pillarbox.logs import get_logger
+from pillarbox.observe.metrics import Render, make_renderer
+from pillarbox.observe.snapshot import Observed, Snapshot
 
 log = get_logger("pillarbox.observe")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from ..policy.health import Health
-from .backlog import BacklogReading
+from pillarbox.observe.backlog import BacklogReading
+from pillarbox.policy.health import Health
 
 
 class Snapshot(NamedTuple):

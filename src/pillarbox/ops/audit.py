@@ -18,10 +18,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..ports.facts import Note
-from ..store.connections.transactions import Transactions
-from ..store.operator import audit, notes
-from ..store.operator.replay import BURIED, REQUEUED
+from pillarbox.ports.facts import Note
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import audit, notes
+from pillarbox.store.operator.replay import BURIED, REQUEUED
 
 MOST: Final = 100
 _DIGITS: Final = 8

@@ -13,13 +13,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..errors import MetricsUnavailable
-from ..publish.https import open_url
-from ..store.connections import clock
-from ..store.connections.transactions import Transactions
-from ..store.operator import facts, marks, notes
-from .dead_letters import reason_id
-from .effects import Effect, in_doubt
+from pillarbox.errors import MetricsUnavailable
+from pillarbox.ops.dead_letters import reason_id
+from pillarbox.ops.effects import Effect, in_doubt
+from pillarbox.publish.https import open_url
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import facts, marks, notes
 
 MOST: Final = 50
 _SECONDS: Final = 3.0

@@ -14,16 +14,16 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..ports import DeadLetter
-from ..store.connections.clock import aware
-from ..store.connections.raw import in_parts
-from ..store.connections.transactions import Transactions
-from ..store.operator import events, inspect
-from ..store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
-from ..store.operator.deliveries import deliveries_of
-from ..store.operator.inspect import DeadLetterDetails
-from ..store.operator.replay import bury as bury_in_transaction
-from .replay import BATCH
+from pillarbox.ops.replay import BATCH
+from pillarbox.ports import DeadLetter
+from pillarbox.store.connections.clock import aware
+from pillarbox.store.connections.raw import in_parts
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import events, inspect
+from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
+from pillarbox.store.operator.deliveries import deliveries_of
+from pillarbox.store.operator.inspect import DeadLetterDetails
+from pillarbox.store.operator.replay import bury as bury_in_transaction
 
 __all__ = [
     "DeadFilter",

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from ..errors import BadFile
+from pillarbox.errors import BadFile
 
 
 class Kind(StrEnum):

@@ -10,10 +10,10 @@ from typing import Literal
 
 from sqlalchemy import Connection
 
-from ..errors import ConfigError, EffectNotFound, InvalidEvent
-from ..store.consumer.effects import IN_DOUBT
-from ..store.operator import effects
-from ..store.operator.effects import Effect, EffectDetails, Resolution
+from pillarbox.errors import ConfigError, EffectNotFound, InvalidEvent
+from pillarbox.store.consumer.effects import IN_DOUBT
+from pillarbox.store.operator import effects
+from pillarbox.store.operator.effects import Effect, EffectDetails, Resolution
 
 __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "details", "in_doubt", "resolve"]
 

@@ -9,13 +9,13 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
-from ..errors import BadEventId, ConfigError, DatabaseUnavailable
-from ..store.connections import clock
-from ..store.connections.transactions import Transactions
-from ..store.operator import events
-from ..store.operator.deliveries import DeliveryState, deliveries_of
-from ..store.operator.events import EventRow, Query
-from .windows import newest_first
+from pillarbox.errors import BadEventId, ConfigError, DatabaseUnavailable
+from pillarbox.ops.windows import newest_first
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import events
+from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
+from pillarbox.store.operator.events import EventRow, Query
 
 __all__ = ["DeliveryState", "EventRow", "Found", "Query", "When", "event_id_of", "find", "moment_of"]
 

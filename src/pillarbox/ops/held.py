@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..ports import OrderingKey
-from ..store.connections.transactions import Transactions
-from ..store.operator import holds
-from ..store.operator.holds import HeldKey
-from ..store.operator.skip import skip as skip_in_transaction
+from pillarbox.ports import OrderingKey
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import holds
+from pillarbox.store.operator.holds import HeldKey
+from pillarbox.store.operator.skip import skip as skip_in_transaction
 
 BATCH: Final = 500
 """Holds in one transaction."""

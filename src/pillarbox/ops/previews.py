@@ -10,17 +10,17 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..store.connections.transactions import Transactions
-from ..store.operator import events, holds, one_event, waiting
-from ..store.operator.dead import DeadFilter, DeadRow, dead_rows
-from ..store.operator.deliveries import DeliveryState, deliveries_of
-from ..store.operator.holds import HeldKey
-from ..store.operator.orphan_watch import known_orphans
-from ..store.operator.replay import ordering_key_of
-from ..store.operator.requeue import orphans_in
-from .dead_letters import reason_id
-from .replay import Counted, count_rows
-from .windows import oldest_first
+from pillarbox.ops.dead_letters import reason_id
+from pillarbox.ops.replay import Counted, count_rows
+from pillarbox.ops.windows import oldest_first
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import events, holds, one_event, waiting
+from pillarbox.store.operator.dead import DeadFilter, DeadRow, dead_rows
+from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
+from pillarbox.store.operator.holds import HeldKey
+from pillarbox.store.operator.orphan_watch import known_orphans
+from pillarbox.store.operator.replay import ordering_key_of
+from pillarbox.store.operator.requeue import orphans_in
 
 MOST: Final = 2_000
 """Deliveries in one preview."""

@@ -14,24 +14,30 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, Engine
 
-from .. import faultpoints
-from ..clock import Clock, SystemClock
-from ..errors import ArchiveFailed, DatabaseBusy
-from ..logs import get_logger
-from ..policy.retention import Keep, Pace, within_bytes
-from ..store.connections.server import detect
-from ..store.connections.transactions import Transactions
-from ..store.prune.archive import ArchivedDelivery, ArchivedEvent, archived_events, copy_to_archive, create_archive
-from ..store.prune.bounds import Bounds, bounds
-from ..store.prune.dead import ended_after, removable_ended, remove_parked
-from ..store.prune.dialect import PruneDialect, dialect_of
-from ..store.prune.events import EventRow
-from ..store.prune.heads import let_go
-from ..store.prune.lock import Turn, turn
-from ..store.prune.ranges import expand
-from ..store.prune.removal import remove_events, remove_receipts, small_row_image
-from ..store.prune.sent import Receipts, receipts_after, removable
-from ..store.prune.unsent import ENDED
+from pillarbox import faultpoints
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.errors import ArchiveFailed, DatabaseBusy
+from pillarbox.logs import get_logger
+from pillarbox.policy.retention import Keep, Pace, within_bytes
+from pillarbox.store.connections.server import detect
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.prune.archive import (
+    ArchivedDelivery,
+    ArchivedEvent,
+    archived_events,
+    copy_to_archive,
+    create_archive,
+)
+from pillarbox.store.prune.bounds import Bounds, bounds
+from pillarbox.store.prune.dead import ended_after, removable_ended, remove_parked
+from pillarbox.store.prune.dialect import PruneDialect, dialect_of
+from pillarbox.store.prune.events import EventRow
+from pillarbox.store.prune.heads import let_go
+from pillarbox.store.prune.lock import Turn, turn
+from pillarbox.store.prune.ranges import expand
+from pillarbox.store.prune.removal import remove_events, remove_receipts, small_row_image
+from pillarbox.store.prune.sent import Receipts, receipts_after, removable
+from pillarbox.store.prune.unsent import ENDED
 
 __all__ = ["TO_TABLE", "ArchivedDelivery", "ArchivedEvent", "PruneRules", "Pruner", "Step"]
 

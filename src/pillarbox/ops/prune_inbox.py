@@ -8,16 +8,16 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from ..clock import Clock, SystemClock
-from ..errors import ConfigError, DatabaseBusy
-from ..logs import get_logger
-from ..policy.retention import Pace
-from ..store.connections.transactions import Transactions
-from ..store.operator.effects import count_done, remove_done
-from ..store.prune.inbox import MAX_BATCH, marks_after, next_consumer, remove
-from ..store.tables.catalog import has_table
-from ..store.tables.schema import inbox_effect
-from .prune import Step
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.errors import ConfigError, DatabaseBusy
+from pillarbox.logs import get_logger
+from pillarbox.ops.prune import Step
+from pillarbox.policy.retention import Pace
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator.effects import count_done, remove_done
+from pillarbox.store.prune.inbox import MAX_BATCH, marks_after, next_consumer, remove
+from pillarbox.store.tables.catalog import has_table
+from pillarbox.store.tables.schema import inbox_effect
 
 log = get_logger("pillarbox.inbox")
 

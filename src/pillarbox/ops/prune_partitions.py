@@ -7,15 +7,15 @@ from functools import partial
 
 from sqlalchemy import Engine
 
-from ..errors import PartitionsUnfit, PrunerElsewhere
-from ..policy.retention import Keep
-from ..store.connections.server import detect
-from ..store.connections.transactions import Transactions
-from ..store.prune.bounds import Bounds, bounds
-from ..store.prune.dialect import PruneDialect, dialect_of
-from ..store.prune.lock import turn
-from ..store.prune.partitions import EventPartition, drop, events_all_sent, has_work, in_use, partitions_of
-from ..store.prune.ranges import drop_stale
+from pillarbox.errors import PartitionsUnfit, PrunerElsewhere
+from pillarbox.policy.retention import Keep
+from pillarbox.store.connections.server import detect
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.prune.bounds import Bounds, bounds
+from pillarbox.store.prune.dialect import PruneDialect, dialect_of
+from pillarbox.store.prune.lock import turn
+from pillarbox.store.prune.partitions import EventPartition, drop, events_all_sent, has_work, in_use, partitions_of
+from pillarbox.store.prune.ranges import drop_stale
 
 __all__ = ["EventPartition", "drop_partitions"]
 

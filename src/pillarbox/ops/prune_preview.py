@@ -8,18 +8,18 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..policy.retention import Keep
-from ..store.connections import clock
-from ..store.connections.raw import fetch
-from ..store.connections.server import detect
-from ..store.connections.transactions import Transactions
-from ..store.operator import inspect
-from ..store.prune.bounds import Bounds, bounds
-from ..store.prune.dead import ended_after, removable_ended
-from ..store.prune.dialect import PruneDialect, dialect_of
-from ..store.prune.ranges import old_events
-from ..store.prune.sent import receipts_after, removable
-from ..store.prune.unsent import ENDED
+from pillarbox.policy.retention import Keep
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.connections.server import detect
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import inspect
+from pillarbox.store.prune.bounds import Bounds, bounds
+from pillarbox.store.prune.dead import ended_after, removable_ended
+from pillarbox.store.prune.dialect import PruneDialect, dialect_of
+from pillarbox.store.prune.ranges import old_events
+from pillarbox.store.prune.sent import receipts_after, removable
+from pillarbox.store.prune.unsent import ENDED
 
 _PAGE: Final = 1_000
 

@@ -13,13 +13,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..clock import Clock, SystemClock
-from ..store.connections.clock import aware
-from ..store.connections.transactions import Transactions
-from ..store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows, may_have_arrived, numbered_rows
-from ..store.operator.deliveries import DeliveryState, deliveries_of
-from ..store.operator.events import numbered
-from ..store.operator.replay import bury_rows, check_name, replay_rows
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.store.connections.clock import aware
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows, may_have_arrived, numbered_rows
+from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
+from pillarbox.store.operator.events import numbered
+from pillarbox.store.operator.replay import bury_rows, check_name, replay_rows
 
 BATCH: Final = 200
 """Deliveries in one transaction; fewer when the rate is lower, so that each second has its share."""

@@ -10,14 +10,14 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..store.connections.raw import in_parts
-from ..store.connections.transactions import Transactions
-from ..store.operator import events
-from ..store.operator.deliveries import DeliveryState, deliveries_of
-from ..store.operator.replay import check_name
-from ..store.operator.requeue import orphans_in, put_back
-from .discrepancies import Discrepancy
-from .windows import oldest_first
+from pillarbox.ops.discrepancies import Discrepancy
+from pillarbox.ops.windows import oldest_first
+from pillarbox.store.connections.raw import in_parts
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import events
+from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
+from pillarbox.store.operator.replay import check_name
+from pillarbox.store.operator.requeue import orphans_in, put_back
 
 BATCH: Final = 200
 """Deliveries in one transaction."""

@@ -12,19 +12,19 @@ from typing import Final, NamedTuple, TypeVar
 
 from sqlalchemy import Connection, Engine
 
-from ..errors import ConfigError, DatabaseBusy, DatabaseUnavailable
-from ..ports.facts import Backlog, Facts, Finding, Note
-from ..store.connections import clock
-from ..store.connections.engines import Timeouts, check_schema
-from ..store.connections.failures import shown
-from ..store.connections.transactions import Transactions
-from ..store.log import facts as log_facts
-from ..store.operator import facts, history, inspect, notes
-from ..store.operator.backlog import backlog
-from ..store.operator.locks import LONG, locks
-from ..store.operator.orphan_watch import known_orphans
-from ..store.operator.other_schemas import find_schemas_without_relay
-from .diagnose import CAUSES, SETTLED_BY_HAND, diagnose
+from pillarbox.errors import ConfigError, DatabaseBusy, DatabaseUnavailable
+from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
+from pillarbox.ports.facts import Backlog, Facts, Finding, Note
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.engines import Timeouts, check_schema
+from pillarbox.store.connections.failures import shown
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.log import facts as log_facts
+from pillarbox.store.operator import facts, history, inspect, notes
+from pillarbox.store.operator.backlog import backlog
+from pillarbox.store.operator.locks import LONG, locks
+from pillarbox.store.operator.orphan_watch import known_orphans
+from pillarbox.store.operator.other_schemas import find_schemas_without_relay
 
 T = TypeVar("T")
 

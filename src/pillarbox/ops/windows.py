@@ -9,8 +9,8 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection
 
-from ..store.connections.transactions import Transactions
-from ..store.operator.events import first_from, newest_below
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator.events import first_from, newest_below
 
 T = TypeVar("T")
 

@@ -8,15 +8,15 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from .. import tracing
-from ..clock import Clock
-from ..errors import InvalidEvent, NoDestination
-from ..event.destination import Destination, To, destinations
-from ..event.event import Event, to_message, type_of
-from ..event.ids import EventIds
-from ..event.message import Message
-from ..event.types import declared_type
-from ..store.insert.insert import Row, row_of
+from pillarbox import tracing
+from pillarbox.clock import Clock
+from pillarbox.errors import InvalidEvent, NoDestination
+from pillarbox.event.destination import Destination, To, destinations
+from pillarbox.event.event import Event, to_message, type_of
+from pillarbox.event.ids import EventIds
+from pillarbox.event.message import Message
+from pillarbox.event.types import declared_type
+from pillarbox.store.insert.insert import Row, row_of
 
 Routes = Mapping[str | type, To]
 
@@ -56,7 +56,7 @@ class Drafter:
             event, first, event_id=made, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
         )
         if tracing.is_on():
-            from ..tracing.propagation import with_current_trace
+            from pillarbox.tracing.propagation import with_current_trace
 
             message = with_current_trace(message, event.headers or {})
         return Draft(event.id or made, message, more, event.ordered)

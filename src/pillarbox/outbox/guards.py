@@ -9,7 +9,7 @@ from typing import NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from ..errors import (
+from pillarbox.errors import (
     AddFailed,
     InvalidEvent,
     NoTransaction,
@@ -20,16 +20,16 @@ from ..errors import (
     TablesMissing,
     TransactionTooLarge,
 )
-from ..policy.partitions import HASH_NAME
-from ..store.connections.drivers import Driver, begins_by_itself, driver_of, is_autocommit
-from ..store.connections.engines import check_schema
-from ..store.connections.failures import Fault, connect_error, fault_of, server_message
-from ..store.connections.id_allocation import check_id_allocation
-from ..store.insert.insert import Executor, OverCore, Row, is_past
-from ..store.insert.writer import Writer
-from ..store.tables import modes
-from ..store.tables.naming import Naming
-from .transaction_notes import TENANT, Ledger, ledger_of
+from pillarbox.outbox.transaction_notes import TENANT, Ledger, ledger_of
+from pillarbox.policy.partitions import HASH_NAME
+from pillarbox.store.connections.drivers import Driver, begins_by_itself, driver_of, is_autocommit
+from pillarbox.store.connections.engines import check_schema
+from pillarbox.store.connections.failures import Fault, connect_error, fault_of, server_message
+from pillarbox.store.connections.id_allocation import check_id_allocation
+from pillarbox.store.insert.insert import Executor, OverCore, Row, is_past
+from pillarbox.store.insert.writer import Writer
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.naming import Naming
 
 _PACKET_TOO_LARGE = 1153
 _TENANTS = 10_000

@@ -14,21 +14,21 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import Dialect
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from ..clock import Clock, SystemClock
-from ..errors import PillarboxWarning
-from ..event.destination import To
-from ..event.event import Event, utc_moment
-from ..event.limits import DEFAULT_MAX_PAYLOAD_BYTES
-from ..store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
-from ..store.connections.drivers import DRIVERS
-from ..store.connections.pending import Pending, waiting_on
-from ..store.connections.session_parts import follow_sessions
-from ..store.connections.wakeup import channel
-from ..store.tables.naming import Naming
-from . import guards
-from .drafts import Drafter, Routes
-from .transaction_notes import check_process, ledger_of
-from .watch import watch
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.errors import PillarboxWarning
+from pillarbox.event.destination import To
+from pillarbox.event.event import Event, utc_moment
+from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.outbox import guards
+from pillarbox.outbox.drafts import Drafter, Routes
+from pillarbox.outbox.transaction_notes import check_process, ledger_of
+from pillarbox.outbox.watch import watch
+from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
+from pillarbox.store.connections.drivers import DRIVERS
+from pillarbox.store.connections.pending import Pending, waiting_on
+from pillarbox.store.connections.session_parts import follow_sessions
+from pillarbox.store.connections.wakeup import channel
+from pillarbox.store.tables.naming import Naming
 
 MAX_EVENTS: Final = 1_000
 MAX_BYTES: Final = 16 * 1024 * 1024

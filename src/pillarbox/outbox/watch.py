@@ -14,15 +14,15 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
-from .. import faultpoints
-from ..errors import AddFailed, PillarboxError
-from ..logs import get_logger
-from ..store.connections import pending
-from ..store.connections.drivers import DRIVERS, driver_of
-from ..store.connections.endings import undid_transaction
-from ..store.connections.failures import Fault, fault_of
-from ..store.connections.wakeup import notify
-from .transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
+from pillarbox import faultpoints
+from pillarbox.errors import AddFailed, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.outbox.transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
+from pillarbox.store.connections import pending
+from pillarbox.store.connections.drivers import DRIVERS, driver_of
+from pillarbox.store.connections.endings import undid_transaction
+from pillarbox.store.connections.failures import Fault, fault_of
+from pillarbox.store.connections.wakeup import notify
 
 log = get_logger("pillarbox.outbox")
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
-from ..errors import ConfigError
+from pillarbox.errors import ConfigError
 
 MAX_BATCH: Final = 10_000
 _SMALLEST_BATCH: Final = 10

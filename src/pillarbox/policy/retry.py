@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..errors import ConfigError
+from pillarbox.errors import ConfigError
 
 
 @dataclass(frozen=True, slots=True)

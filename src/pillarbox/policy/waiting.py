@@ -7,8 +7,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable, PillarboxError
-from ..masking import mask_url
+from pillarbox.errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable, PillarboxError
+from pillarbox.masking import mask_url
 
 REMINDERS: Final = 300.0
 """Seconds between reminders of a long outage."""

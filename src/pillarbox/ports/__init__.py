@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from .consuming import Incoming, Source
-from .facts import Backlog
-from .outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from .publishing import (
+from pillarbox.ports.consuming import Incoming, Source
+from pillarbox.ports.facts import Backlog
+from pillarbox.ports.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.ports.publishing import (
     BrokerIdentity,
     BrokerRegistry,
     IdentifiesBroker,
@@ -14,8 +14,8 @@ from .publishing import (
     PublisherCapabilities,
     UnderWay,
 )
-from .reading import DeadLetter, Overview
-from .store import (
+from pillarbox.ports.reading import DeadLetter, Overview
+from pillarbox.ports.store import (
     EVERY_KEY,
     SUSPICIOUS,
     Deliveries,

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, TypeVar
 
-from ..event.message import Message
-from .outcomes import Outcome
-from .store import Delivery, Sent, WorkKey
+from pillarbox.event.message import Message
+from pillarbox.ports.outcomes import Outcome
+from pillarbox.ports.store import Delivery, Sent, WorkKey
 
 T = TypeVar("T")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from ..event.message import Message
-from .outcomes import Outcome
+from pillarbox.event.message import Message
+from pillarbox.ports.outcomes import Outcome
 
 
 class PublisherCapabilities(NamedTuple):

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from ..event.message import Message
-from ..ports import Outcome, Unknown, Withheld
+from pillarbox.event.message import Message
+from pillarbox.ports import Outcome, Unknown, Withheld
 
 DestinationKey = tuple[str, str]
 """Destination and key."""

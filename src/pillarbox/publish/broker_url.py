@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from ..errors import BadUrl
-from .renewed import Renewed
+from pillarbox.errors import BadUrl
+from pillarbox.publish.renewed import Renewed
 
 # RFC 3986, appendix B. Not urlsplit: newer Pythons refuse its netloc when a bracketed address is not the only host.
 PARTS = re.compile(

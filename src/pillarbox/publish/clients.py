@@ -9,7 +9,7 @@ from importlib import import_module
 from types import MappingProxyType
 from typing import Any, Final
 
-from ..errors import BadUrl, MissingDriver
+from pillarbox.errors import BadUrl, MissingDriver
 
 EXTRAS: Final[Mapping[str, tuple[str, str]]] = MappingProxyType(
     {
@@ -34,14 +34,14 @@ def known_scheme(url: object, known: Mapping[str, str]) -> str:
     return scheme
 
 
-def load(scheme: str, known: Mapping[str, str], package: str | None) -> Any:
+def load(scheme: str, known: Mapping[str, str]) -> Any:
     """The class that ``known`` names for the scheme as ``module:class`` of ``package``.
 
     Raises MissingDriver (PB-003), with the line that installs it, when the client is not there.
     """
     module_name, class_name = known[scheme].split(":")
     try:
-        module = import_module(f".{module_name}", package)
+        module = import_module(module_name)
     except ModuleNotFoundError as error:
         client, extra = EXTRAS.get(scheme, ("", ""))
         if not client or error.name is None or error.name.split(".")[0] != client:

@@ -6,12 +6,12 @@ import socket
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from ..embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, parse_embedded_url
-from ..embedded.file import CommitUnknown
-from ..errors import PillarboxError, UsedAfterFork
-from ..event.message import Message, to_headers
-from ..ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
-from .batch import BlockedKeys, MessageBatch
+from pillarbox.embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, parse_embedded_url
+from pillarbox.embedded.file import CommitUnknown
+from pillarbox.errors import PillarboxError, UsedAfterFork
+from pillarbox.event.message import Message, to_headers
+from pillarbox.ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
+from pillarbox.publish.batch import BlockedKeys, MessageBatch
 
 DEFAULT_MAX_RECORD_BYTES: Final = 64 * 1024 * 1024
 """Payloads above it are refused for good. SQLite itself ends at about 1,000,000,000 bytes."""

@@ -9,9 +9,9 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, TypeVar
 
-from ..event.message import Message
-from ..logs import get_logger
-from ..ports import IdentifiesBroker, Outcome, PipelinesBatches, Publisher, UnderWay
+from pillarbox.event.message import Message
+from pillarbox.logs import get_logger
+from pillarbox.ports import IdentifiesBroker, Outcome, PipelinesBatches, Publisher, UnderWay
 
 log = get_logger("pillarbox.publish")
 T = TypeVar("T")

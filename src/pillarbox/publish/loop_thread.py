@@ -10,8 +10,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from ..errors import UsedAfterFork
-from ..logs import get_logger
+from pillarbox.errors import UsedAfterFork
+from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.loop")
 

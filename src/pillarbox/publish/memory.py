@@ -6,9 +6,9 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
-from ..event.message import Message
-from ..ports import Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown, Withheld
-from .batch import BlockedKeys, MessageBatch
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.publish.batch import BlockedKeys, MessageBatch
 
 Answer = Callable[[Message], Outcome | None]
 """Says what happens to a message; None: it is confirmed."""

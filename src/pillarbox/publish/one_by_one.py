@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from ..event.message import Message
-from ..ports import Confirmed, Outcome, Unavailable, Unknown
-from .batch import NO_TIME, BlockedKeys, MessageBatch
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Outcome, Unavailable, Unknown
+from pillarbox.publish.batch import NO_TIME, BlockedKeys, MessageBatch
 
 
 def one_by_one(

@@ -6,17 +6,17 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, cast
 
-from ..ports import Publisher
-from .clients import known_scheme, load
+from pillarbox.ports import Publisher
+from pillarbox.publish.clients import known_scheme, load
 
 PUBLISHERS: Final[Mapping[str, str]] = MappingProxyType(
     {
-        "kafka": "kafka:KafkaPublisher",
-        "amqp": "rabbitmq:RabbitPublisher",
-        "amqps": "rabbitmq:RabbitPublisher",
-        "nats": "nats:NatsPublisher",
-        "embedded": "embedded:EmbeddedPublisher",
-        "memory": "memory:MemoryPublisher",
+        "kafka": "pillarbox.publish.kafka.publisher:KafkaPublisher",
+        "amqp": "pillarbox.publish.rabbitmq.publisher:RabbitPublisher",
+        "amqps": "pillarbox.publish.rabbitmq.publisher:RabbitPublisher",
+        "nats": "pillarbox.publish.nats.publisher:NatsPublisher",
+        "embedded": "pillarbox.publish.embedded:EmbeddedPublisher",
+        "memory": "pillarbox.publish.memory:MemoryPublisher",
     }
 )
 """Scheme -> module of this package : class with ``from_url(url, *, deadline, **options)``."""
@@ -41,7 +41,7 @@ def open_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Pu
 
 def make_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Publisher:
     """As :func:`open_publisher`, but not opened: nothing was sent over the network yet."""
-    publisher = load(scheme_of(url), PUBLISHERS, __package__)
+    publisher = load(scheme_of(url), PUBLISHERS)
     return cast("Publisher", publisher.from_url(url, deadline=deadline, **options))
 
 

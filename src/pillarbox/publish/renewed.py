@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from ..errors import BadUrl
-from ..logs import get_logger
+from pillarbox.errors import BadUrl
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.publish")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ..policy.partitions import is_ordered
-from ..ports import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
-from ..ports.columns import ids_of, messages_of
-from .owned import OrderingKeys, OwnedPartition
+from pillarbox.policy.partitions import is_ordered
+from pillarbox.ports import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
+from pillarbox.ports.columns import ids_of, messages_of
+from pillarbox.relay.owned import OrderingKeys, OwnedPartition
 
 
 @dataclass(slots=True)

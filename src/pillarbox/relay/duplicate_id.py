@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal
 
-from ..ports import Members
+from pillarbox.ports import Members
 
 Finding = Literal["none", "waiting", "lives"]
 

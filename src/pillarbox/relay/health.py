@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from ..clock import Clock
-from ..policy.health import Health, Vitals, judge
+from pillarbox.clock import Clock
+from pillarbox.policy.health import Health, Vitals, judge
 
 __all__ = ["Health", "Pulse"]
 

@@ -10,10 +10,10 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from ..errors import DatabaseUnavailable
-from ..policy.waiting import Waiting
-from ..ports import Lease, Ownership
-from .stats import RelayStats
+from pillarbox.errors import DatabaseUnavailable
+from pillarbox.policy.waiting import Waiting
+from pillarbox.ports import Lease, Ownership
+from pillarbox.relay.stats import RelayStats
 
 
 class Heartbeat:

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from ..ports import EVERY_KEY, Hold, OrderingKey
-from .outage import LONGEST
+from pillarbox.ports import EVERY_KEY, Hold, OrderingKey
+from pillarbox.relay.outage import LONGEST
 
 
 class Waiting(NamedTuple):

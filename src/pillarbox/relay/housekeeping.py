@@ -5,13 +5,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..errors import DatabaseUnavailable
-from ..logs import get_logger
-from ..ports import HasWork, Lease, Log, Span, Store
-from .owned import OwnedPartition, OwnedPartitions
-from .settings import RelaySettings
-from .stats import RelayStats
-from .watermark import Watermarks
+from pillarbox.errors import DatabaseUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.ports import HasWork, Lease, Log, Span, Store
+from pillarbox.relay.owned import OwnedPartition, OwnedPartitions
+from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay.stats import RelayStats
+from pillarbox.relay.watermark import Watermarks
 
 log = get_logger("pillarbox.relay")
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Self
 
-from ..clock import Clock, SystemClock
-from ..errors import (
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.errors import (
     AccessRefused,
     BrokerUnavailable,
     DatabaseUnavailable,
@@ -22,14 +22,14 @@ from ..errors import (
     UsedAfterFork,
     WrongSource,
 )
-from ..logs import get_logger
-from ..policy.breaker import Breaker
-from ..policy.health import DEAD, SLOW
-from ..policy.waiting import Waiting, may_pass
-from ..ports import Publisher
-from .health import Pulse
-from .settings import RelaySettings
-from .stats import RelayStats
+from pillarbox.logs import get_logger
+from pillarbox.policy.breaker import Breaker
+from pillarbox.policy.health import DEAD, SLOW
+from pillarbox.policy.waiting import Waiting, may_pass
+from pillarbox.ports import Publisher
+from pillarbox.relay.health import Pulse
+from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay.stats import RelayStats
 
 log = get_logger("pillarbox.relay")
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
-from ..policy.failures import Kind, judge
-from ..policy.partitions import is_ordered
-from ..policy.retry import RetryPolicy
-from ..ports import (
+from pillarbox.policy.failures import Kind, judge
+from pillarbox.policy.partitions import is_ordered
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.ports import (
     EVERY_KEY,
     Confirmed,
     Delivery,
@@ -28,11 +28,11 @@ from ..ports import (
     Unknown,
     Withheld,
 )
-from ..ports.columns import AllSent
-from ..ports.journal import Attempt
-from .batch import Batch, behind
-from .outage import MOST_DEAD, part_of, route_of
-from .owned import OrderingKeys
+from pillarbox.ports.columns import AllSent
+from pillarbox.ports.journal import Attempt
+from pillarbox.relay.batch import Batch, behind
+from pillarbox.relay.outage import MOST_DEAD, part_of, route_of
+from pillarbox.relay.owned import OrderingKeys
 
 OnFailure = Literal["hold", "skip"]
 Pause = Callable[[str], float]

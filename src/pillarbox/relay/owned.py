@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from ..policy.partitions import hash_of
-from ..ports import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
-from .holds import Holds
+from pillarbox.policy.partitions import hash_of
+from pillarbox.ports import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
+from pillarbox.relay.holds import Holds
 
 FIRST_IDS: Final = 1_000
 """A mark below is not worth having, and a look at so few ids costs nothing."""

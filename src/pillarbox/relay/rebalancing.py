@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from ..errors import RelayIdTaken
-from ..logs import get_logger
-from ..ports import Lease, Members, Store
-from . import crash_loop
-from .assignment import assign, next_look, quota
-from .duplicate_id import DuplicateId
-from .heartbeat import Heartbeat
-from .owned import OwnedPartitions
-from .settings import RelaySettings
-from .stats import RelayStats
+from pillarbox.errors import RelayIdTaken
+from pillarbox.logs import get_logger
+from pillarbox.ports import Lease, Members, Store
+from pillarbox.relay import crash_loop
+from pillarbox.relay.assignment import assign, next_look, quota
+from pillarbox.relay.duplicate_id import DuplicateId
+from pillarbox.relay.heartbeat import Heartbeat
+from pillarbox.relay.owned import OwnedPartitions
+from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay.stats import RelayStats
 
 log = get_logger("pillarbox.relay")
 

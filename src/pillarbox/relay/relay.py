@@ -12,29 +12,29 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from .. import faultpoints
-from ..clock import Clock
-from ..errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
-from ..logs import get_logger
-from ..policy.health import SLOW
-from ..ports import BrokerRegistry, Confirmed, Log, Outcome, Publisher, Settlement, Store
-from ..ports.journal import Journal, RelayState
-from . import crash_loop
-from .batch import Batch
-from .broker_guard import BrokerGuard
-from .health import Health
-from .heartbeat import Heartbeat
-from .housekeeping import Housekeeping
-from .lifecycle import HURRY, Lifecycle
-from .outage import LONGEST, Outages
-from .outcomes import Decided, Rules, decide
-from .owned import OrderingKeys, OwnedPartition, OwnedPartitions
-from .reader import Reader
-from .rebalancing import Rebalancing
-from .reporter import Reporter
-from .sender import Finished, Sender
-from .settings import RelaySettings
-from .settling import HANDED_AHEAD, Patience, Settler
+from pillarbox import faultpoints
+from pillarbox.clock import Clock
+from pillarbox.errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.policy.health import SLOW
+from pillarbox.ports import BrokerRegistry, Confirmed, Log, Outcome, Publisher, Settlement, Store
+from pillarbox.ports.journal import Journal, RelayState
+from pillarbox.relay import crash_loop
+from pillarbox.relay.batch import Batch
+from pillarbox.relay.broker_guard import BrokerGuard
+from pillarbox.relay.health import Health
+from pillarbox.relay.heartbeat import Heartbeat
+from pillarbox.relay.housekeeping import Housekeeping
+from pillarbox.relay.lifecycle import HURRY, Lifecycle
+from pillarbox.relay.outage import LONGEST, Outages
+from pillarbox.relay.outcomes import Decided, Rules, decide
+from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.reader import Reader
+from pillarbox.relay.rebalancing import Rebalancing
+from pillarbox.relay.reporter import Reporter
+from pillarbox.relay.sender import Finished, Sender
+from pillarbox.relay.settings import RelaySettings
+from pillarbox.relay.settling import HANDED_AHEAD, Patience, Settler
 
 log = get_logger("pillarbox.relay")
 

@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
-from ..logs import get_logger
-from ..ports.columns import messages_of
-from ..ports.facts import MOST_DESTINATIONS, OTHER
-from ..ports.journal import Attempt, Journal, RelayState
-from .batch import Batch
-from .outcomes import Decided
+from pillarbox.logs import get_logger
+from pillarbox.ports.columns import messages_of
+from pillarbox.ports.facts import MOST_DESTINATIONS, OTHER
+from pillarbox.ports.journal import Attempt, Journal, RelayState
+from pillarbox.relay.batch import Batch
+from pillarbox.relay.outcomes import Decided
 
 log = get_logger("pillarbox.relay")
 

@@ -10,15 +10,15 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from .. import tracing
-from ..errors import BrokerUnavailable
-from ..policy.partitions import UNORDERED
-from ..ports import Outcome, PipelinesBatches, Publisher, Unavailable, UnderWay
-from ..ports.columns import key_hashes_of, messages_of
-from .batch import Batch
+from pillarbox import tracing
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.policy.partitions import UNORDERED
+from pillarbox.ports import Outcome, PipelinesBatches, Publisher, Unavailable, UnderWay
+from pillarbox.ports.columns import key_hashes_of, messages_of
+from pillarbox.relay.batch import Batch
 
 if TYPE_CHECKING:
-    from ..tracing.sending import SendSpans
+    from pillarbox.tracing.sending import SendSpans
 
 DEPTH: Final = 2
 """Batches handed over at once: one on its way, one that follows without a pause."""
@@ -170,6 +170,6 @@ class Sender:
 
     @cached_property
     def _spans(self) -> SendSpans:
-        from ..tracing.sending import SendSpans
+        from pillarbox.tracing.sending import SendSpans
 
         return SendSpans(self._publisher.capabilities.scheme)

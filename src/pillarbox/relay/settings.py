@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from ..errors import ConfigError, DeadlineTooLong
-from ..policy.retry import RetryPolicy
+from pillarbox.errors import ConfigError, DeadlineTooLong
+from pillarbox.policy.retry import RetryPolicy
 
 
 @dataclass(frozen=True, slots=True)

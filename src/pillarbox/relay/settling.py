@@ -6,16 +6,16 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from ..errors import DatabaseUnavailable
-from ..event.message import Message
-from ..logs import get_logger
-from ..ports import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
-from ..ports.columns import ids_of
-from .batch import Batch
-from .log_limit import LogLimit
-from .outcomes import Decided
-from .rebalancing import Rebalancing
-from .stats import RelayStats
+from pillarbox.errors import DatabaseUnavailable
+from pillarbox.event.message import Message
+from pillarbox.logs import get_logger
+from pillarbox.ports import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
+from pillarbox.ports.columns import ids_of
+from pillarbox.relay.batch import Batch
+from pillarbox.relay.log_limit import LogLimit
+from pillarbox.relay.outcomes import Decided
+from pillarbox.relay.rebalancing import Rebalancing
+from pillarbox.relay.stats import RelayStats
 
 log = get_logger("pillarbox.relay")
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from ..logs import get_logger
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.relay")
 

@@ -10,23 +10,23 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..consume.memory import MemoryBroker
-    from ..publish.memory import MemoryPublisher
-    from ..store.memory.store import MemoryStore
-    from .clock import FakeClock
-    from .committed import CommittedEvent, CommittedEvents
-    from .exactly_once import assert_exactly_once_effect
-    from .recorder import OutboxRecorder
+    from pillarbox.consume.memory import MemoryBroker
+    from pillarbox.publish.memory import MemoryPublisher
+    from pillarbox.store.memory.store import MemoryStore
+    from pillarbox.testing.clock import FakeClock
+    from pillarbox.testing.committed import CommittedEvent, CommittedEvents
+    from pillarbox.testing.exactly_once import assert_exactly_once_effect
+    from pillarbox.testing.recorder import OutboxRecorder
 
 _WHERE = {
-    "CommittedEvent": ".committed",
-    "CommittedEvents": ".committed",
-    "FakeClock": ".clock",
-    "MemoryBroker": "..consume.memory",
-    "MemoryPublisher": "..publish.memory",
-    "MemoryStore": "..store.memory.store",
-    "OutboxRecorder": ".recorder",
-    "assert_exactly_once_effect": ".exactly_once",
+    "CommittedEvent": "pillarbox.testing.committed",
+    "CommittedEvents": "pillarbox.testing.committed",
+    "FakeClock": "pillarbox.testing.clock",
+    "MemoryBroker": "pillarbox.consume.memory",
+    "MemoryPublisher": "pillarbox.publish.memory",
+    "MemoryStore": "pillarbox.store.memory.store",
+    "OutboxRecorder": "pillarbox.testing.recorder",
+    "assert_exactly_once_effect": "pillarbox.testing.exactly_once",
 }
 
 __all__ = [
@@ -47,4 +47,4 @@ if not TYPE_CHECKING:  # a type checker that sees __getattr__ accepts every miss
         where = _WHERE.get(name)
         if where is None:
             raise AttributeError(f"module 'pillarbox.testing' has no attribute {name!r}")
-        return getattr(import_module(where, __name__), name)
+        return getattr(import_module(where), name)

@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 from uuid import UUID
 
-from ..consume.received import decode_payload
-from ..event.destination import Destination
-from ..event.message import Message
+from pillarbox.consume.received import decode_payload
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
 
 P = TypeVar("P")
 

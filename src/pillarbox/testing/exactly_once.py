@@ -11,7 +11,7 @@ from uuid import UUID
 from sqlalchemy import ColumnElement, Connection, Engine, FromClause, Select, select
 from sqlalchemy.orm import InstrumentedAttribute, Session
 
-from ..errors import WrongColour
+from pillarbox.errors import WrongColour
 
 Effects = Select[Any] | ColumnElement[Any] | InstrumentedAttribute[Any] | FromClause | type[Any]
 _LISTED = 10  # ids of each kind in the message

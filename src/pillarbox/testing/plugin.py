@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Protocol
 import pytest
 
 if TYPE_CHECKING:
-    from ..lab.faults.proxy import FaultProxy
-    from .recorder import OutboxRecorder
+    from pillarbox.lab.faults.proxy import FaultProxy
+    from pillarbox.testing.recorder import OutboxRecorder
 
 
 class MakeFaultProxy(Protocol):
@@ -28,7 +28,7 @@ class MakeFaultProxy(Protocol):
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Where ``after_commit`` is in use, it works within the transaction in which a fixture keeps the test."""
     if "pillarbox.commit_hook" in sys.modules:
-        from .rolled_back import let_commits_count
+        from pillarbox.testing.rolled_back import let_commits_count
 
         let_commits_count(getattr(item, "funcargs", {}).values())
 
@@ -44,7 +44,7 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
 
     The code under test uses its own engine, with the tables in it (``pillarbox.install(engine)``); SQLite will do.
     """
-    from .recorder import OutboxRecorder
+    from pillarbox.testing.recorder import OutboxRecorder
 
     in_django = "pillarbox.django.models" in sys.modules
     recorder = import_module("pillarbox.django.testing").DjangoRecorder() if in_django else OutboxRecorder()
@@ -62,7 +62,7 @@ def fault_proxy() -> Iterator[MakeFaultProxy]:
         proxy.lose_answers()
         …
     """
-    from ..lab.faults.proxy import FaultProxy
+    from pillarbox.lab.faults.proxy import FaultProxy
 
     with ExitStack() as opened:
 
@@ -82,6 +82,6 @@ def assert_exactly_once_effect() -> Callable[..., None]:
 
     See :func:`pillarbox.testing.exactly_once.assert_exactly_once_effect`.
     """
-    from .exactly_once import assert_exactly_once_effect
+    from pillarbox.testing.exactly_once import assert_exactly_once_effect
 
     return assert_exactly_once_effect

@@ -14,15 +14,15 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from ..commit_hook import LAST_WORD, outer_connections
-from ..consume import Consumer, ConsumerStats
-from ..consume.deliver import deliver
-from ..consume.handlers import event_type_name
-from ..event.message import Message
-from ..outbox.transaction_notes import find
-from ..store.connections import pending
-from ..store.tables.schema import outbox_event
-from .committed import CommittedEvent, CommittedEvents, Stored, as_committed
+from pillarbox.commit_hook import LAST_WORD, outer_connections
+from pillarbox.consume import Consumer, ConsumerStats
+from pillarbox.consume.deliver import deliver
+from pillarbox.consume.handlers import event_type_name
+from pillarbox.event.message import Message
+from pillarbox.outbox.transaction_notes import find
+from pillarbox.store.connections import pending
+from pillarbox.store.tables.schema import outbox_event
+from pillarbox.testing.committed import CommittedEvent, CommittedEvents, Stored, as_committed
 
 P = TypeVar("P")
 

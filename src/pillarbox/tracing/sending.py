@@ -16,11 +16,11 @@ from typing import Final
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, SpanKind
 
-from ..event.message import Message
-from ..logs import get_logger
-from ..ports import Confirmed, Outcome, Withheld
-from .conventions import MOST_LINKS, Attributes, described, mark_failed, tracer
-from .propagation import context_of, origin_of
+from pillarbox.event.message import Message
+from pillarbox.logs import get_logger
+from pillarbox.ports import Confirmed, Outcome, Withheld
+from pillarbox.tracing.conventions import MOST_LINKS, Attributes, described, mark_failed, tracer
+from pillarbox.tracing.propagation import context_of, origin_of
 
 log = get_logger("pillarbox.tracing")
 

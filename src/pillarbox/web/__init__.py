@@ -5,13 +5,13 @@
 
 from importlib.util import find_spec
 
-from ..errors import MissingDriver
+from pillarbox.errors import MissingDriver
 
 if missing := [name for name in ("jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
     raise MissingDriver(f"The page needs {', '.join(missing)}.", fix="pip install 'pillarbox[web]'")
 
-from .asgi import Page
-from .messages import User
-from .options import PageOptions
+from pillarbox.web.asgi import Page
+from pillarbox.web.messages import User
+from pillarbox.web.options import PageOptions
 
 __all__ = ["Page", "PageOptions", "User"]

@@ -9,19 +9,19 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..consume import dead_letters as of_consumers
-from ..consume.brokers import open_dead_letters
-from ..errors import PillarboxError
-from ..ops import consumers, effects, held, previews, replay, requeue
-from ..ops.dead_letters import DeadFilter
-from ..ops.diagnose import SETTLED_BY_HAND
-from ..ops.discrepancies import Discrepancy, Kind
-from ..ops.find import event_id_of, moment_of
-from ..ops.places import InboxPlace
-from ..ops.status import acknowledge
-from ..wiring import broker_to_read, broker_url
-from .messages import Fields, Refused
-from .sources import Sources
+from pillarbox.consume import dead_letters as of_consumers
+from pillarbox.consume.brokers import open_dead_letters
+from pillarbox.errors import PillarboxError
+from pillarbox.ops import consumers, effects, held, previews, replay, requeue
+from pillarbox.ops.dead_letters import DeadFilter
+from pillarbox.ops.diagnose import SETTLED_BY_HAND
+from pillarbox.ops.discrepancies import Discrepancy, Kind
+from pillarbox.ops.find import event_id_of, moment_of
+from pillarbox.ops.places import InboxPlace
+from pillarbox.ops.status import acknowledge
+from pillarbox.web.messages import Fields, Refused
+from pillarbox.web.sources import Sources
+from pillarbox.wiring import broker_to_read, broker_url
 
 FIRST_SECONDS: Final = 6.0
 """For the broker's word on the one that is sent first."""

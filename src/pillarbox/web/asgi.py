@@ -12,12 +12,12 @@ from starlette import requests, responses
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Receive, Scope, Send
 
-from ..errors import LoginMissing
-from ..store.connections.logins import Database
-from ..wiring import config_for
-from .messages import MOST_BYTES, Request, Response, User, redirect
-from .options import PageOptions
-from .site import Site
+from pillarbox.errors import LoginMissing
+from pillarbox.store.connections.logins import Database
+from pillarbox.web.messages import MOST_BYTES, Request, Response, User, redirect
+from pillarbox.web.options import PageOptions
+from pillarbox.web.site import Site
+from pillarbox.wiring import config_for
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
 

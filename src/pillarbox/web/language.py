@@ -9,8 +9,8 @@ from typing import Final
 
 from markupsafe import Markup, escape
 
-from ..wording import counted
-from .payloads import harmless
+from pillarbox.web.payloads import harmless
+from pillarbox.wording import counted
 
 _ASKED: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
 _FIELD: Final = re.compile(r"\{(\w++)(?::([^|{}]++)\|?+([^{}]*+))?\}")

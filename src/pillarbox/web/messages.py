@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 from urllib.parse import parse_qsl, urlencode
 
-from ..errors import ConfigError
+from pillarbox.errors import ConfigError
 
 MOST_BYTES: Final = 512 * 1024
 """Of a form; it names each event that it is about."""

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from ..ops.consumers import InboxFacts
-from ..ops.status import Status
-from ..ports.facts import Facts, Finding, Minute
+from pillarbox.ops.consumers import InboxFacts
+from pillarbox.ops.status import Status
+from pillarbox.ports.facts import Facts, Finding, Minute
 
 _MINUTE: Final = timedelta(minutes=1)
 _STOP_ALL: Final = ("no-relay", "broker-away", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")

@@ -10,7 +10,7 @@ from typing import Final
 
 from pydantic_core import from_json
 
-from ..masking import MASK, mask_url
+from pillarbox.masking import MASK, mask_url
 
 MASKED: Final = (
     *("passw", "passphrase", "pwd", "secret", "token", "apikey", "accesskey", "privatekey", "credential"),

@@ -8,8 +8,8 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-from ..errors import PillarboxError
-from ..logs import get_logger
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.web")
 T = TypeVar("T")

@@ -13,15 +13,15 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markdown_it import MarkdownIt
 from markupsafe import Markup, escape
 
-from ..ops import previews
-from ..ops.dead_letters import reason_id
-from ..ops.diagnose import SETTLED_BY_HAND, runbook, runbooks
-from ..ops.diagnose.relays import is_silent
-from ..ops.diagnose.wording import LATE, runs
-from .language import Language
-from .messages import Response, link
-from .overview import obstacle
-from .payloads import harmless, masked, trace_id
+from pillarbox.ops import previews
+from pillarbox.ops.dead_letters import reason_id
+from pillarbox.ops.diagnose import SETTLED_BY_HAND, runbook, runbooks
+from pillarbox.ops.diagnose.relays import is_silent
+from pillarbox.ops.diagnose.wording import LATE, runs
+from pillarbox.web.language import Language
+from pillarbox.web.messages import Response, link
+from pillarbox.web.overview import obstacle
+from pillarbox.web.payloads import harmless, masked, trace_id
 
 _TYPES: Final = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
 

@@ -6,21 +6,21 @@ import threading
 from functools import partial
 from typing import Any, Final
 
-from ..config import Config
-from ..errors import BadEventId, BrokerUnavailable, DatabaseUnavailable, PillarboxError
-from ..logs import get_logger
-from ..ops import audit
-from ..ops.find import Query, event_id_of
-from .actions import ACTIONS, Order, Outcome
-from .language import preferred
-from .messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
-from .options import PageOptions
-from .readings import BRIEF
-from .rendering import assets, render
-from .screens import SCREENS
-from .sources import Sources
-from .tickets import Ticket, Tickets
-from .visibility import visible_to
+from pillarbox.config import Config
+from pillarbox.errors import BadEventId, BrokerUnavailable, DatabaseUnavailable, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.ops import audit
+from pillarbox.ops.find import Query, event_id_of
+from pillarbox.web.actions import ACTIONS, Order, Outcome
+from pillarbox.web.language import preferred
+from pillarbox.web.messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
+from pillarbox.web.options import PageOptions
+from pillarbox.web.readings import BRIEF
+from pillarbox.web.rendering import assets, render
+from pillarbox.web.screens import SCREENS
+from pillarbox.web.sources import Sources
+from pillarbox.web.tickets import Ticket, Tickets
+from pillarbox.web.visibility import visible_to
 
 log = get_logger("pillarbox.web")
 

@@ -12,19 +12,19 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection
 
-from .. import doctor
-from ..config import Config
-from ..errors import OutOfTime
-from ..ops import audit, consumers
-from ..ops.find import Found, Query, find
-from ..ops.places import InboxPlace, Places
-from ..ops.reconcile import Report, Scope, reconcile
-from ..ops.status import Status
-from ..ops.trace import Trace, trace
-from ..places import open_places
-from ..wiring import open_monitor
-from .options import PageOptions
-from .readings import PATIENCE, Question, Questions
+from pillarbox import doctor
+from pillarbox.config import Config
+from pillarbox.errors import OutOfTime
+from pillarbox.ops import audit, consumers
+from pillarbox.ops.find import Found, Query, find
+from pillarbox.ops.places import InboxPlace, Places
+from pillarbox.ops.reconcile import Report, Scope, reconcile
+from pillarbox.ops.status import Status
+from pillarbox.ops.trace import Trace, trace
+from pillarbox.places import open_places
+from pillarbox.web.options import PageOptions
+from pillarbox.web.readings import PATIENCE, Question, Questions
+from pillarbox.wiring import open_monitor
 
 T = TypeVar("T")
 

@@ -16,13 +16,13 @@ import uvicorn
 from starlette import requests, responses
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from ..config import Config
-from ..errors import CannotListen, LoginMissing
-from ..observe.server import ListenAddress
-from .asgi import Adapter, outgoing
-from .messages import Response, User, redirect
-from .options import PageOptions
-from .site import Site
+from pillarbox.config import Config
+from pillarbox.errors import CannotListen, LoginMissing
+from pillarbox.observe.server import ListenAddress
+from pillarbox.web.asgi import Adapter, outgoing
+from pillarbox.web.messages import Response, User, redirect
+from pillarbox.web.options import PageOptions
+from pillarbox.web.site import Site
 
 SESSION_SECONDS: Final = 8 * 3600
 _MOST_SESSIONS: Final = 50

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ..errors import ConfigError
-from .messages import Refused
+from pillarbox.errors import ConfigError
+from pillarbox.web.messages import Refused
 
 LASTS: Final = 1_800
 

@@ -9,15 +9,15 @@ import re
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, Final
 
-from ..ops import audit, places, trace
-from ..ops.consumers import GivenUp
-from ..ops.trace.story import timeline, verdict
-from ..ports import facts
-from ..store.operator.effects import EffectDetails
-from ..store.operator.marks import EffectRow
-from ..store.operator.one_event import Content
-from .messages import User
-from .options import PageOptions
+from pillarbox.ops import audit, places, trace
+from pillarbox.ops.consumers import GivenUp
+from pillarbox.ops.trace.story import timeline, verdict
+from pillarbox.ports import facts
+from pillarbox.store.operator.effects import EffectDetails
+from pillarbox.store.operator.marks import EffectRow
+from pillarbox.store.operator.one_event import Content
+from pillarbox.web.messages import User
+from pillarbox.web.options import PageOptions
 
 _ERROR_NAME: Final = re.compile(r"[\w.-]{1,80}(?:: \[PB-\d{3}\]|:|\Z)")
 

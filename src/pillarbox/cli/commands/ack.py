@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import By, Reason, option
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.options import By, Reason, option
 
 
 @command(*ONE_OUTBOX)
@@ -21,7 +21,7 @@ def ack(
     by: By = "",
 ) -> Result:
     """Tell the others that you are on a finding; `status` shows it for four hours. Silences no alert."""
-    from ...ops.status import acknowledge
+    from pillarbox.ops.status import acknowledge
 
     with given.outbox_tables() as tables:
         tables.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, settled=settled))

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command, group
-from ..exit_codes import ExitCode
-from ..options import option, positive_seconds
-from ..output import counted, table
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command, group
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import option, positive_seconds
+from pillarbox.cli.output import counted, table
 
 if TYPE_CHECKING:
-    from ...cdc.capture import Capture
-    from ...cdc.settings import Choices
-    from ...ports.browsing import Browser
+    from pillarbox.cdc.capture import Capture
+    from pillarbox.cdc.settings import Choices
+    from pillarbox.ports.browsing import Browser
 
 app = group("Change data capture: let Debezium on Kafka Connect send the events, in place of a relay.")
 
@@ -38,7 +38,7 @@ def build_plugin(
     out: Annotated[Path, option("--out DIR", "A folder of the workers' plugin.path.")],
 ) -> Result:
     """Compile the transform that makes Debezium's headers those of the relay; needs a JDK."""
-    from ...cdc.plugin import build
+    from pillarbox.cdc.plugin import build
 
     jar = build(libs, out)
     return Result({"jar": jar}, lambda: f"Wrote {jar}; workers load it when they start.")
@@ -50,9 +50,9 @@ def print_config(
     given: Given, name: Name = None, untuned: Untuned = False, no_plugin: NoPlugin = False, overrides: Overrides = None
 ) -> Result:
     """Print the connector's settings as Kafka Connect takes them, secrets masked; changes nothing."""
-    from ...cdc.capture import identify
-    from ...cdc.settings import connector_settings, masked
-    from ...wiring import broker_url, open_checked_engine
+    from pillarbox.cdc.capture import identify
+    from pillarbox.cdc.settings import connector_settings, masked
+    from pillarbox.wiring import broker_url, open_checked_engine
 
     choices, config = _choices(untuned, no_plugin, overrides), given.settings()
     with open_checked_engine(config) as engine, engine.connect() as connection:
@@ -73,7 +73,7 @@ def register(
     snapshot: Annotated[bool, option("--snapshot", "Give up the position; send all that has no receipt.")] = False,
 ) -> Result:
     """Start or restart the connector and hand the outbox over to it: relays stand by, `add` writes the event alone."""
-    from ...wiring import broker_url
+    from pillarbox.wiring import broker_url
 
     choices = _choices(untuned, no_plugin, overrides)
     with _capture(given, connect, name) as capture:
@@ -135,10 +135,10 @@ def remove(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
 
 @contextmanager
 def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Capture]:
-    from ...cdc.capture import Capture
-    from ...cdc.connect import Connect
-    from ...store.connections.engines import Timeouts
-    from ...wiring import open_checked_engine
+    from pillarbox.cdc.capture import Capture
+    from pillarbox.cdc.connect import Connect
+    from pillarbox.store.connections.engines import Timeouts
+    from pillarbox.wiring import open_checked_engine
 
     connect = Connect(url)
     with open_checked_engine(given.settings(), timeouts=Timeouts(lock=1)) as engine:  # writers may queue behind it
@@ -146,9 +146,9 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
 
 
 def _open_browser(given: Given) -> Browser:
-    from ...cdc.settings import bootstrap_servers
-    from ...consume.brokers import browser_class
-    from ...wiring import broker_url
+    from pillarbox.cdc.settings import bootstrap_servers
+    from pillarbox.consume.brokers import browser_class
+    from pillarbox.wiring import broker_url
 
     url = broker_url(given.settings())
     bootstrap_servers(url)  # refuses brokers other than Kafka
@@ -158,7 +158,7 @@ def _open_browser(given: Given) -> Browser:
 
 
 def _choices(untuned: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:
-    from ...cdc.settings import Choices
+    from pillarbox.cdc.settings import Choices
 
     pairs = [one.partition("=") for one in overrides or ()]
     if not all(key and equals for key, equals, _ in pairs):

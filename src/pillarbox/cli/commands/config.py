@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..command import Given, Result, command, group
-from ..output import table
+from pillarbox.cli.command import Given, Result, command, group
+from pillarbox.cli.output import table
 
 app = group("Look at the settings.")
 

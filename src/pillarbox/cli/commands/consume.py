@@ -14,11 +14,11 @@ from typing import Annotated, Final
 
 import typer
 
-from ...logs import get_logger
-from ..command import Given, command
-from ..exit_codes import ExitCode
-from ..options import LOG, option
-from ..output import print_json
+from pillarbox.cli.command import Given, command
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import LOG, option
+from pillarbox.cli.output import print_json
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.consume")
 
@@ -42,10 +42,10 @@ def consume(
 
     SIGTERM or Ctrl-C: the handler that runs is finished, what is done is acknowledged, then it ends.
     """
-    from ...consume.endpoints import serving
-    from ...consume.lifecycle import DrainInterrupted
-    from ...observe.server import ListenAddress
-    from ..loading import load_consumer
+    from pillarbox.cli.loading import load_consumer
+    from pillarbox.consume.endpoints import serving
+    from pillarbox.consume.lifecycle import DrainInterrupted
+    from pillarbox.observe.server import ListenAddress
 
     given.load()
     address = None if http is None else ListenAddress.parse(http)

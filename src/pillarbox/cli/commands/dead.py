@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command, confirm, group
-from ..exit_codes import ExitCode
-from ..options import (
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command, confirm, group
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import (
     By,
     Destination,
     DryRun,
@@ -28,15 +28,15 @@ from ..options import (
     positive_seconds,
     when,
 )
-from ..output import counted, progress, table
+from pillarbox.cli.output import counted, progress, table
 
 if TYPE_CHECKING:
     from rich.console import Group
     from rich.table import Table
 
-    from ...ops.dead_letters import DeadLetter, DeadLetterDetails, DeadLetterPage, DeadReasons
-    from ...ops.replay import Counted
-    from ...store.connections.transactions import Transactions
+    from pillarbox.ops.dead_letters import DeadLetter, DeadLetterDetails, DeadLetterPage, DeadReasons
+    from pillarbox.ops.replay import Counted
+    from pillarbox.store.connections.transactions import Transactions
 
 app = group("Dead letters: events that were given up, with their reason.")
 
@@ -63,7 +63,7 @@ def list_letters(
     """List the events that were given up, the first ones first."""
     if by not in (None, "reason") or (by and after):
         raise typer.BadParameter("it takes the word `reason`, and no --after", param_hint="--by")
-    from ...ops.dead_letters import DeadFilter, by_reason, page
+    from pillarbox.ops.dead_letters import DeadFilter, by_reason, page
 
     which = DeadFilter(type_, destination, error, key)
     with given.outbox_tables() as tables:
@@ -83,7 +83,7 @@ def show_letter(
     full: Annotated[bool, option("--full", "The whole payload, not its first 2 KiB.")] = False,
 ) -> Result:
     """Show one dead or buried letter: why it died, what it holds, and what was done about it before."""
-    from ...ops.dead_letters import details
+    from pillarbox.ops.dead_letters import details
 
     with given.outbox_tables() as tables:
         letter = tables.read(lambda c: details(c, event_id))
@@ -123,10 +123,10 @@ def replay_letters(
     rate: Annotated[float, option("--rate N", "Events per second; 0 for no limit.", min=0)] = 500.0,
 ) -> Result:
     """Send dead letters again under the same event id, and record who wanted it and why."""
-    from ...ops import replay, requeue
-    from ...ops.dead_letters import DeadFilter, look_up
-    from ...ops.discrepancies import Discrepancy, Kind, read_file
-    from ...ops.find import moment_of
+    from pillarbox.ops import replay, requeue
+    from pillarbox.ops.dead_letters import DeadFilter, look_up
+    from pillarbox.ops.discrepancies import Discrepancy, Kind, read_file
+    from pillarbox.ops.find import moment_of
 
     chosen = DeadFilter(type_, destination, error, key)
     if bool(event_ids) + (chosen != DeadFilter()) + everything + (file is not None) != 1:
@@ -179,8 +179,8 @@ def bury_letters(
     """Give dead letters up for good: kept for the record, never replayed; what waited behind them goes on."""
     if bool(event_ids) + (key is not None) + without_event != 1:
         raise typer.BadParameter("name event ids, or choose by --key or --without-event")
-    from ...ops import replay
-    from ...ops.dead_letters import DeadFilter, bury, look_up
+    from pillarbox.ops import replay
+    from pillarbox.ops.dead_letters import DeadFilter, bury, look_up
 
     ids = _names(event_ids)
     with given.outbox_tables() as tables:
@@ -202,7 +202,7 @@ def _replay(
     tables: Transactions, letters: Counted, wait: float | None, by: str, reason: str, rate: float
 ) -> tuple[int, str | None]:
     """How many were replayed, and why not all, if the first one was to be waited for."""
-    from ...ops.replay import replay, unsent_first
+    from pillarbox.ops.replay import replay, unsent_first
 
     done, rest = 0, letters
     with progress("replaying") as told:

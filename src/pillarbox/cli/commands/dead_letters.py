@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from ..command import Given, Result, command, confirm, group
-from ..exit_codes import ExitCode
-from ..options import LOG, By, DryRun, ErrorText, EventType, Limit, Reason, Yes, option
-from ..output import counted, table
+from pillarbox.cli.command import Given, Result, command, confirm, group
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import LOG, By, DryRun, ErrorText, EventType, Limit, Reason, Yes, option
+from pillarbox.cli.output import counted, table
 
 app = group("What a consumer gave up, in its dead-letter topic or queue (what a relay gave up: `dead`).")
 
@@ -29,10 +29,10 @@ def list_letters(
     limit: Limit = 50,
 ) -> Result:
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
-    from ...consume.brokers import open_dead_letters
-    from ...consume.dead_letters import Choice, chosen
-    from ...event.identity import escape_invalid_bytes
-    from ...wiring import broker_to_read, broker_url
+    from pillarbox.consume.brokers import open_dead_letters
+    from pillarbox.consume.dead_letters import Choice, chosen
+    from pillarbox.event.identity import escape_invalid_bytes
+    from pillarbox.wiring import broker_to_read, broker_url
 
     choice = Choice(event_type=type_, reason=error, limit=limit)
     with open_dead_letters(broker_to_read(broker_url(given.settings())), consumer, source) as queue:
@@ -79,9 +79,9 @@ def replay_letters(
     if bool(event_ids) + ((type_, error) != (None, None)) + everything != 1:
         raise typer.BadParameter("name event ids, or choose by --type, --error, or take --all")
     settings = given.settings()
-    from ...consume.brokers import open_dead_letters
-    from ...consume.dead_letters import Choice, ReplayRequest, replay
-    from ...wiring import broker_to_read, broker_url
+    from pillarbox.consume.brokers import open_dead_letters
+    from pillarbox.consume.dead_letters import Choice, ReplayRequest, replay
+    from pillarbox.wiring import broker_to_read, broker_url
 
     choice = Choice(frozenset(event_ids or ()), type_, error, limit)
     with open_dead_letters(broker_to_read(broker_url(settings)), consumer, source) as queue:

@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from ..check_servers import check_broker, checked_database
-from ..exit_codes import ExitCode
-from ..options import AsJson, option
+from pillarbox.cli.check_servers import check_broker, checked_database
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import AsJson, option
 
 
 class Only(StrEnum):
@@ -36,8 +36,8 @@ def demo(
 
     Needs no server. Neither file nor environment is read, so that no real database is ever met by accident.
     """
-    from ...demo import run, run_with_page
-    from ...demo.options import DemoOptions
+    from pillarbox.demo import run, run_with_page
+    from pillarbox.demo.options import DemoOptions
 
     if web and (broker or json):
         raise typer.BadParameter("not together with --broker or --json", param_hint="--web")

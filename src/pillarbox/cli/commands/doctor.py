@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..exit_codes import ExitCode, exit_code
-from ..options import option, positive_seconds
-from ..output import console
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.exit_codes import ExitCode, exit_code
+from pillarbox.cli.options import option, positive_seconds
+from pillarbox.cli.output import console
 
 if TYPE_CHECKING:
-    from ...doctor import Report
+    from pillarbox.doctor import Report
 
 Several = list[str] | None
 
@@ -44,8 +44,8 @@ def doctor(
 
     Exit 1 when a check fails; else 4, 5 or 6 when a server did not answer; else 7 when a check warns.
     """
-    from ...doctor import Options, examine
-    from ..doctor_view import for_people
+    from pillarbox.cli.doctor_view import for_people
+    from pillarbox.doctor import Options, examine
 
     options = Options(
         only=only or (),
@@ -77,7 +77,7 @@ def _pairs(given: Several, name: str) -> dict[str, str]:
 
 
 def _exit_code(report: Report) -> ExitCode:
-    from ...doctor import Verdict
+    from pillarbox.doctor import Verdict
 
     if report.having(Verdict.FAIL):
         return ExitCode.FAILED

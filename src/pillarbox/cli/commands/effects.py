@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import Given, Result, command, group
-from ..options import By, Limit, Reason, option
-from ..output import table
+from pillarbox.cli.command import Given, Result, command, group
+from pillarbox.cli.options import By, Limit, Reason, option
+from pillarbox.cli.output import table
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from ...ops.effects import EffectDetails
+    from pillarbox.ops.effects import EffectDetails
 
 app = group("Effects outside the database that are in doubt.")
 
@@ -29,8 +29,8 @@ def list_effects(
     limit: Limit = 50,
 ) -> Result:
     """List calls whose outcome is not known, the oldest first, without answers and error texts."""
-    from ...ops.effects import in_doubt
-    from ...store.connections.transactions import Transactions
+    from pillarbox.ops.effects import in_doubt
+    from pillarbox.store.connections.transactions import Transactions
 
     with given.inbox_engine() as engine:
         found = Transactions(engine).read(lambda c: in_doubt(c, consumer=consumer, older_than=older_than, limit=limit))
@@ -44,8 +44,8 @@ def list_effects(
 @command("database")
 def show_effect(given: Given, effect_id: EffectId) -> Result:
     """Show one call outside: its last error, its answer, and what people decided about it."""
-    from ...ops.effects import details
-    from ...store.connections.transactions import Transactions
+    from pillarbox.ops.effects import details
+    from pillarbox.store.connections.transactions import Transactions
 
     with given.inbox_engine() as engine:
         found = Transactions(engine).read(lambda c: details(c, effect_id))
@@ -75,8 +75,8 @@ def resolve_effect(
     """Say what became of a call in doubt, for the record; then let its event come again."""
     if (done is not None) + not_done + refused != 1:
         raise typer.BadParameter("say one of --done JSON, --not-done, --refused")
-    from ...ops.effects import Decision, resolve
-    from ...store.connections.transactions import Transactions
+    from pillarbox.ops.effects import Decision, resolve
+    from pillarbox.store.connections.transactions import Transactions
 
     decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)
     with given.inbox_engine() as engine:

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import ErrorText, EventType, Key, Limit, Since, option, positive_seconds, when
-from ..output import table
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import ErrorText, EventType, Key, Limit, Since, option, positive_seconds, when
+from pillarbox.cli.output import table
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from ...ops.find import DeliveryState, Found
+    from pillarbox.ops.find import DeliveryState, Found
 
 
 @command(*ONE_OUTBOX)
@@ -36,9 +36,9 @@ def find(
     ] = 10.0,
 ) -> Result:
     """Find events, the newest first, and say how far back the search went."""
-    from ...errors import DatabaseUnavailable
-    from ...ops import find as ops
-    from ...wiring import open_tables
+    from pillarbox.errors import DatabaseUnavailable
+    from pillarbox.ops import find as ops
+    from pillarbox.wiring import open_tables
 
     times = [None if text is None else when(text, name) for text, name in ((since, "--since"), (until, "--until"))]
     outboxes, found = given.each_outbox(), {}

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command, group
-from ..exit_codes import ExitCode
-from ..options import By, Destination, Key, Limit, Reason, option
-from ..output import counted, table
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command, group
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import By, Destination, Key, Limit, Reason, option
+from pillarbox.cli.output import counted, table
 
 if TYPE_CHECKING:
     from rich.console import Group
 
-    from ...ops.held import HeldPage
+    from pillarbox.ops.held import HeldPage
 
 app = group("Held keys: events that wait behind another one, with the reason.")
 
@@ -25,7 +25,7 @@ _KEY_HELP = "This key; for an event without a key, its event id."
 @command(*ONE_OUTBOX)
 def list_held(given: Given, destination: Destination = None, key: Key = None, limit: Limit = 50) -> Result:
     """List what is held, the oldest first: behind which event, why, and how many wait."""
-    from ...ops.held import page
+    from pillarbox.ops.held import page
 
     with given.outbox_tables() as tables:
         held = tables.read(lambda c: page(c, destination=destination, limit=limit, key=key))
@@ -43,7 +43,7 @@ def release_held(
     """Let go what waits, now; an event that is dead stays dead, and the others of its key overtake it."""
     if (key is None) == (all_of is None) or (all_of is not None and destination is not None):
         raise typer.BadParameter("name a key, perhaps with --destination, or take --all-of DESTINATION")
-    from ...ops.held import release_destination, release_key
+    from pillarbox.ops.held import release_destination, release_key
 
     with given.outbox_tables() as tables:
         if all_of is not None:
@@ -61,7 +61,7 @@ def skip_held(
     by: By = "",
 ) -> Result:
     """Bury the event that holds up a key, on the record, and let go what waits behind it."""
-    from ...ops.held import skip
+    from pillarbox.ops.held import skip
 
     with given.outbox_tables() as tables:
         return _done(skip(tables, key, destination, by=by, reason=reason), "skipped")

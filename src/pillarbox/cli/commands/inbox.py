@@ -7,9 +7,9 @@ from typing import Annotated, Any
 
 import typer
 
-from ..command import Given, Result, command, group
-from ..options import LOG, DryRun, option
-from .prune import run_pruner
+from pillarbox.cli.command import Given, Result, command, group
+from pillarbox.cli.commands.prune import run_pruner
+from pillarbox.cli.options import LOG, DryRun, option
 
 app = group("The inbox: what each consumer has applied.")
 
@@ -28,8 +28,8 @@ def prune_marks(
     dry_run: DryRun = False,
 ) -> Result:
     """Remove marks, and effects that are done, older than anything the broker can still deliver, in small batches."""
-    from ...config import KeepTime, Rate
-    from ...ops.prune_inbox import InboxPruner, InboxRules
+    from pillarbox.config import KeepTime, Rate
+    from pillarbox.ops.prune_inbox import InboxPruner, InboxRules
 
     times = _checked(KeepTime, keep, "--keep"), _checked(KeepTime, horizon, "--horizon")
     rules = InboxRules(*times, consumer, batch=batch, rate=_checked(Rate, rate, "--rate"))

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import option
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.options import option
 
 
 class Part(StrEnum):
@@ -54,13 +54,13 @@ def init(
     ] = None,
 ) -> Result:
     """Create the tables or migrate them to this release; running it again changes nothing."""
-    from ...masking import mask_whole_url
-    from ...store.connections.engines import Timeouts
-    from ...store.log.switching import use_log, use_polling
-    from ...store.migrations import install as tables
-    from ...store.migrations.install import PARTS, ddl
-    from ...store.migrations.target import LONG
-    from ...wiring import database_of, database_url, dialect_name, open_engine
+    from pillarbox.masking import mask_whole_url
+    from pillarbox.store.connections.engines import Timeouts
+    from pillarbox.store.log.switching import use_log, use_polling
+    from pillarbox.store.migrations import install as tables
+    from pillarbox.store.migrations.install import PARTS, ddl
+    from pillarbox.store.migrations.target import LONG
+    from pillarbox.wiring import database_of, database_url, dialect_name, open_engine
 
     if since is not None and not sql:
         raise typer.BadParameter("only together with --sql", param_hint="--since")

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import Given, Result, command, group
-from ..exit_codes import ExitCode
-from ..options import KafkaVia, LabBroker, LabDatabase, option
-from . import lab_kafka, lab_mistakes, lab_soak
+from pillarbox.cli.command import Given, Result, command, group
+from pillarbox.cli.commands import lab_kafka, lab_mistakes, lab_soak
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import KafkaVia, LabBroker, LabDatabase, option
 
 if TYPE_CHECKING:
-    from ...lab.matrix.schedule import LabOptions
-    from ...lab.model import Run
+    from pillarbox.lab.matrix.schedule import LabOptions
+    from pillarbox.lab.model import Run
 
 app = group("The fault lab: strike between database and broker, count what is left behind, write a report.")
 
@@ -53,13 +53,13 @@ def run(
     Exit 0 when reality matched what is expected, 1 when something surprised or could not be finished. Needs no server.
     Neither pillarbox.toml nor the environment is read. Ctrl-C keeps what was done.
     """
-    from ...lab.matrix.run import run_lab
-    from ...lab.matrix.schedule import LabOptions
-    from ...lab.report import write
-    from ...lab.results import check, prepare, save_cell, save_run
-    from ...lab.sandboxes import refuse_foreign, remove_leftovers
-    from ..lab_progress import progress
-    from ..lab_views import overview
+    from pillarbox.cli.lab_progress import progress
+    from pillarbox.cli.lab_views import overview
+    from pillarbox.lab.matrix.run import run_lab
+    from pillarbox.lab.matrix.schedule import LabOptions
+    from pillarbox.lab.report import write
+    from pillarbox.lab.results import check, prepare, save_cell, save_run
+    from pillarbox.lab.sandboxes import refuse_foreign, remove_leftovers
 
     folder = out or Path(time.strftime("pillarbox-lab-%Y%m%d-%H%M%S"))
     options = LabOptions(
@@ -103,9 +103,9 @@ def list_cells(
 
     The URLs only tell the kind of servers; nothing is connected to.
     """
-    from ...lab.matrix.run import matrix
-    from ...lab.matrix.schedule import LabOptions
-    from ..lab_views import plans_as_dict, plans_view
+    from pillarbox.cli.lab_views import plans_as_dict, plans_view
+    from pillarbox.lab.matrix.run import matrix
+    from pillarbox.lab.matrix.schedule import LabOptions
 
     options = LabOptions(_url(database), _broker_url(broker), _each(window), _each(strategy), rocketmq=rocketmq)
     _cells(options)
@@ -120,9 +120,9 @@ def report(
     folder: Annotated[Path, typer.Argument(metavar="DIR", help="The folder of a run, finished or not.")],
 ) -> Result:
     """Write the reports of a run again from what it kept, and print its table."""
-    from ...lab.report import write
-    from ...lab.results import load_run
-    from ..lab_views import overview
+    from pillarbox.cli.lab_views import overview
+    from pillarbox.lab.report import write
+    from pillarbox.lab.results import load_run
 
     found = load_run(folder)
     return overview(folder, found, write(folder))
@@ -130,9 +130,9 @@ def report(
 
 def _reach(options: LabOptions) -> None:
     """One attempt each. The lab itself has patience with a server that comes back; a mistyped port deserves none."""
-    from ...lab.matrix.connector_faults import check_home
-    from ...lab.matrix.run import check_rocketmq
-    from ..check_servers import check_broker, checked_database
+    from pillarbox.cli.check_servers import check_broker, checked_database
+    from pillarbox.lab.matrix.connector_faults import check_home
+    from pillarbox.lab.matrix.run import check_rocketmq
 
     if options.database is not None:
         checked_database(options.database)
@@ -146,9 +146,9 @@ def _reach(options: LabOptions) -> None:
 
 def _each(ids: list[str] | None) -> tuple[str, ...]:
     """Given ids, each once, spelled as the lab spells them whatever their case."""
-    from ...lab.consumers import WAYS
-    from ...lab.strategies import STRATEGIES
-    from ...lab.windows import WINDOWS
+    from pillarbox.lab.consumers import WAYS
+    from pillarbox.lab.strategies import STRATEGIES
+    from pillarbox.lab.windows import WINDOWS
 
     spelled = [*(one.id for one in WINDOWS), *(one.id for one in STRATEGIES), *(one.id for one in WAYS)]
     known = {one.lower(): one for one in spelled}
@@ -157,8 +157,8 @@ def _each(ids: list[str] | None) -> tuple[str, ...]:
 
 def _url(database: str | None) -> str | None:
     """Refuse what cannot be a database of the lab's before anything is connected to."""
-    from ...errors import BadUrl
-    from ...wiring import dialect_name
+    from pillarbox.errors import BadUrl
+    from pillarbox.wiring import dialect_name
 
     if database is not None and dialect_name(database) == "sqlite":
         raise BadUrl("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
@@ -166,9 +166,9 @@ def _url(database: str | None) -> str | None:
 
 
 def _broker_url(broker: str | None) -> str | None:
-    from ...errors import BadUrl
-    from ...lab.sandboxes import BROKERS
-    from ...masking import mask_whole_url
+    from pillarbox.errors import BadUrl
+    from pillarbox.lab.sandboxes import BROKERS
+    from pillarbox.masking import mask_whole_url
 
     scheme = "" if broker is None else broker.partition(":")[0].lower()
     if scheme == "embedded":
@@ -183,9 +183,9 @@ def _broker_url(broker: str | None) -> str | None:
 
 def _cells(options: LabOptions) -> int:
     """How many cells will run; ConfigError where nothing at all is asked for."""
-    from ...errors import ConfigError
-    from ...lab.matrix.run import matrix
-    from ...lab.model import Planned
+    from pillarbox.errors import ConfigError
+    from pillarbox.lab.matrix.run import matrix
+    from pillarbox.lab.model import Planned
 
     plans = matrix(options)
     if not plans:
@@ -198,16 +198,16 @@ def _cells(options: LabOptions) -> int:
 
 def _begun(options: LabOptions) -> Run:
     """What is known before the first cell: with it, a run that is killed can be read all the same."""
-    from ...lab.matrix.run import command_of
-    from ...lab.model import Run, RunFacts
-    from ...lab.versions import versions
+    from pillarbox.lab.matrix.run import command_of
+    from pillarbox.lab.model import Run, RunFacts
+    from pillarbox.lab.versions import versions
 
     facts = RunFacts(time.time(), options.seed, options.rounds, versions(), {}, command=command_of(options))
     return Run(facts, (), complete=False)
 
 
 def _exit_code(done: Run) -> ExitCode:
-    from ...lab.report.reading import as_expected
+    from pillarbox.lab.report.reading import as_expected
 
     if not done.complete:
         return ExitCode.INTERRUPTED

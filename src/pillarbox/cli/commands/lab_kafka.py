@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from ..command import Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import option
+from pillarbox.cli.command import Given, Result, command
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import option
 
 
 @command()
@@ -31,9 +31,9 @@ def kafka(
 
     What cannot be run here is shown as expected, not run. Exit 1 when something came out otherwise than expected.
     """
-    from ...lab.kafka.running import run_trials
-    from ...lab.kafka.trial import Trial, as_json, save_trials, table
-    from ...lab.results import make
+    from pillarbox.lab.kafka.running import run_trials
+    from pillarbox.lab.kafka.trial import Trial, as_json, save_trials, table
+    from pillarbox.lab.results import make
 
     def tell(trial: Trial) -> None:
         if trial.ran and not given.json:

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..command import Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import LabDatabase, option
-from ..output import table
+from pillarbox.cli.command import Given, Result, command
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import LabDatabase, option
+from pillarbox.cli.output import table
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from ...lab.mistakes import Shown
+    from pillarbox.lab.mistakes import Shown
 
 
 @command()
@@ -34,9 +34,9 @@ def mistakes(
     """
     from rich.console import Group
 
-    from ...lab.mistakes import chosen, show
-    from ...lab.sandboxes import refuse_foreign, remove_leftovers
-    from ..check_servers import checked_database
+    from pillarbox.cli.check_servers import checked_database
+    from pillarbox.lab.mistakes import chosen, show
+    from pillarbox.lab.sandboxes import refuse_foreign, remove_leftovers
 
     wanted = chosen(names or ())
     if database is not None and not database.startswith("sqlite"):  # which the next line refuses, with the reason

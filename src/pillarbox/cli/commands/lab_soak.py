@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ...masking import mask_url, mask_whole_url
-from ..command import Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import KafkaVia, LabBroker, LabDatabase, option
-from ..output import console
-from .init import Source
+from pillarbox.cli.command import Given, Result, command
+from pillarbox.cli.commands.init import Source
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import KafkaVia, LabBroker, LabDatabase, option
+from pillarbox.cli.output import console
+from pillarbox.masking import mask_url, mask_whole_url
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from ...lab.soak.run import SoakProgress
+    from pillarbox.lab.soak.run import SoakProgress
 
 
 @command()
@@ -63,10 +63,10 @@ def soak(
     Exit 0 when nothing was lost, invented, applied twice or out of order; 1 otherwise. Needs no server. Neither file
     nor environment is read. Ctrl-C ends the storm early and goes on to the accounting, a second one leaves.
     """
-    from ...lab.results import make
-    from ...lab.soak import SoakOptions, run_soak
-    from ...lab.soak.report import as_json, terminal, write
-    from ...lab.soak.storm import split
+    from pillarbox.lab.results import make
+    from pillarbox.lab.soak import SoakOptions, run_soak
+    from pillarbox.lab.soak.report import as_json, terminal, write
+    from pillarbox.lab.soak.storm import split
 
     options = SoakOptions(
         seconds=minutes * 60,

@@ -8,18 +8,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ...logs import get_logger
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import LOG, RETENTION, DryRun, option
-from ..output import age, counted
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.options import LOG, RETENTION, DryRun, option
+from pillarbox.cli.output import age, counted
+from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
     from rich.console import Group
 
-    from ...config import Config
-    from ...ops.prune import Pruner, Step
-    from ...ops.prune_inbox import InboxPruner
-    from ...ops.prune_preview import Preview
+    from pillarbox.config import Config
+    from pillarbox.ops.prune import Pruner, Step
+    from pillarbox.ops.prune_inbox import InboxPruner
+    from pillarbox.ops.prune_preview import Preview
 
 log = get_logger("pillarbox.prune")
 
@@ -55,9 +55,9 @@ def prune(
 
 
 def _prune(config: Config, *, once: bool) -> Result:
-    from ...ops.prune import Pruner
-    from ...wiring import open_pruning_engine, prune_rules
-    from ..loading import load_archive
+    from pillarbox.cli.loading import load_archive
+    from pillarbox.ops.prune import Pruner
+    from pillarbox.wiring import open_pruning_engine, prune_rules
 
     rules = prune_rules(config, load_archive(config.retention.archive))
     began = time.monotonic()
@@ -77,8 +77,8 @@ def _prune(config: Config, *, once: bool) -> Result:
 
 def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
     """Step until all is done, or a signal comes; returns whether all is done. PrunerElsewhere (PB-070)."""
-    from ...errors import PrunerElsewhere
-    from ..signals import run_until_signalled
+    from pillarbox.cli.signals import run_until_signalled
+    from pillarbox.errors import PrunerElsewhere
 
     stopping = threading.Event()
     last: list[Step] = []
@@ -103,9 +103,9 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
 
 
 def _preview(config: Config) -> Result:
-    from ...ops.prune_preview import preview
-    from ...store.connections.transactions import Transactions
-    from ...wiring import open_pruning_engine, prune_rules
+    from pillarbox.ops.prune_preview import preview
+    from pillarbox.store.connections.transactions import Transactions
+    from pillarbox.wiring import open_pruning_engine, prune_rules
 
     rules = prune_rules(config)
     with open_pruning_engine(config) as engine:
@@ -129,8 +129,8 @@ def _table(found: Preview) -> Group:
 
 
 def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
-    from ...ops.prune_partitions import drop_partitions
-    from ...wiring import open_pruning_engine, prune_rules
+    from pillarbox.ops.prune_partitions import drop_partitions
+    from pillarbox.wiring import open_pruning_engine, prune_rules
 
     with open_pruning_engine(config) as engine:
         dropped = drop_partitions(engine, prune_rules(config).keep, dry_run=dry_run)
@@ -141,8 +141,8 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
 
 
 def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:
-    from ...store.log.facts import drop_slot_over
-    from ...wiring import open_checked_engine
+    from pillarbox.store.log.facts import drop_slot_over
+    from pillarbox.wiring import open_checked_engine
 
     with open_checked_engine(config) as engine:
         said = drop_slot_over(engine, limit, dry_run=dry_run) or "No slot of this outbox is over the limit."

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import Inboxes, option, when
-from ..output import counted, progress
-from .trace import Consumers, Deadline, code_of, gap_lines, sources_of
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.commands.trace import Consumers, Deadline, code_of, gap_lines, sources_of
+from pillarbox.cli.options import Inboxes, option, when
+from pillarbox.cli.output import counted, progress
 
 if TYPE_CHECKING:
-    from ...config import Config
-    from ...ops.reconcile import Report
+    from pillarbox.config import Config
+    from pillarbox.ops.reconcile import Report
 
 MEANING: Final = {
     "no_event": ("a business row, and no event", "add the event from the application"),
@@ -66,8 +66,8 @@ def reconcile(
         raise typer.BadParameter("it takes a consumer's name, `=`, and a query", param_hint="--applied")
     if resume and out is None:
         raise typer.BadParameter("it needs the --out of the run that was ended", param_hint="--resume")
-    from ...ops import reconcile as ops
-    from ...places import open_places
+    from pillarbox.ops import reconcile as ops
+    from pillarbox.places import open_places
 
     scope = ops.Scope(when(since, "--since"), business, queries, tuple(topic or ()), grace)
     opened = open_places(_outboxes(given), inbox or (), sources_of(consumer), deadline=deadline)
@@ -79,7 +79,7 @@ def reconcile(
 
 def _outboxes(given: Given) -> dict[str, Config]:
     """The one that is chosen, and then the others, whose events are no ghosts."""
-    from ...config.outboxes import each_outbox
+    from pillarbox.config.outboxes import each_outbox
 
     first = given.settings()
     others = {} if given.database else each_outbox(given.load().config)

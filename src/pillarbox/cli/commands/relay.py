@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import LOG, RELAY, option, positive_seconds
-from ..output import counted
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import LOG, RELAY, option, positive_seconds
+from pillarbox.cli.output import counted
 
 
 @command(*ONE_OUTBOX, "broker", *RELAY, *LOG)
@@ -36,17 +36,17 @@ def relay(
         raise typer.BadParameter("only together with --until-empty", param_hint="--timeout")
     config = given.load().config
     if given.outbox is not None:
-        from ...config import alone
+        from pillarbox.config import alone
 
         config = alone(config, given.outbox)
-    from ...observe.server import ListenAddress
-    from ..relays.group import RelayGroup, run_group
-    from ..relays.plan import RelayTask, planned_relays
+    from pillarbox.cli.relays.group import RelayGroup, run_group
+    from pillarbox.cli.relays.plan import RelayTask, planned_relays
+    from pillarbox.observe.server import ListenAddress
 
     task = RelayTask(config, until_empty, timeout, database_given=given.database is not None)
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None
     if config.relay.processes > 1:
-        from ..relays.supervisor import run_processes
+        from pillarbox.cli.relays.supervisor import run_processes
 
         code, report = run_processes(task, address)
     else:

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import By, DryRun, Reason, ReconcileFile, Since, option, when
-from ..output import counted, progress
-from .find import delivery_table, delivery_value
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.commands.find import delivery_table, delivery_value
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import By, DryRun, Reason, ReconcileFile, Since, option, when
+from pillarbox.cli.output import counted, progress
 
 if TYPE_CHECKING:
-    from ...ops.requeue import Requeued
+    from pillarbox.ops.requeue import Requeued
 
 
 @command(*ONE_OUTBOX)
@@ -32,9 +32,9 @@ def requeue(
     """Put events without work or receipt back into the queue, under the same event id and on the record."""
     if bool(event_ids) + (since is not None) + (file is not None) > 1 or (unapplied and file is None):
         raise typer.BadParameter("name event ids, or --since, or a --file (which --unapplied needs)")
-    from ...ops import requeue as ops
-    from ...ops.discrepancies import Discrepancy, Kind, checked_file
-    from ...ops.find import event_id_of, moment_of
+    from pillarbox.ops import requeue as ops
+    from pillarbox.ops.discrepancies import Discrepancy, Kind, checked_file
+    from pillarbox.ops.find import event_id_of, moment_of
 
     kinds = {Kind.ORPHAN, Kind.LOST, *([Kind.NOT_APPLIED, Kind.BEHIND] if unapplied else [])}
     with given.outbox_tables() as tables, progress("searching") as told:

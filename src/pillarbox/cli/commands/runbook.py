@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from ..command import Given, Result, command
+from pillarbox.cli.command import Given, Result, command
 
 
 @command()
@@ -14,7 +14,7 @@ def runbook(
     given: Given, name: Annotated[str | None, typer.Argument(metavar="NAME", help="Without one, list them.")] = None
 ) -> Result:
     """Print the runbook for a finding, or for a failover, a restore, a rollout, a move, sizing."""
-    from ...ops import diagnose
+    from pillarbox.ops import diagnose
 
     if name is not None:
         text = diagnose.runbook(name)

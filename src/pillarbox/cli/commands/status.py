@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 
-from ...errors import DatabaseUnavailable
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import Inboxes, option
-from ..output import Styled, age, counted, printable, show
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.options import Inboxes, option
+from pillarbox.cli.output import Styled, age, counted, printable, show
+from pillarbox.errors import DatabaseUnavailable
 
 if TYPE_CHECKING:
-    from ...ops.status import Monitor, Status
-    from ...ports.facts import Facts, Finding
+    from pillarbox.ops.status import Monitor, Status
+    from pillarbox.ports.facts import Facts, Finding
 
 _COLOURS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
 
@@ -32,7 +32,7 @@ def status(
     ] = None,
 ) -> Result:
     """Say what is wrong, since when, why, and what to do. Then count the events by state."""
-    from ...wiring import open_monitor
+    from pillarbox.wiring import open_monitor
 
     with open_monitor(given.settings(), inbox or ()) as monitor:
         now = monitor.status()
@@ -72,7 +72,7 @@ def _plain(now: Status) -> dict[str, object]:
 
 
 def _lines(now: Status) -> Iterator[str]:
-    from ...ops.status import WHY
+    from pillarbox.ops.status import WHY
 
     for finding in now.findings:
         head, *rest = _finding(finding, now.facts)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..options import By, Reason
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.options import By, Reason
 
 
 @command(*ONE_OUTBOX, "broker")
@@ -14,9 +14,9 @@ def switch_broker(given: Given, reason: Reason, by: By = "") -> Result:
 
     The new broker must be reachable. Events that were already published are not copied to it.
     """
-    from ...relay.broker_guard import identify_broker
-    from ...store.relay import broker_registry
-    from ...wiring import broker_of, open_tables, publisher_for, relay_settings
+    from pillarbox.relay.broker_guard import identify_broker
+    from pillarbox.store.relay import broker_registry
+    from pillarbox.wiring import broker_of, open_tables, publisher_for, relay_settings
 
     config = given.settings()
     with open_tables(config) as tables:

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..command import ONE_OUTBOX, Given, Result, command
-from ..exit_codes import ExitCode
-from ..options import Inboxes, option
-from ..output import table
-from .find import delivery_table, delivery_value
+from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.commands.find import delivery_table, delivery_value
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import Inboxes, option
+from pillarbox.cli.output import table
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from ...ops.places import Gap
-    from ...ops.trace import Trace
+    from pillarbox.ops.places import Gap
+    from pillarbox.ops.trace import Trace
 
 Consumers = Annotated[
     list[str] | None,
@@ -36,8 +36,8 @@ def trace(
     deadline: Deadline = 5,
 ) -> Result:
     """Follow one event through outbox, broker and consumers, and say where it is and what to do."""
-    from ...ops.trace import trace as follow
-    from ...places import open_places
+    from pillarbox.ops.trace import trace as follow
+    from pillarbox.places import open_places
 
     with open_places(given.each_outbox(), inbox or (), sources_of(consumer), deadline=deadline) as places:
         found = follow(places, event_id)
@@ -76,7 +76,7 @@ def gap_lines(gaps: Sequence[Gap]) -> list[str]:
 def _shown(found: Trace) -> object:
     from rich.console import Group
 
-    from ...ops.trace.facts import NEAR
+    from pillarbox.ops.trace.facts import NEAR
 
     parts: list[Table | str] = [found.verdict.sentence]
     if found.verdict.command:

@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
-from ...logs import get_logger
-from ..command import ONE_OUTBOX, Given, command
-from ..options import LOG, Inboxes, option
+from pillarbox.cli.command import ONE_OUTBOX, Given, command
+from pillarbox.cli.options import LOG, Inboxes, option
+from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
-    from ...observe.backlog import BacklogCache, BacklogReading
-    from ...observe.snapshot import Snapshot
+    from pillarbox.observe.backlog import BacklogCache, BacklogReading
+    from pillarbox.observe.snapshot import Snapshot
 
 log = get_logger("pillarbox.watch")
 
@@ -25,11 +25,11 @@ def watch(
     inbox: Inboxes = None,
 ) -> None:
     """Serve the outbox's figures and findings as metrics, also while no relay lives. It only reads."""
-    from ...config import of_outbox
-    from ...observe.backlog import BacklogCache
-    from ...observe.server import ListenAddress, serving
-    from ...wiring import look_at
-    from ..signals import run_until_signalled
+    from pillarbox.cli.signals import run_until_signalled
+    from pillarbox.config import of_outbox
+    from pillarbox.observe.backlog import BacklogCache
+    from pillarbox.observe.server import ListenAddress, serving
+    from pillarbox.wiring import look_at
 
     config = given.load().config
     names = [given.outbox] if given.outbox else [] if given.database else [*config.outboxes]

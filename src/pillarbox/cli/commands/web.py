@@ -6,8 +6,8 @@ import json
 import threading
 from typing import Annotated, Any, cast
 
-from ..command import ONE_OUTBOX, Given, command
-from ..options import LOG, By, Inboxes, option, positive_seconds
+from pillarbox.cli.command import ONE_OUTBOX, Given, command
+from pillarbox.cli.options import LOG, By, Inboxes, option, positive_seconds
 
 Several = list[str] | None
 
@@ -28,10 +28,10 @@ def web(
     by: By = "",
 ) -> None:
     """Serve the page: what is wrong, since when, why, and what to do. Prints an address that works once."""
-    from ...observe.server import ListenAddress
-    from ...web import PageOptions, User
-    from ...web.standalone import serving
-    from ..signals import run_until_signalled
+    from pillarbox.cli.signals import run_until_signalled
+    from pillarbox.observe.server import ListenAddress
+    from pillarbox.web import PageOptions, User
+    from pillarbox.web.standalone import serving
 
     def announce(url: str) -> None:
         print(json.dumps({"url": url}) if given.json else f"This address lets one browser in: {url}", flush=True)

@@ -9,14 +9,14 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
-from ...logs import get_logger
-from ...observe.backlog import BacklogReading
-from ...observe.server import ListenAddress, serving
-from ...observe.snapshot import Snapshot
-from ..exit_codes import ExitCode
-from ..signals import run_until_signalled
-from .plan import PlannedRelay, RelayTask
-from .runner import RelayRunner
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.relays.plan import PlannedRelay, RelayTask
+from pillarbox.cli.relays.runner import RelayRunner
+from pillarbox.cli.signals import run_until_signalled
+from pillarbox.logs import get_logger
+from pillarbox.observe.backlog import BacklogReading
+from pillarbox.observe.server import ListenAddress, serving
+from pillarbox.observe.snapshot import Snapshot
 
 log = get_logger("pillarbox.relay")
 

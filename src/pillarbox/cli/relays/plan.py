@@ -6,10 +6,10 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from ...config import Config, of_outbox
-from ...errors import ConfigError
-from ...store.tables.naming import check_prefix
-from ...wiring import broker_url, database_of, database_url, dialect_name, new_relay_id
+from pillarbox.config import Config, of_outbox
+from pillarbox.errors import ConfigError
+from pillarbox.store.tables.naming import check_prefix
+from pillarbox.wiring import broker_url, database_of, database_url, dialect_name, new_relay_id
 
 DEFAULT: Final = "default"
 """The name of an outbox that has none, in metrics."""

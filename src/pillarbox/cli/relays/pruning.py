@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from ...config import Config
-from ...errors import PillarboxError
-from ...logs import get_logger
-from ...wiring import open_pruning_engine, prune_rules
-from ..loading import load_archive
+from pillarbox.cli.loading import load_archive
+from pillarbox.config import Config
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.wiring import open_pruning_engine, prune_rules
 
 if TYPE_CHECKING:
-    from ...ops.prune import PruneRules
+    from pillarbox.ops.prune import PruneRules
 
 log = get_logger("pillarbox.prune")
 
@@ -59,7 +59,7 @@ def _run(config: Config, rules: PruneRules, stopping: threading.Event, pruned: P
 
 
 def _prune(config: Config, rules: PruneRules, stopping: threading.Event, pruned: PrunedCount) -> None:
-    from ...ops.prune import Pruner
+    from pillarbox.ops.prune import Pruner
 
     with open_pruning_engine(config) as engine:
         pruner = Pruner(engine, rules)

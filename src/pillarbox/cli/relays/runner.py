@@ -9,20 +9,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from ...errors import PillarboxError
-from ...logs import get_logger
-from ...masking import mask_whole_url
-from ...memory_limit import collecting_less_often, give_back_large_blocks
-from ...observe.backlog import BacklogCache
-from ...observe.metrics import NO_COUNTERS
-from ...observe.snapshot import Snapshot, not_running
-from ...ports import Backlog
-from ...store.connections.wakeup import listening
-from ...store.operator.backlog import backlog
-from ...wiring import broker_url, build_relay, database_of, database_url, look_at, open_tables
-from .plan import PlannedRelay
-from .pruning import PrunedCount, pruning
-from .restarts import Restarts
+from pillarbox.cli.relays.plan import PlannedRelay
+from pillarbox.cli.relays.pruning import PrunedCount, pruning
+from pillarbox.cli.relays.restarts import Restarts
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.masking import mask_whole_url
+from pillarbox.memory_limit import collecting_less_often, give_back_large_blocks
+from pillarbox.observe.backlog import BacklogCache
+from pillarbox.observe.metrics import NO_COUNTERS
+from pillarbox.observe.snapshot import Snapshot, not_running
+from pillarbox.ports import Backlog
+from pillarbox.store.connections.wakeup import listening
+from pillarbox.store.operator.backlog import backlog
+from pillarbox.wiring import broker_url, build_relay, database_of, database_url, look_at, open_tables
 
 log = get_logger("pillarbox.relay")
 

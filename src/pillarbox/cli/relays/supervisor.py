@@ -12,16 +12,16 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
-from ...logs import get_logger
-from ...observe.backlog import BacklogReading
-from ...observe.server import ListenAddress, serving
-from ...observe.snapshot import Snapshot
-from ..exit_codes import ExitCode
-from ..signals import run_until_signalled
-from .group import RelayGroup, RelaysEnded, together
-from .plan import RelayTask, planned_relays
-from .restarts import Restarts
-from .worker_handle import WorkerHandle
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.relays.group import RelayGroup, RelaysEnded, together
+from pillarbox.cli.relays.plan import RelayTask, planned_relays
+from pillarbox.cli.relays.restarts import Restarts
+from pillarbox.cli.relays.worker_handle import WorkerHandle
+from pillarbox.cli.signals import run_until_signalled
+from pillarbox.logs import get_logger
+from pillarbox.observe.backlog import BacklogReading
+from pillarbox.observe.server import ListenAddress, serving
+from pillarbox.observe.snapshot import Snapshot
 
 log = get_logger("pillarbox.cli")
 

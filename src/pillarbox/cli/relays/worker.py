@@ -14,12 +14,12 @@ import sys
 import threading
 from typing import Any, Final
 
-from ...errors import PillarboxError
-from ...logs import get_logger
-from .. import logs
-from ..exit_codes import report
-from .group import RelayGroup, run_group
-from .plan import RelayTask, planned_relays
+from pillarbox.cli import logs
+from pillarbox.cli.exit_codes import report
+from pillarbox.cli.relays.group import RelayGroup, run_group
+from pillarbox.cli.relays.plan import RelayTask, planned_relays
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.cli")
 

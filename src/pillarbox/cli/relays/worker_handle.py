@@ -9,11 +9,11 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import IO, Any, Final
 
-from ...clock import Clock, SystemClock
-from ...logs import get_logger
-from ...observe.snapshot import Snapshot, not_running
-from ...policy.health import Health
-from .restarts import Restarts
+from pillarbox.cli.relays.restarts import Restarts
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.logs import get_logger
+from pillarbox.observe.snapshot import Snapshot, not_running
+from pillarbox.policy.health import Health
 
 log = get_logger("pillarbox.cli")
 

@@ -4,6 +4,6 @@
 ``own_topics`` makes and fills the topics for dead letters and retries, ``dead_letters`` reads and replays the former.
 """
 
-from .source import KafkaSource
+from pillarbox.consume.kafka.source import KafkaSource
 
 __all__ = ["KafkaSource"]

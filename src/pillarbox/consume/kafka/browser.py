@@ -11,13 +11,13 @@ from typing import Final, cast
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
-from ...errors import BrokerUnavailable
-from ...event.destination import Destination
-from ...event.identity import read_event_id
-from ...ports.browsing import Stored
-from ...publish.kafka.client import Client as ProducerClient
-from .client import Fetching, make_client, read_url, topics_there
-from .records import text_headers
+from pillarbox.consume.kafka.client import Fetching, make_client, read_url, topics_there
+from pillarbox.consume.kafka.records import text_headers
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.event.destination import Destination
+from pillarbox.event.identity import read_event_id
+from pillarbox.ports.browsing import Stored
+from pillarbox.publish.kafka.client import Client as ProducerClient
 
 _BATCH: Final = 1_000
 _SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "fetch.queue.backoff.ms": 10}

@@ -9,10 +9,10 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.cimpl import Consumer as Client  # the package's own name may be instrumented
 
-from ...errors import AccessRefused, BadUrl, BrokerUnavailable, SourceMissing
-from ...logs import get_logger
-from ...publish.kafka.client import Client as ProducerClient
-from ...publish.kafka.url import KafkaUrl, parse_kafka_url
+from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable, SourceMissing
+from pillarbox.logs import get_logger
+from pillarbox.publish.kafka.client import Client as ProducerClient
+from pillarbox.publish.kafka.url import KafkaUrl, parse_kafka_url
 
 _log = get_logger("pillarbox.consume.kafka")
 

@@ -9,13 +9,21 @@ from typing import Final, cast
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.cimpl import Consumer
 
-from ...errors import BrokerUnavailable, SourceMissing
-from ...publish.kafka.client import Client as ProducerClient
-from ..dead_letters import ADDED, DeadMessage, ReplayRequest, dead_name, headers_again, note_headers, replayed_place
-from ..retries import retry_name
-from .client import Fetching, Setting, make_client, read_url
-from .own_topics import OwnTopics
-from .records import Headers, readable_headers, text_headers, text_key
+from pillarbox.consume.dead_letters import (
+    ADDED,
+    DeadMessage,
+    ReplayRequest,
+    dead_name,
+    headers_again,
+    note_headers,
+    replayed_place,
+)
+from pillarbox.consume.kafka.client import Fetching, Setting, make_client, read_url
+from pillarbox.consume.kafka.own_topics import OwnTopics
+from pillarbox.consume.kafka.records import Headers, readable_headers, text_headers, text_key
+from pillarbox.consume.retries import retry_name
+from pillarbox.errors import BrokerUnavailable, SourceMissing
+from pillarbox.publish.kafka.client import Client as ProducerClient
 
 _BATCH: Final = 200
 

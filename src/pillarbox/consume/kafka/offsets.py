@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.cimpl import Consumer as Client
 
-from ...logs import get_logger
+from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consume.kafka")
 

@@ -15,12 +15,12 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-from ...errors import AccessRefused, BadConsumer, BrokerUnavailable
-from ...logs import get_logger
-from ...publish.kafka.client import Client
-from ...publish.kafka.url import KafkaUrl
-from .offsets import Place
-from .records import Headers
+from pillarbox.consume.kafka.offsets import Place
+from pillarbox.consume.kafka.records import Headers
+from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.publish.kafka.client import Client
+from pillarbox.publish.kafka.url import KafkaUrl
 
 _log = get_logger("pillarbox.consume.kafka")
 

@@ -12,12 +12,14 @@ from typing import Any, Final, cast
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.cimpl import Consumer as Client
 
-from ...errors import BadConsumer, BadUrl, BrokerUnavailable
-from ...logs import get_logger
-from ...ports import Incoming
-from ...publish.kafka.client import Client as ProducerClient
-from ..dead_letters import dead_headers, dead_name
-from ..retries import (
+from pillarbox.consume.dead_letters import dead_headers, dead_name
+from pillarbox.consume.kafka.client import MISSING, Fetching, Setting, make_client, read_url, topics_there
+from pillarbox.consume.kafka.dead_letters import KafkaDeadLetters
+from pillarbox.consume.kafka.offsets import OffsetCommits, Partitions, Place
+from pillarbox.consume.kafka.own_topics import OwnTopics, RetryPurge
+from pillarbox.consume.kafka.records import Headers, KafkaRecord, readable_headers, text_headers, text_key
+from pillarbox.consume.kafka.topic_ids import TopicIds
+from pillarbox.consume.retries import (
     HEADERS,
     DelayedMessages,
     read_retry_headers,
@@ -25,12 +27,10 @@ from ..retries import (
     retry_name,
     without_retry_headers,
 )
-from .client import MISSING, Fetching, Setting, make_client, read_url, topics_there
-from .dead_letters import KafkaDeadLetters
-from .offsets import OffsetCommits, Partitions, Place
-from .own_topics import OwnTopics, RetryPurge
-from .records import Headers, KafkaRecord, readable_headers, text_headers, text_key
-from .topic_ids import TopicIds
+from pillarbox.errors import BadConsumer, BadUrl, BrokerUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.ports import Incoming
+from pillarbox.publish.kafka.client import Client as ProducerClient
 
 _log = get_logger("pillarbox.consume.kafka")
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from confluent_kafka import KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient
 
-from .client import MISSING
+from pillarbox.consume.kafka.client import MISSING
 
 ASK_SECONDS: Final = 5.0
 

@@ -6,6 +6,6 @@ takes dead letters and retries, ``dead_letters`` reads and replays the former, `
 consumer at the server must be like.
 """
 
-from .source import NatsSource
+from pillarbox.consume.nats.source import NatsSource
 
 __all__ = ["NatsSource"]

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
-from ...errors import SourceMissing
-from ...event.destination import Destination
-from ...event.identity import read_event_id
-from ...ports.browsing import Stored
-from ...publish.nats.headers import parse, read
-from .requests import Requests
+from pillarbox.consume.nats.requests import Requests
+from pillarbox.errors import SourceMissing
+from pillarbox.event.destination import Destination
+from pillarbox.event.identity import read_event_id
+from pillarbox.ports.browsing import Stored
+from pillarbox.publish.nats.headers import parse, read
 
 _BATCH: Final = 500
 

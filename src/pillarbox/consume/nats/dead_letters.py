@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator
 
-from ...errors import SourceMissing
-from ...event.message import KEY
-from ...publish.nats.headers import parse, read, read_losslessly
-from ..dead_letters import DeadMessage, ReplayRequest, headers_again, without_dead_headers
-from .own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
-from .requests import Requests
+from pillarbox.consume.dead_letters import DeadMessage, ReplayRequest, headers_again, without_dead_headers
+from pillarbox.consume.nats.own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
+from pillarbox.consume.nats.requests import Requests
+from pillarbox.errors import SourceMissing
+from pillarbox.event.message import KEY
+from pillarbox.publish.nats.headers import parse, read, read_losslessly
 
 
 class NatsDeadLetters:

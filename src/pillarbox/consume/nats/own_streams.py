@@ -14,14 +14,14 @@ from urllib.parse import quote
 
 import nats.errors
 
-from ...errors import BrokerUnavailable
-from ...ports import Confirmed
-from ...publish.nats.connection import FAILURES, Connection, reason_of
-from ...publish.nats.headers import size_of, written
-from ...publish.nats.verdicts import verdict
-from ...publish.nats.writing import MSG_ID
-from ..dead_letters import fitting_headers
-from .unfinished import NatsDelivery
+from pillarbox.consume.dead_letters import fitting_headers
+from pillarbox.consume.nats.unfinished import NatsDelivery
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.ports import Confirmed
+from pillarbox.publish.nats.connection import FAILURES, Connection, reason_of
+from pillarbox.publish.nats.headers import size_of, written
+from pillarbox.publish.nats.verdicts import verdict
+from pillarbox.publish.nats.writing import MSG_ID
 
 DEAD_STREAM: Final = "pillarbox-dead"
 RETRY_STREAM: Final = "pillarbox-retry"

@@ -12,8 +12,8 @@ from typing import Final
 
 from nats.aio.msg import Msg
 
-from ...errors import BrokerUnavailable
-from ...publish.nats.connection import Connection
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.publish.nats.connection import Connection
 
 EXPIRES_SECONDS: Final = 30.0
 HEARTBEAT_SECONDS: Final = 5.0

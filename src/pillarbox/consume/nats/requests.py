@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from ...errors import BrokerUnavailable
-from ...publish.loop_thread import LoopThread
-from ...publish.nats.connection import Connection, connect
-from ...publish.nats.url import parse_nats_url
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.publish.loop_thread import LoopThread
+from pillarbox.publish.nats.connection import Connection, connect
+from pillarbox.publish.nats.url import parse_nats_url
 
 T = TypeVar("T")
 

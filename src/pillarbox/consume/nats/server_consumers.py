@@ -5,10 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from ...errors import BadConsumer, BrokerUnavailable, SourceMissing
-from ...publish.nats.connection import Connection
-from ...publish.nats.url import NatsUrl
-from .own_streams import DEAD_STREAM, DEAD_SUBJECTS, RETRY_STREAM, RETRY_SUBJECTS, durable_of, retry_subject
+from pillarbox.consume.nats.own_streams import (
+    DEAD_STREAM,
+    DEAD_SUBJECTS,
+    RETRY_STREAM,
+    RETRY_SUBJECTS,
+    durable_of,
+    retry_subject,
+)
+from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
+from pillarbox.publish.nats.connection import Connection
+from pillarbox.publish.nats.url import NatsUrl
 
 _NO_STREAM: Final = 10059
 _NO_CONSUMER: Final = 10014

@@ -11,22 +11,22 @@ from typing import Final, Literal, get_args
 
 from nats.aio.msg import Msg
 
-from ...errors import BadConsumer, BrokerUnavailable, PillarboxError
-from ...event.message import KEY
-from ...logs import get_logger
-from ...ports import Incoming
-from ...publish.nats.connection import FAILURES, Connection, connect, reason_of
-from ...publish.nats.headers import read, read_losslessly
-from ...publish.nats.url import parse_nats_url
-from ...publish.subjects import flaw
-from ..dead_letters import dead_headers
-from ..retries import read_retry_headers, retry_headers, without_retry_headers
-from ..threaded_source import ThreadedSource
-from .dead_letters import NatsDeadLetters
-from .own_streams import RETRY_STREAM, copy_id, dead_subject, put, retry_subject
-from .pulling import PREFETCH_BYTES, Puller
-from .server_consumers import Durable, Server
-from .unfinished import NatsDelivery, Unfinished
+from pillarbox.consume.dead_letters import dead_headers
+from pillarbox.consume.nats.dead_letters import NatsDeadLetters
+from pillarbox.consume.nats.own_streams import RETRY_STREAM, copy_id, dead_subject, put, retry_subject
+from pillarbox.consume.nats.pulling import PREFETCH_BYTES, Puller
+from pillarbox.consume.nats.server_consumers import Durable, Server
+from pillarbox.consume.nats.unfinished import NatsDelivery, Unfinished
+from pillarbox.consume.retries import read_retry_headers, retry_headers, without_retry_headers
+from pillarbox.consume.threaded_source import ThreadedSource
+from pillarbox.errors import BadConsumer, BrokerUnavailable, PillarboxError
+from pillarbox.event.message import KEY
+from pillarbox.logs import get_logger
+from pillarbox.ports import Incoming
+from pillarbox.publish.nats.connection import FAILURES, Connection, connect, reason_of
+from pillarbox.publish.nats.headers import read, read_losslessly
+from pillarbox.publish.nats.url import parse_nats_url
+from pillarbox.publish.subjects import flaw
 
 _log = get_logger("pillarbox.consume.nats")
 

@@ -5,6 +5,6 @@ letters and retries leave by, ``dead_letters`` reads and replays the former; ``c
 things to await.
 """
 
-from .source import RabbitSource
+from pillarbox.consume.rabbitmq.source import RabbitSource
 
 __all__ = ["RabbitSource"]

@@ -11,7 +11,7 @@ import pika
 from pika.adapters.asyncio_connection import AsyncioConnection
 from pika.exceptions import AMQPError
 
-from .wire import LosslessHeaders
+from pillarbox.consume.rabbitmq.wire import LosslessHeaders
 
 ANSWER_SECONDS: Final = 10.0
 """How long a broker may take for one answer."""

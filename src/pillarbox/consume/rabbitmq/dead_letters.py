@@ -8,17 +8,17 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, UnroutableError
 
-from ...errors import BrokerUnavailable, SourceMissing
-from ...event.message import KEY
-from ...publish.loop_thread import LoopThread
-from ...publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
-from ...publish.rabbitmq.url import parse_rabbitmq_url
-from ..dead_letters import DeadMessage, ReplayRequest, dead_name, headers_again, without_dead_headers
-from ..retries import retry_name
-from .connection import connect
-from .delivery_limits import refuse_delivery_limits
-from .messages import FRAME_OVERHEAD, copy_properties, text_headers
-from .wire import LosslessHeaders
+from pillarbox.consume.dead_letters import DeadMessage, ReplayRequest, dead_name, headers_again, without_dead_headers
+from pillarbox.consume.rabbitmq.connection import connect
+from pillarbox.consume.rabbitmq.delivery_limits import refuse_delivery_limits
+from pillarbox.consume.rabbitmq.messages import FRAME_OVERHEAD, copy_properties, text_headers
+from pillarbox.consume.rabbitmq.wire import LosslessHeaders
+from pillarbox.consume.retries import retry_name
+from pillarbox.errors import BrokerUnavailable, SourceMissing
+from pillarbox.event.message import KEY
+from pillarbox.publish.loop_thread import LoopThread
+from pillarbox.publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
+from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
 
 
 class _PikaConnection(LosslessHeaders, pika.SelectConnection):  # type: ignore[misc]

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from pika.exceptions import ChannelClosedByBroker
 
-from ...errors import DeliveryLimitSet, PillarboxError
-from ...logs import get_logger
-from ...publish.rabbitmq.delivery_limit import ARGUMENT, delivery_limit, has_limit_by_itself
-from ...publish.rabbitmq.inspection import ManagementApi
-from ...publish.rabbitmq.url import RabbitUrl
-from .connection import Connection
+from pillarbox.consume.rabbitmq.connection import Connection
+from pillarbox.errors import DeliveryLimitSet, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.publish.rabbitmq.delivery_limit import ARGUMENT, delivery_limit, has_limit_by_itself
+from pillarbox.publish.rabbitmq.inspection import ManagementApi
+from pillarbox.publish.rabbitmq.url import RabbitUrl
 
 _log = get_logger("pillarbox.consume")
 

@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from pika import BasicProperties
 
-from ...event.identity import decode_header
-from ..dead_letters import fitting_headers
-from ..retries import HEADERS
-from .wire import Encoded, LosslessProperties
+from pillarbox.consume.dead_letters import fitting_headers
+from pillarbox.consume.rabbitmq.wire import Encoded, LosslessProperties
+from pillarbox.consume.retries import HEADERS
+from pillarbox.event.identity import decode_header
 
 _PERSISTENT = 2
 

@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple
 from pika import BasicProperties, spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from ...errors import AccessRefused, BadConsumer, BrokerUnavailable
-from ...publish.rabbitmq.delivery_limit import declared
-from ...publish.rabbitmq.refusals import reason_of
-from ...publish.rabbitmq.url import RabbitUrl
-from .connection import Channel, Connection, connect
+from pillarbox.consume.rabbitmq.connection import Channel, Connection, connect
+from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
+from pillarbox.publish.rabbitmq.delivery_limit import declared
+from pillarbox.publish.rabbitmq.refusals import reason_of
+from pillarbox.publish.rabbitmq.url import RabbitUrl
 
 _ACCESS_REFUSED = 403
 _OTHER_ARGUMENTS = 406

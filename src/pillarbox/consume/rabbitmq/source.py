@@ -10,19 +10,11 @@ from typing import Any
 from pika import spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from ...errors import AccessRefused, BadConsumer, BrokerUnavailable, PillarboxError, SourceMissing
-from ...event.message import KEY
-from ...memory_limit import within_memory
-from ...ports import Incoming
-from ...publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
-from ...publish.rabbitmq.url import parse_rabbitmq_url
-from ..dead_letters import dead_headers, dead_name
-from ..retries import read_retry_headers, retry_headers, retry_name
-from ..threaded_source import ThreadedSource
-from .connection import Channel, Connection, connect, settling
-from .dead_letters import RabbitDeadLetters
-from .delivery_limits import refuse_delivery_limits
-from .messages import (
+from pillarbox.consume.dead_letters import dead_headers, dead_name
+from pillarbox.consume.rabbitmq.connection import Channel, Connection, connect, settling
+from pillarbox.consume.rabbitmq.dead_letters import RabbitDeadLetters
+from pillarbox.consume.rabbitmq.delivery_limits import refuse_delivery_limits
+from pillarbox.consume.rabbitmq.messages import (
     FRAME_OVERHEAD,
     MAX_PROPERTIES,
     RabbitDelivery,
@@ -30,7 +22,15 @@ from .messages import (
     headers_before_retry,
     text_headers,
 )
-from .own_queues import DELAY_ARGUMENTS, SAFE_ARGUMENTS, OwnQueues, Queue, waiting_queue
+from pillarbox.consume.rabbitmq.own_queues import DELAY_ARGUMENTS, SAFE_ARGUMENTS, OwnQueues, Queue, waiting_queue
+from pillarbox.consume.retries import read_retry_headers, retry_headers, retry_name
+from pillarbox.consume.threaded_source import ThreadedSource
+from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable, PillarboxError, SourceMissing
+from pillarbox.event.message import KEY
+from pillarbox.memory_limit import within_memory
+from pillarbox.ports import Incoming
+from pillarbox.publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
+from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
 
 MAX_QUEUE_NAME_BYTES = 255 - len(".86400000")  # what the queues of delays add
 MAX_PREFETCH = 65_535

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.db import migrations, models
 
-from ..apps import install_tables
+from pillarbox.django.apps import install_tables
 
 REVISIONS = {"outbox": "0005", "inbox": "0003"}
 

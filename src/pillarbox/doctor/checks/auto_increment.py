@@ -6,11 +6,11 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ...errors import UnorderedIds
-from ...store.connections.id_allocation import check_id_allocation
-from ...store.doctor import settings
-from ..check import DoesNotApply, Seen, check, failed, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.errors import UnorderedIds
+from pillarbox.store.connections.id_allocation import check_id_allocation
+from pillarbox.store.doctor import settings
 
 _STEP: Final = "auto_increment_increment"
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from ...store.doctor import rows
-from ...store.operator.backlog import oldest_age
-from ...store.tables import modes
-from ...wording import age
-from ..check import Seen, check, hidden, passed, warned
-from ..installation import Installation
-from ..prometheus import LATE, alert_on
+from pillarbox.doctor.check import Seen, check, hidden, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.prometheus import LATE, alert_on
+from pillarbox.store.doctor import rows
+from pillarbox.store.operator.backlog import oldest_age
+from pillarbox.store.tables import modes
+from pillarbox.wording import age
 
 
 @check(

@@ -7,10 +7,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ...store.doctor import rows, settings
-from ...wording import age
-from ..check import Seen, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import rows, settings
+from pillarbox.wording import age
 
 _APART: Final = 1.0  # seconds
 _FIX: Final = "timedatectl set-ntp true  # on each machine"

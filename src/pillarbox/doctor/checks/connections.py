@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import settings
-from ..check import Seen, built_in, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, built_in, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import settings
 
 _CROWDED: Final = 0.8
 

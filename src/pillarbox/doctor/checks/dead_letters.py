@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ...store.doctor import rows
-from ...wording import counted
-from ..check import Seen, check, passed, warned
-from ..installation import Installation
-from ..prometheus import DEAD, alert_on
+from pillarbox.doctor.check import Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.prometheus import DEAD, alert_on
+from pillarbox.store.doctor import rows
+from pillarbox.wording import counted
 
 
 @check(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import rows
-from ...store.tables import modes
-from ...wording import age, counted
-from ..check import NotVisible, Seen, check, hidden, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import rows
+from pillarbox.store.tables import modes
+from pillarbox.wording import age, counted
 
 _FIX: Final = "outbox.add(session, event, to=...)  # instead of the client's own send"
 _WINDOW: Final = 300  # seconds
@@ -29,7 +29,7 @@ def direct_sends(at: Installation) -> Seen:
 
 
 def _on_kafka(at: Installation) -> Seen:
-    from .. import kafka
+    from pillarbox.doctor import kafka
 
     for name, tail in at.ask_broker(kafka.tails).items():
         text = f"{name}: {tail.foreign:,} of the newest {counted(tail.records, 'record')} have no event id"
@@ -41,7 +41,7 @@ def _on_kafka(at: Installation) -> Seen:
 
 def _on_rabbitmq(at: Installation) -> Seen:
     """A queue cannot be read without taking from it, so the exchanges' counters are held against the receipts."""
-    from ...publish.rabbitmq.inspection import published_within
+    from pillarbox.publish.rabbitmq.inspection import published_within
 
     if at.config.retention.keep < _WINDOW + _LAG or at.outbox.read(rows.mode) != modes.POLLING:
         raise NotVisible("no receipts are kept to compare RabbitMQ's counters with")

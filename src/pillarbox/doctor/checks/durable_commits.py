@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ...store.doctor import definitions, settings
-from ...store.tables.schema import inbox_metadata, outbox_metadata
-from ..check import Seen, check, failed, passed
-from ..database import Database
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, failed, passed
+from pillarbox.doctor.database import Database
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import definitions, settings
+from pillarbox.store.tables.schema import inbox_metadata, outbox_metadata
 
 
 @check(

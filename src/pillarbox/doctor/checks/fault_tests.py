@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from ...wording import age, counted
-from ..check import NotVisible, Seen, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import NotVisible, Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.wording import age, counted
 
 _OLD: Final = 90 * 86_400
 _RUN: Final = "pillarbox lab run --database URL --broker URL --out DIR && pillarbox doctor --lab-report DIR"
@@ -21,7 +21,7 @@ _RUN: Final = "pillarbox lab run --database URL --broker URL --out DIR && pillar
 def fault_tests(at: Installation) -> Seen:
     if at.options.lab_report is None:
         raise NotVisible("no report of the lab is given", _RUN)
-    from ...lab.results import load_run
+    from pillarbox.lab.results import load_run
 
     run = load_run(at.options.lab_report)
     ran, ago = sum(cell.ran for cell in run.cells), max(0.0, time.time() - run.facts.started)

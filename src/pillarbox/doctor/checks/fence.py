@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import definitions, grants
-from ..check import NotVisible, Seen, built_in, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import NotVisible, Seen, built_in, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import definitions, grants
 
 _FENCED: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_lane", "outbox_receipt")
 

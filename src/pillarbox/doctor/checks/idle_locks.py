@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...wording import age, counted
-from ..check import Seen, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.wording import age, counted
 
 
 @check(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import rows
-from ...wording import age
-from ..check import NotVisible, Seen, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import NotVisible, Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import rows
+from pillarbox.wording import age
 
 _DAY: Final = 86_400
 _FIX: Final = "pillarbox consume MODULE:CONSUMER  # or the Inbox in your own handlers: docs/inbox.md"

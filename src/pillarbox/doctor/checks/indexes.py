@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from ...store.doctor import definitions, settings
-from ...store.tables import catalog
-from ...store.tables.schema import outbox_parked, outbox_ready
-from ...wording import counted
-from ..check import Seen, check, failed, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, failed, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import definitions, settings
+from pillarbox.store.tables import catalog
+from pillarbox.store.tables.schema import outbox_parked, outbox_ready
+from pillarbox.wording import counted
 
 
 @check(

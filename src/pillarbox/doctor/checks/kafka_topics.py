@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from ...event.limits import DEFAULT_MAX_PAYLOAD_BYTES
-from ...wording import age
-from ..check import DoesNotApply, Seen, check, failed, hidden, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, hidden, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.wording import age
 
 if TYPE_CHECKING:
-    from ...publish.kafka.replication import TopicReplication
+    from pillarbox.publish.kafka.replication import TopicReplication
 
 _CLUSTER: Final = "--bootstrap-server BROKER"
 
@@ -24,7 +24,7 @@ _CLUSTER: Final = "--bootstrap-server BROKER"
 def kafka_topics(at: Installation) -> Seen:
     if at.broker != "kafka":
         raise DoesNotApply("only for Kafka")
-    from .. import kafka
+    from pillarbox.doctor import kafka
 
     for name, topic in at.ask_broker(kafka.topics).items():
         if topic is None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ...store.doctor import rows
-from ...wording import counted
-from ..check import Seen, check, failed, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, failed, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import rows
+from pillarbox.wording import counted
 
 
 @check(

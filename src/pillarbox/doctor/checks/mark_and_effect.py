@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import rows, xmin
-from ...wording import counted
-from ..check import NotVisible, Seen, check, hidden, passed, warned
-from ..installation import Installation
-from ..logged_commits import written_together
+from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.logged_commits import written_together
+from pillarbox.store.doctor import rows, xmin
+from pillarbox.wording import counted
 
 _FIX: Final = "def handler(event: Received, session: Session): ...  # write through this session, and no other"
 

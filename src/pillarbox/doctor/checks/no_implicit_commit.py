@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ..check import Seen, built_in, check
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, built_in, check
+from pillarbox.doctor.installation import Installation
 
 
 @check(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import xmin
-from ...wording import counted
-from ..check import NotVisible, Seen, check, hidden, passed, warned
-from ..installation import Installation
-from ..logged_commits import written_together
+from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.logged_commits import written_together
+from pillarbox.store.doctor import xmin
+from pillarbox.wording import counted
 
 _FIX: Final = "with session.begin(): session.add(row); outbox.add(session, event)"
 

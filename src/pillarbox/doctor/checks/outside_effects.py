@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...ops.effects import in_doubt
-from ...store.doctor import rows
-from ...wording import age, counted
-from ..check import Seen, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.ops.effects import in_doubt
+from pillarbox.store.doctor import rows
+from pillarbox.wording import age, counted
 
 _AT_WORK: Final = 300  # seconds for which a call may still be running, or be tried again
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import rows
-from ...wording import age
-from ..check import Seen, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import rows
+from pillarbox.wording import age
 
 _GRACE: Final = 2 * 86_400  # a pruner may run once a night
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ...wording import counted
-from ..check import DoesNotApply, Seen, check, failed, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.wording import counted
 
 if TYPE_CHECKING:
-    from ...publish.rabbitmq.inspection import QueueFacts
+    from pillarbox.publish.rabbitmq.inspection import QueueFacts
 
 
 @check(
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def quorum_queues(at: Installation) -> Seen:
     if at.broker != "amqp":
         raise DoesNotApply("only for RabbitMQ")
-    from ...publish.rabbitmq.inspection import inspect
+    from pillarbox.publish.rabbitmq.inspection import inspect
 
     found = at.ask_broker(inspect)
     for (name, key), exists, queues, warnings in found:

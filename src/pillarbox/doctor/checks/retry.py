@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...wording import age
-from ..check import Seen, built_in, check, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, built_in, check, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.wording import age
 
 _ENDLESS: Final = 86_400
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...store.connections.id_allocation import read_sequence
-from ..check import DoesNotApply, NotVisible, Seen, check, failed, passed
-from ..installation import Installation
+from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, check, failed, passed
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.connections.id_allocation import read_sequence
 
 
 @check(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ...outbox.outbox import MAX_EVENTS
-from ...store.doctor import xmin
-from ...wording import age, counted
-from ..check import Seen, built_in, check, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, built_in, check, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.outbox.outbox import MAX_EVENTS
+from pillarbox.store.doctor import xmin
+from pillarbox.wording import age, counted
 
 
 @check(

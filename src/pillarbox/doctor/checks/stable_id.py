@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from ...store.doctor import definitions
-from ..check import Seen, check, failed, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, failed, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import definitions
 
 
 @check(

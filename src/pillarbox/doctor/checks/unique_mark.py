@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...store.doctor import definitions
-from ..check import Seen, check, failed, passed, warned
-from ..installation import Installation
+from pillarbox.doctor.check import Seen, check, failed, passed, warned
+from pillarbox.doctor.installation import Installation
+from pillarbox.store.doctor import definitions
 
 _KEY: Final = ("consumer", "event_id")
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, Protocol
 
-from ...event.destination import Destination
+from pillarbox.event.destination import Destination
 
 
 class ClientSender(Protocol):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ...embedded import EmbeddedLog, NewRecord, parse_embedded_url
-from ...event.destination import Destination
-from ..faults import reach
+from pillarbox.embedded import EmbeddedLog, NewRecord, parse_embedded_url
+from pillarbox.event.destination import Destination
+from pillarbox.lab.faults import reach
 
 
 class EmbeddedSender:

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
-from ...consume.kafka.client import Fetching, make_client
-from ...event.destination import Destination
-from ...publish.kafka.url import parse_kafka_url
-from ..faults import reach
+from pillarbox.consume.kafka.client import Fetching, make_client
+from pillarbox.event.destination import Destination
+from pillarbox.lab.faults import reach
+from pillarbox.publish.kafka.url import parse_kafka_url
 
 DELIVERY: Final = 1.5
 """Seconds within which the client itself repeats and gives up. Short: the lab waits for it in every round."""

@@ -10,9 +10,9 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError
 
-from ...event.destination import Destination
-from ...publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from ..faults import reach
+from pillarbox.event.destination import Destination
+from pillarbox.lab.faults import reach
+from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 
 
 class RabbitSender:

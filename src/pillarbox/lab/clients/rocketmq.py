@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from rocketmq import ClientConfiguration, Credentials, Message, Producer, TransactionResolution
 
-from ...errors import LabError
-from ...event.destination import Destination
-from ...ports import Incoming
-from ..alarms import SECONDS
-from ..sandboxes.rocketmq_admin import endpoints, read
+from pillarbox.errors import LabError
+from pillarbox.event.destination import Destination
+from pillarbox.lab.alarms import SECONDS
+from pillarbox.lab.sandboxes.rocketmq_admin import endpoints, read
+from pillarbox.ports import Incoming
 
 _ANSWERS: Final = {
     True: TransactionResolution.COMMIT,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from .applying import APPLYING
-from .forwarding import FORWARDING
-from .way import Consuming
+from pillarbox.lab.consumers.applying import APPLYING
+from pillarbox.lab.consumers.forwarding import FORWARDING
+from pillarbox.lab.consumers.way import Consuming
 
 __all__ = ["WAY", "WAYS", "Consuming"]
 

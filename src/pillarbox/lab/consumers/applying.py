@@ -14,15 +14,15 @@ from typing import Final
 from sqlalchemy import Engine, exists, insert, select
 from sqlalchemy.orm import Session
 
-from ...consume import Received
-from ...consume.brokers import make_source
-from ...ports import Incoming
-from ..alarms import AlarmRaised, lab_notification, plain_engine
-from ..faults import reach
-from ..model import Freeze, Impossible, Kill, Outcome
-from ..plans import planned
-from ..processes.child import LabConnection, about, now_about
-from .way import Consuming, Way
+from pillarbox.consume import Received
+from pillarbox.consume.brokers import make_source
+from pillarbox.lab.alarms import AlarmRaised, lab_notification, plain_engine
+from pillarbox.lab.consumers.way import Consuming, Way
+from pillarbox.lab.faults import reach
+from pillarbox.lab.model import Freeze, Impossible, Kill, Outcome
+from pillarbox.lab.plans import planned
+from pillarbox.lab.processes.child import LabConnection, about, now_about
+from pillarbox.ports import Incoming
 
 Handle = Callable[[Engine, str, str], None]
 """Applies one event: the consumers' database, the consumer's name, the event's id."""

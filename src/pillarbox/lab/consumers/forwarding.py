@@ -8,17 +8,17 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from ...consume import Received
-from ...event.destination import Destination
-from ...event.event import Event
-from ...outbox import Outbox
-from ..alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
-from ..faults import reach
-from ..model import Freeze, Kill, Outcome
-from ..plans import planned
-from ..processes.child import LabConnection, about, now_about
-from .applying import notify
-from .way import Consuming, Way
+from pillarbox.consume import Received
+from pillarbox.event.destination import Destination
+from pillarbox.event.event import Event
+from pillarbox.lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
+from pillarbox.lab.consumers.applying import notify
+from pillarbox.lab.consumers.way import Consuming, Way
+from pillarbox.lab.faults import reach
+from pillarbox.lab.model import Freeze, Kill, Outcome
+from pillarbox.lab.plans import planned
+from pillarbox.lab.processes.child import LabConnection, about, now_about
+from pillarbox.outbox import Outbox
 
 CAUSE: Final = "cause"
 """The header by which an output names the event that it answers."""
@@ -29,8 +29,8 @@ SMS: Final = "gateway.called"
 
 def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: bool) -> None:
     """Output and offsets commit together. Nothing else between begin and commit is part of it."""
-    from ...consume.kafka.records import text_headers
-    from ..clients.kafka import processor
+    from pillarbox.consume.kafka.records import text_headers
+    from pillarbox.lab.clients.kafka import processor
 
     engine, output = plain_engine(what.database), Destination(*what.output).name
     with processor(what.broker, what.name, what.source, what.options["config"]) as (consumer, producer):

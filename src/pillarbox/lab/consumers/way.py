@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from ...consume import Consumer
-from ...consume.brokers import Broker
-from ..plans import Column
-from ..processes.child import LabConnection
+from pillarbox.consume import Consumer
+from pillarbox.consume.brokers import Broker
+from pillarbox.lab.plans import Column
+from pillarbox.lab.processes.child import LabConnection
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Consuming:
         """The URL; for RocketMQ, which the product has no source for, the lab's own reader."""
         if not self.broker.startswith("rocketmq:"):
             return self.broker
-        from ..clients.rocketmq import TopicReader
+        from pillarbox.lab.clients.rocketmq import TopicReader
 
         return TopicReader(self.broker)
 

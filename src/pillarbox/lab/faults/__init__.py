@@ -3,6 +3,6 @@
 ``python -m pillarbox.lab.faults`` runs any program with one of the former.
 """
 
-from .points import PointFault, StalledThread, fail_at, kill_at, reach, stall_at
+from pillarbox.lab.faults.points import PointFault, StalledThread, fail_at, kill_at, reach, stall_at
 
 __all__ = ["PointFault", "StalledThread", "fail_at", "kill_at", "reach", "stall_at"]

@@ -14,8 +14,8 @@ import signal
 import sys
 from typing import Final
 
-from ... import faultpoints
-from .points import SIGKILL, signal_at
+from pillarbox import faultpoints
+from pillarbox.lab.faults.points import SIGKILL, signal_at
 
 _USAGE: Final = (
     "usage: python -m pillarbox.lab.faults (--kill-at|--stop-at) POINT[:TIMES] (-m MODULE | FILE) [ARGUMENT …]"

@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from ... import faultpoints
-from ...errors import LabError, PointNotReached
-from ...faultpoints import reach
+from pillarbox import faultpoints
+from pillarbox.errors import LabError, PointNotReached
+from pillarbox.faultpoints import reach
 
 SIGKILL: Final = 9
 """By its number: Windows has no name for it, and ends the process all the same."""

@@ -25,8 +25,8 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit, urlunsplit
 
-from ...errors import CannotListen, ProxyClosed
-from .connection import End, ProxiedConnection, reset_at_close
+from pillarbox.errors import CannotListen, ProxyClosed
+from pillarbox.lab.faults.connection import End, ProxiedConnection, reset_at_close
 
 _PIECE = 65_536  # bytes read at once; a connection holds at most three of them for each direction
 _BACKLOG = 100  # connections that wait to be accepted

@@ -20,8 +20,8 @@ from typing import Final
 
 from confluent_kafka import KafkaException
 
-from ...errors import LabError
-from .topics import admin, wait_for
+from pillarbox.errors import LabError
+from pillarbox.lab.kafka.topics import admin, wait_for
 
 BROKERS: Final = (1, 2, 3)
 _CONTROLLER: Final = 0

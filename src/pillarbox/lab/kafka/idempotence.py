@@ -17,10 +17,10 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
-from ...errors import LabError
-from .topics import Sending, length, sync, told, trial_topic, wait_for
-from .trial import Setting, Trial
-from .via import KafkaVia
+from pillarbox.errors import LabError
+from pillarbox.lab.kafka.topics import Sending, length, sync, told, trial_topic, wait_for
+from pillarbox.lab.kafka.trial import Setting, Trial
+from pillarbox.lab.kafka.via import KafkaVia
 
 _LOST: Final = "the answer to each record is lost, then the connection is reset; the client tries again by itself"
 _STORED = 20.0  # seconds for a broker to store what it was sent

@@ -15,9 +15,9 @@ from uuid import uuid4
 
 from msgspec.structs import replace
 
-from .cluster import BROKERS, Cluster
-from .topics import Sending, length, sync, told, trial_topic, wait_for
-from .trial import Setting, Sync, Trial
+from pillarbox.lab.kafka.cluster import BROKERS, Cluster
+from pillarbox.lab.kafka.topics import Sending, length, sync, told, trial_topic, wait_for
+from pillarbox.lab.kafka.trial import Setting, Sync, Trial
 
 LEADER, *FOLLOWERS = BROKERS
 _MOVE: Final = 30.0  # seconds for the cluster to take a silent broker out or to choose another leader

@@ -9,12 +9,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ...errors import ConfigError
-from .cluster import private_cluster
-from .idempotence import SESSIONS, run_session
-from .replicas import EARLY, LATE, strike
-from .trial import Trial
-from .via import kafka_via, why_not
+from pillarbox.errors import ConfigError
+from pillarbox.lab.kafka.cluster import private_cluster
+from pillarbox.lab.kafka.idempotence import SESSIONS, run_session
+from pillarbox.lab.kafka.replicas import EARLY, LATE, strike
+from pillarbox.lab.kafka.trial import Trial
+from pillarbox.lab.kafka.via import kafka_via, why_not
 
 NEEDS_HOME: Final = "it kills brokers, so it needs a cluster of the lab's own: give --kafka-home DIR (a distribution)."
 NEEDS_VIA: Final = (

@@ -13,11 +13,11 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     NewTopic,
 )
 
-from ...errors import LabError
-from ..sandboxes.claims import claim
-from ..sandboxes.kafka import ends_of, read_committed
-from ..sandboxes.kafka_names import CLAIMED, signature
-from .trial import SentEvent, Setting, Sync
+from pillarbox.errors import LabError
+from pillarbox.lab.kafka.trial import SentEvent, Setting, Sync
+from pillarbox.lab.sandboxes.claims import claim
+from pillarbox.lab.sandboxes.kafka import ends_of, read_committed
+from pillarbox.lab.sandboxes.kafka_names import CLAIMED, signature
 
 _ASK = 5.0  # seconds for one question
 _DEADLINE = 60.0  # seconds for the cluster to come to a state

@@ -10,8 +10,8 @@ from typing import Any, Final, Literal
 import msgspec
 from rich.table import Table
 
-from ..model import Value
-from ..results import to_json
+from pillarbox.lab.model import Value
+from pillarbox.lab.results import to_json
 
 FILE: Final = "kafka.json"
 

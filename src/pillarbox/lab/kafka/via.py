@@ -18,8 +18,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from ...errors import CannotListen, ConfigError, LabError
-from ..faults.proxy import Address, FaultProxy
+from pillarbox.errors import CannotListen, ConfigError, LabError
+from pillarbox.lab.faults.proxy import Address, FaultProxy
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,12 +8,12 @@ from contextlib import ExitStack
 from dataclasses import asdict
 from typing import Final, assert_never
 
-from ...errors import LabError
-from ..links import Link
-from ..model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
-from ..processes import Process, Reached
-from .running_cell import RunningCell
-from .schedule import ScheduledAlarm
+from pillarbox.errors import LabError
+from pillarbox.lab.links import Link
+from pillarbox.lab.matrix.running_cell import RunningCell
+from pillarbox.lab.matrix.schedule import ScheduledAlarm
+from pillarbox.lab.model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
+from pillarbox.lab.processes import Process, Reached
 
 ARRIVES: Final = 3.0
 """Seconds within which the server answers into the cut link: what was sent has then reached it."""
@@ -73,7 +73,7 @@ def _break(cell: RunningCell, process: Process, one: ScheduledAlarm, link: Link 
             assert link is not None
             _lose_the_answer(cell, process, reached, link, server)
         case CommitFails():
-            from ..clients.kafka import fence
+            from pillarbox.lab.clients.kafka import fence
 
             fence(cell.broker.url, cell.transactional_id)
             cell.timeline.note(Lane.BROKER, "another producer takes the transactional id", event_id)

@@ -10,28 +10,40 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ...errors import LogUnfit, PillarboxError
-from ...store.connections.engines import relay_engine
-from ...store.log.switching import use_log
-from ..clients import sender_settings
-from ..consumers import WAY
-from ..model import CellKey, CellResult, EventId, Facts, LoseAnswer, NotRun, NotVisible, Planned, Row, Value, Verdict
-from ..plans import thrown_away
-from ..processes import Launcher
-from ..sandboxes import BrokerSandbox, broker_sandbox, database_sandbox
-from ..strategies import RUNNABLE
-from ..strategies.outbox import BY_DEBEZIUM, BY_LOG
-from ..verdict import judge
-from ..windows import window
-from .application_faults import break_applications
-from .connector_faults import break_connector
-from .consumer_faults import break_consumers, read_everything
-from .effects import effects_of, with_other_effects
-from .half_message_faults import break_half_messages
-from .relay_faults import break_relays, rest
-from .running_cell import Cancelled, RunningCell
-from .schedule import LabOptions, schedule
-from .timeline import seen_in_servers
+from pillarbox.errors import LogUnfit, PillarboxError
+from pillarbox.lab.clients import sender_settings
+from pillarbox.lab.consumers import WAY
+from pillarbox.lab.matrix.application_faults import break_applications
+from pillarbox.lab.matrix.connector_faults import break_connector
+from pillarbox.lab.matrix.consumer_faults import break_consumers, read_everything
+from pillarbox.lab.matrix.effects import effects_of, with_other_effects
+from pillarbox.lab.matrix.half_message_faults import break_half_messages
+from pillarbox.lab.matrix.relay_faults import break_relays, rest
+from pillarbox.lab.matrix.running_cell import Cancelled, RunningCell
+from pillarbox.lab.matrix.schedule import LabOptions, schedule
+from pillarbox.lab.matrix.timeline import seen_in_servers
+from pillarbox.lab.model import (
+    CellKey,
+    CellResult,
+    EventId,
+    Facts,
+    LoseAnswer,
+    NotRun,
+    NotVisible,
+    Planned,
+    Row,
+    Value,
+    Verdict,
+)
+from pillarbox.lab.plans import thrown_away
+from pillarbox.lab.processes import Launcher
+from pillarbox.lab.sandboxes import BrokerSandbox, broker_sandbox, database_sandbox
+from pillarbox.lab.strategies import RUNNABLE
+from pillarbox.lab.strategies.outbox import BY_DEBEZIUM, BY_LOG
+from pillarbox.lab.verdict import judge
+from pillarbox.lab.windows import window
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.switching import use_log
 
 READERS: Final = ("C0", "C2")
 """Who reads everything at the end of a sending cell: the one shows repetitions, the other is how it should be done."""

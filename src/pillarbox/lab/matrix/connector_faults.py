@@ -15,22 +15,22 @@ from typing import Final
 
 from sqlalchemy import Engine
 
-from ...cdc import plugin
-from ...cdc.capture import Capture
-from ...cdc.connect import Connect, Connector
-from ...cdc.receipts import write_receipts
-from ...cdc.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
-from ...cdc.worker import LocalWorker
-from ...consume.brokers import browser_class
-from ...errors import LabError
-from ...store.connections.engines import relay_engine
-from ...store.connections.transactions import Transactions
-from ...store.log.state import highest_id
-from ..links import Link
-from ..model import EventId, Freeze, Kill, Lane, LoseAnswer
-from .application_faults import break_applications, serve
-from .running_cell import RunningCell
-from .schedule import ScheduledAlarm, schedule
+from pillarbox.cdc import plugin
+from pillarbox.cdc.capture import Capture
+from pillarbox.cdc.connect import Connect, Connector
+from pillarbox.cdc.receipts import write_receipts
+from pillarbox.cdc.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
+from pillarbox.cdc.worker import LocalWorker
+from pillarbox.consume.brokers import browser_class
+from pillarbox.errors import LabError
+from pillarbox.lab.links import Link
+from pillarbox.lab.matrix.application_faults import break_applications, serve
+from pillarbox.lab.matrix.running_cell import RunningCell
+from pillarbox.lab.matrix.schedule import ScheduledAlarm, schedule
+from pillarbox.lab.model import EventId, Freeze, Kill, Lane, LoseAnswer
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.log.state import highest_id
 
 SESSION: Final = 10
 """Seconds after which a silent worker loses its task."""

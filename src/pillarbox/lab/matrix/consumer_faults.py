@@ -8,14 +8,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Final
 
-from ...errors import LabError
-from ..consumers import WAY
-from ..model import EventId, Freeze, Kill
-from ..processes import Process, Reached
-from .application_faults import serve
-from .relay_faults import rest
-from .running_cell import CONSUMER_LEASE, RunningCell
-from .schedule import ScheduledAlarm, waves
+from pillarbox.errors import LabError
+from pillarbox.lab.consumers import WAY
+from pillarbox.lab.matrix.application_faults import serve
+from pillarbox.lab.matrix.relay_faults import rest
+from pillarbox.lab.matrix.running_cell import CONSUMER_LEASE, RunningCell
+from pillarbox.lab.matrix.schedule import ScheduledAlarm, waves
+from pillarbox.lab.model import EventId, Freeze, Kill
+from pillarbox.lab.processes import Process, Reached
 
 AT_ONCE: Final = 10
 """Events that a fault hits at most: a killed consumer's share has to become free each time."""

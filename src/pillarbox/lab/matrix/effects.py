@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from ..consumers import WAY
-from ..consumers.forwarding import CAUSE, SMS
-from ..model import Facts, Row
-from .running_cell import RunningCell
+from pillarbox.lab.consumers import WAY
+from pillarbox.lab.consumers.forwarding import CAUSE, SMS
+from pillarbox.lab.matrix.running_cell import RunningCell
+from pillarbox.lab.model import Facts, Row
 
 
 def effects_of(way: str) -> tuple[str, ...]:

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import asdict
 from typing import Final
 
-from ...errors import LabError
-from ..model import CommitFails, EventId, Freeze, Kill, Lane, LoseAnswer
-from ..processes import Process
-from ..sandboxes.rocketmq import RocketMQSandbox
-from .application_faults import READY, break_applications, dismiss
-from .running_cell import REST, RunningCell
-from .schedule import ScheduledAlarm
+from pillarbox.errors import LabError
+from pillarbox.lab.matrix.application_faults import READY, break_applications, dismiss
+from pillarbox.lab.matrix.running_cell import REST, RunningCell
+from pillarbox.lab.matrix.schedule import ScheduledAlarm
+from pillarbox.lab.model import CommitFails, EventId, Freeze, Kill, Lane, LoseAnswer
+from pillarbox.lab.processes import Process
+from pillarbox.lab.sandboxes.rocketmq import RocketMQSandbox
 
 _ASKED: Final = "s7.asked"
 

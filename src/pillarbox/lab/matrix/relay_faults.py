@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable
 from typing import Final, assert_never
 
-from ...errors import LabError
-from ..model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
-from ..processes import Process, Reached
-from .application_faults import serve
-from .running_cell import REST, RunningCell
-from .schedule import schedule, waves
+from pillarbox.errors import LabError
+from pillarbox.lab.matrix.application_faults import serve
+from pillarbox.lab.matrix.running_cell import REST, RunningCell
+from pillarbox.lab.matrix.schedule import schedule, waves
+from pillarbox.lab.model import CommitFails, EventId, Fail, Freeze, Kill, Lane, LoseAnswer
+from pillarbox.lab.processes import Process, Reached
 
 AT_ONCE: Final = 10
 """Events that a fault hits at most: a killed relay's lease has to run out each time."""

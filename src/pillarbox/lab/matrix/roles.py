@@ -10,24 +10,24 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
-from ... import __version__
-from ...event.destination import Destination
-from ...event.message import Message
-from ...outbox import Outbox
-from ...policy.retry import RetryPolicy
-from ...ports import Outcome, Publisher, Reading, Unknown
-from ...publish.registry import make_publisher
-from ...relay import Relay, RelaySettings
-from ...store.connections.engines import relay_engine, sqlite_engine
-from ...store.log.store import LogStore
-from ...wiring import new_relay_id
-from ..alarms import Alarm, plain_engine
-from ..clients import open_sender
-from ..consumers import WAY, Consuming
-from ..faults import reach
-from ..processes.child import InjectedError, LabConnection, Role, Task, about
-from ..strategies import RUNNABLE
-from ..strategies.strategy import Shop
+from pillarbox import __version__
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
+from pillarbox.lab.alarms import Alarm, plain_engine
+from pillarbox.lab.clients import open_sender
+from pillarbox.lab.consumers import WAY, Consuming
+from pillarbox.lab.faults import reach
+from pillarbox.lab.processes.child import InjectedError, LabConnection, Role, Task, about
+from pillarbox.lab.strategies import RUNNABLE
+from pillarbox.lab.strategies.strategy import Shop
+from pillarbox.outbox import Outbox
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.ports import Outcome, Publisher, Reading, Unknown
+from pillarbox.publish.registry import make_publisher
+from pillarbox.relay import Relay, RelaySettings
+from pillarbox.store.connections.engines import relay_engine, sqlite_engine
+from pillarbox.store.log.store import LogStore
+from pillarbox.wiring import new_relay_id
 
 RETRY: Final = RetryPolicy(base=0.2, cap=1.0, max_attempts=50)
 """So that what a fault has met is sent again while one waits for it; no event is given up."""

@@ -12,21 +12,21 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Final
 
-from ...errors import MissingDriver
-from ...masking import mask_whole_url
-from ...wiring import dialect_name
-from ..clients import broker_name, client_module
-from ..consumers import WAYS
-from ..model import CellKey, CellResult, LoseAnswer, NotRun, Plan, Planned, Run, RunFacts, Value
-from ..processes import Launcher, modules_for
-from ..sandboxes import refuse_foreign, remove_leftovers
-from ..strategies import STRATEGIES
-from ..strategies.outbox import BY_DEBEZIUM
-from ..versions import versions
-from ..windows import WINDOWS
-from .cell import ServersSeen, run_cell
-from .running_cell import Cancelled
-from .schedule import LabOptions
+from pillarbox.errors import MissingDriver
+from pillarbox.lab.clients import broker_name, client_module
+from pillarbox.lab.consumers import WAYS
+from pillarbox.lab.matrix.cell import ServersSeen, run_cell
+from pillarbox.lab.matrix.running_cell import Cancelled
+from pillarbox.lab.matrix.schedule import LabOptions
+from pillarbox.lab.model import CellKey, CellResult, LoseAnswer, NotRun, Plan, Planned, Run, RunFacts, Value
+from pillarbox.lab.processes import Launcher, modules_for
+from pillarbox.lab.sandboxes import refuse_foreign, remove_leftovers
+from pillarbox.lab.strategies import STRATEGIES
+from pillarbox.lab.strategies.outbox import BY_DEBEZIUM
+from pillarbox.lab.versions import versions
+from pillarbox.lab.windows import WINDOWS
+from pillarbox.masking import mask_whole_url
+from pillarbox.wiring import dialect_name
 
 _SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
 

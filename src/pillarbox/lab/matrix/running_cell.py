@@ -10,14 +10,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
 
-from ...errors import LabError
-from ..links import Link, broker_link, database_link
-from ..model import CellKey, EventId, NotVisible, Planned
-from ..processes import Launcher, Process
-from ..processes.child import Task
-from ..sandboxes import BrokerSandbox, DatabaseSandbox
-from .schedule import ScheduledAlarm
-from .timeline import Timeline
+from pillarbox.errors import LabError
+from pillarbox.lab.links import Link, broker_link, database_link
+from pillarbox.lab.matrix.schedule import ScheduledAlarm
+from pillarbox.lab.matrix.timeline import Timeline
+from pillarbox.lab.model import CellKey, EventId, NotVisible, Planned
+from pillarbox.lab.processes import Launcher, Process
+from pillarbox.lab.processes.child import Task
+from pillarbox.lab.sandboxes import BrokerSandbox, DatabaseSandbox
 
 LEASE: Final = 1.6
 """Seconds until the events of a relay that died go to the next one. By default it is a minute: long to watch."""

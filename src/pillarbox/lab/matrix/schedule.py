@@ -9,14 +9,14 @@ from random import Random
 from typing import Final
 from uuid import UUID
 
-from ...errors import ConfigError
-from ..alarms import Alarm
-from ..consumers import WAYS
-from ..model import CellKey, Value
-from ..sandboxes.rocketmq_admin import endpoints
-from ..strategies import STRATEGIES
-from ..strategies.half_message import HALF_MESSAGE
-from ..windows import WINDOWS
+from pillarbox.errors import ConfigError
+from pillarbox.lab.alarms import Alarm
+from pillarbox.lab.consumers import WAYS
+from pillarbox.lab.model import CellKey, Value
+from pillarbox.lab.sandboxes.rocketmq_admin import endpoints
+from pillarbox.lab.strategies import STRATEGIES
+from pillarbox.lab.strategies.half_message import HALF_MESSAGE
+from pillarbox.lab.windows import WINDOWS
 
 MOST_ROUNDS: Final = 1_000
 

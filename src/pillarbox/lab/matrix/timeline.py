@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from ..model import EventId, Exit, Facts, Lane, Moment, NotVisible, Row
-from ..points import MEANINGS
-from ..processes import Process
+from pillarbox.lab.model import EventId, Exit, Facts, Lane, Moment, NotVisible, Row
+from pillarbox.lab.points import MEANINGS
+from pillarbox.lab.processes import Process
 
 
 @dataclass(slots=True)

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ...errors import ConfigError
-from ..sandboxes import broker_sandbox, database_sandbox
-from . import programs
-from .setup import Counted, Setup
+from pillarbox.errors import ConfigError
+from pillarbox.lab.mistakes import programs
+from pillarbox.lab.mistakes.setup import Counted, Setup
+from pillarbox.lab.sandboxes import broker_sandbox, database_sandbox
 
 
 @dataclass(frozen=True, slots=True)

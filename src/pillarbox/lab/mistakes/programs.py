@@ -11,16 +11,16 @@ from sqlalchemy import insert, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from ...consume import Received
-from ...errors import TransactionTooLarge
-from ...event.event import Event
-from ...outbox import Outbox
-from ..alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
-from ..clients import open_sender
-from ..model import EventId, Row
-from ..processes.child import InjectedError
-from ..strategies.strategy import Shop
-from .setup import Counted, Setup
+from pillarbox.consume import Received
+from pillarbox.errors import TransactionTooLarge
+from pillarbox.event.event import Event
+from pillarbox.lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
+from pillarbox.lab.clients import open_sender
+from pillarbox.lab.mistakes.setup import Counted, Setup
+from pillarbox.lab.model import EventId, Row
+from pillarbox.lab.processes.child import InjectedError
+from pillarbox.lab.strategies.strategy import Shop
+from pillarbox.outbox import Outbox
 
 PIECE: Final = 500
 

@@ -11,16 +11,16 @@ from uuid import uuid4
 from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
-from ...consume import Consumer, Received
-from ...errors import LabError
-from ...policy.retry import RetryPolicy
-from ...relay import RelaySettings
-from ...store.connections.engines import sqlite_engine
-from ...wiring import relay_for
-from ..alarms import Alarm, AlarmRaised, lab_alarm, lab_notification, plain_engine
-from ..model import Value
-from ..processes.child import InjectedError
-from ..sandboxes import BrokerSandbox, DatabaseSandbox
+from pillarbox.consume import Consumer, Received
+from pillarbox.errors import LabError
+from pillarbox.lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification, plain_engine
+from pillarbox.lab.model import Value
+from pillarbox.lab.processes.child import InjectedError
+from pillarbox.lab.sandboxes import BrokerSandbox, DatabaseSandbox
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.relay import RelaySettings
+from pillarbox.store.connections.engines import sqlite_engine
+from pillarbox.wiring import relay_for
 
 _PATIENCE: Final = 300.0  # seconds until everything is sent, or consumed
 _NAME: Final = "notifications"

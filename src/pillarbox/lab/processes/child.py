@@ -21,8 +21,8 @@ from itertools import count
 from queue import SimpleQueue
 from typing import Any, Final
 
-from ... import faultpoints
-from ..faults.points import PointFault, signal_at
+from pillarbox import faultpoints
+from pillarbox.lab.faults.points import PointFault, signal_at
 
 Task = Mapping[str, Any]
 

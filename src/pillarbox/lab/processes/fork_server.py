@@ -25,7 +25,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from .child import Role, live
+from pillarbox.lab.processes.child import Role, live
 
 
 class ForkServer:

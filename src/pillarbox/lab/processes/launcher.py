@@ -13,13 +13,13 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
-from ...consume.brokers import SOURCES
-from ...errors import LabError
-from ...publish.registry import PUBLISHERS
-from ...store.connections.engines import relay_engine
-from ..sandboxes.claims import own_folder
-from .child import Task
-from .process import Process
+from pillarbox.consume.brokers import SOURCES
+from pillarbox.errors import LabError
+from pillarbox.lab.processes.child import Task
+from pillarbox.lab.processes.process import Process
+from pillarbox.lab.sandboxes.claims import own_folder
+from pillarbox.publish.registry import PUBLISHERS
+from pillarbox.store.connections.engines import relay_engine
 
 
 class Launcher:

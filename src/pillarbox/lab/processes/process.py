@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from ...errors import LabError
-from ..model import EventId, Exit, Value
+from pillarbox.errors import LabError
+from pillarbox.lab.model import EventId, Exit, Value
 
 DEADLINE: Final = 30.0
 """Seconds for a process to start, to reach its next point, or to end."""

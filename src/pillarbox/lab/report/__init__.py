@@ -10,13 +10,13 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from ..model import CellResult, Impossible, Run
-from ..results import as_text, load_run, to_json, write_whole
-from .cell import headline
-from .markup import printable
-from .reading import Grid, grids
-from .texts import LANGUAGES, Texts, texts
-from .words import ReportLine, report_lines, state_of, strategy_name, window_name
+from pillarbox.lab.model import CellResult, Impossible, Run
+from pillarbox.lab.report.cell import headline
+from pillarbox.lab.report.markup import printable
+from pillarbox.lab.report.reading import Grid, grids
+from pillarbox.lab.report.texts import LANGUAGES, Texts, texts
+from pillarbox.lab.report.words import ReportLine, report_lines, state_of, strategy_name, window_name
+from pillarbox.lab.results import as_text, load_run, to_json, write_whole
 
 __all__ = ["LANGUAGES", "terminal", "write"]
 
@@ -38,9 +38,9 @@ def write(folder: Path, languages: Sequence[str] = LANGUAGES) -> tuple[Path, ...
 
     Written anew from what was kept, as often as wanted. ConfigError (PB-001) where there is no run.
     """
-    from ..kafka.trial import load_trials
-    from .html import page
-    from .markdown import document
+    from pillarbox.lab.kafka.trial import load_trials
+    from pillarbox.lab.report.html import page
+    from pillarbox.lab.report.markdown import document
 
     run, trials = load_run(folder), load_trials(folder)
     pages = {_FILES[language]: page(run, texts(language), trials) for language in languages}

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..model import CellResult, Impossible, NotRun, Outcome, Planned, RunFacts
-from .evidence import evidence, table
-from .markup import Child, Markup, cut, el, join
-from .reading import agreement, applied, by_severity
-from .texts import Texts
-from .timeline import story
-from .words import counted, expected_of, sentence, state_of, strategy_name, surprise_lines, window_name
+from pillarbox.lab.model import CellResult, Impossible, NotRun, Outcome, Planned, RunFacts
+from pillarbox.lab.report.evidence import evidence, table
+from pillarbox.lab.report.markup import Child, Markup, cut, el, join
+from pillarbox.lab.report.reading import agreement, applied, by_severity
+from pillarbox.lab.report.texts import Texts
+from pillarbox.lab.report.timeline import story
+from pillarbox.lab.report.words import (
+    counted,
+    expected_of,
+    sentence,
+    state_of,
+    strategy_name,
+    surprise_lines,
+    window_name,
+)
 
 
 def cell_section(texts: Texts, facts: RunFacts, cell: CellResult) -> Markup:

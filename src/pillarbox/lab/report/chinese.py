@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from ..consumers import WAYS
-from ..strategies import STRATEGIES
+from pillarbox.lab.consumers import WAYS
+from pillarbox.lab.strategies import STRATEGIES
 
 _PLANS: Final = {
     "S1 W3r": "没有中继：谁提交，谁发送。",

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from ..model import CellResult, Exit, Facts, NotVisible, Record, Row, Verdict
-from .markup import Child, Markup, cut, el, join
-from .reading import by_severity, chosen, facts_of
-from .texts import Texts
-from .words import plain, sentence, utc
+from pillarbox.lab.model import CellResult, Exit, Facts, NotVisible, Record, Row, Verdict
+from pillarbox.lab.report.markup import Child, Markup, cut, el, join
+from pillarbox.lab.report.reading import by_severity, chosen, facts_of
+from pillarbox.lab.report.texts import Texts
+from pillarbox.lab.report.words import plain, sentence, utc
 
 EVENTS: Final = 3
 """Events of a cell that are shown with all their rows."""

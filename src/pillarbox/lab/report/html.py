@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from importlib.resources import files
 
-from ..kafka.trial import Trial
-from ..model import CellResult, Run
-from .cell import anchor, cell_section
-from .evidence import shown, table
-from .markup import Child, Markup, cut, el, join
-from .matrix import matrix
-from .reading import Grid, grids, in_reading_order, ran
-from .texts import Texts
-from .words import clock_lines, report_lines, servers, strategy_name, utc, window_name
+from pillarbox.lab.kafka.trial import Trial
+from pillarbox.lab.model import CellResult, Run
+from pillarbox.lab.report.cell import anchor, cell_section
+from pillarbox.lab.report.evidence import shown, table
+from pillarbox.lab.report.markup import Child, Markup, cut, el, join
+from pillarbox.lab.report.matrix import matrix
+from pillarbox.lab.report.reading import Grid, grids, in_reading_order, ran
+from pillarbox.lab.report.texts import Texts
+from pillarbox.lab.report.words import clock_lines, report_lines, servers, strategy_name, utc, window_name
 
 
 def page(run: Run, texts: Texts, trials: Sequence[Trial] = ()) -> str:

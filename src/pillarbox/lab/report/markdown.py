@@ -4,12 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..model import CellResult, Impossible, NotRun, Planned, Run
-from .cell import headline
-from .markup import cut, printable
-from .reading import Grid, agreement, applied, grids, in_reading_order, ran
-from .texts import Texts, texts
-from .words import ReportLine, expected_of, plain, report_lines, servers, strategy_name, utc, window_name
+from pillarbox.lab.model import CellResult, Impossible, NotRun, Planned, Run
+from pillarbox.lab.report.cell import headline
+from pillarbox.lab.report.markup import cut, printable
+from pillarbox.lab.report.reading import Grid, agreement, applied, grids, in_reading_order, ran
+from pillarbox.lab.report.texts import Texts, texts
+from pillarbox.lab.report.words import (
+    ReportLine,
+    expected_of,
+    plain,
+    report_lines,
+    servers,
+    strategy_name,
+    utc,
+    window_name,
+)
 
 
 def document(run: Run) -> str:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from ..model import CellResult, Impossible, NotRun, Outcome
-from .cell import anchor
-from .markup import Markup, el, join
-from .reading import HARMFUL, Grid, counts
-from .texts import Texts
-from .words import expected_of, sentence, state_of, strategy_name, window_name
+from pillarbox.lab.model import CellResult, Impossible, NotRun, Outcome
+from pillarbox.lab.report.cell import anchor
+from pillarbox.lab.report.markup import Markup, el, join
+from pillarbox.lab.report.reading import HARMFUL, Grid, counts
+from pillarbox.lab.report.texts import Texts
+from pillarbox.lab.report.words import expected_of, sentence, state_of, strategy_name, window_name
 
 _SIGNS: Final = {
     "good": "✓",

@@ -7,10 +7,23 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final
 
-from ..consumers import WAYS
-from ..model import CellKey, CellResult, EventId, Facts, Impossible, Lane, Moment, Outcome, Planned, Run, Value, Verdict
-from ..strategies import STRATEGIES
-from ..windows import WINDOWS
+from pillarbox.lab.consumers import WAYS
+from pillarbox.lab.model import (
+    CellKey,
+    CellResult,
+    EventId,
+    Facts,
+    Impossible,
+    Lane,
+    Moment,
+    Outcome,
+    Planned,
+    Run,
+    Value,
+    Verdict,
+)
+from pillarbox.lab.strategies import STRATEGIES
+from pillarbox.lab.windows import WINDOWS
 
 WINDOW_ORDER: Final = tuple(one.id for one in WINDOWS)
 CONSUMING_ROWS: Final = frozenset(one.id for one in WINDOWS if one.side == "consuming")

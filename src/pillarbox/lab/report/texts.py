@@ -7,12 +7,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from ...errors import ConfigError
-from ..consumers import WAYS
-from ..model import Lane, Outcome
-from ..strategies import STRATEGIES
-from ..windows import WINDOWS
-from .chinese import said_in_chinese
+from pillarbox.errors import ConfigError
+from pillarbox.lab.consumers import WAYS
+from pillarbox.lab.model import Lane, Outcome
+from pillarbox.lab.report.chinese import said_in_chinese
+from pillarbox.lab.strategies import STRATEGIES
+from pillarbox.lab.windows import WINDOWS
 
 T = TypeVar("T")
 K = TypeVar("K")

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from ..model import CellResult, Lane, Moment, RunFacts
-from .markup import Markup, cut, el, join
-from .reading import chosen, moments_of
-from .texts import Texts
-from .words import clock_lines, sentence
+from pillarbox.lab.model import CellResult, Lane, Moment, RunFacts
+from pillarbox.lab.report.markup import Markup, cut, el, join
+from pillarbox.lab.report.reading import chosen, moments_of
+from pillarbox.lab.report.texts import Texts
+from pillarbox.lab.report.words import clock_lines, sentence
 
 LIMIT: Final = 60
 """Moments in one picture; an event that was sent again and again may have more."""

@@ -6,10 +6,19 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Literal, NamedTuple
 
-from ..model import CellResult, NotVisible, Outcome, Planned, Run, RunFacts
-from .markup import Markup, cut, el
-from .reading import as_expected, by_severity, counts, missing, ran, surprising, troubled, unexpected
-from .texts import Named, Texts
+from pillarbox.lab.model import CellResult, NotVisible, Outcome, Planned, Run, RunFacts
+from pillarbox.lab.report.markup import Markup, cut, el
+from pillarbox.lab.report.reading import (
+    as_expected,
+    by_severity,
+    counts,
+    missing,
+    ran,
+    surprising,
+    troubled,
+    unexpected,
+)
+from pillarbox.lab.report.texts import Named, Texts
 
 
 def window_name(texts: Texts, window: str) -> Named:

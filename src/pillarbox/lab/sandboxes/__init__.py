@@ -13,11 +13,17 @@ from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
 from typing import Any, Final
 
-from ...errors import BadUrl, LabError
-from ...logs import get_logger
-from .broker import BrokerSandbox
-from .claims import PREFIX, Claim, claim, remove_left_folders
-from .database import DatabaseSandbox, foreign_databases, remove_left_databases, sandbox_in_files, sandbox_on_server
+from pillarbox.errors import BadUrl, LabError
+from pillarbox.lab.sandboxes.broker import BrokerSandbox
+from pillarbox.lab.sandboxes.claims import PREFIX, Claim, claim, remove_left_folders
+from pillarbox.lab.sandboxes.database import (
+    DatabaseSandbox,
+    foreign_databases,
+    remove_left_databases,
+    sandbox_in_files,
+    sandbox_on_server,
+)
+from pillarbox.logs import get_logger
 
 __all__ = [
     "BrokerSandbox",
@@ -55,7 +61,7 @@ def broker_sandbox(url: str | None, cell: str) -> Iterator[BrokerSandbox]:
     (PB-100).
     """
     if url is None:
-        from .embedded import embedded_sandbox
+        from pillarbox.lab.sandboxes.embedded import embedded_sandbox
 
         with embedded_sandbox(cell) as file:
             yield file

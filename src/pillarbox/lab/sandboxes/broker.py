@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
-from ...event.destination import Destination
-from ..faults.proxy import Address
-from ..model import NotVisible, Record
+from pillarbox.event.destination import Destination
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.model import NotVisible, Record
 
 
 class BrokerSandbox(Protocol):

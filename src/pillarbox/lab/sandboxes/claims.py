@@ -26,8 +26,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ...errors import LabError, PillarboxError
-from ...logs import get_logger
+from pillarbox.errors import LabError, PillarboxError
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.lab")
 

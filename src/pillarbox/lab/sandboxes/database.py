@@ -13,20 +13,20 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection, Engine, exc, func, make_url, select
 from sqlalchemy.engine import URL
 
-from ...errors import BadUrl
-from ...store.connections.drivers import is_autocommit
-from ...store.connections.engines import BEGIN_OPTION, relay_engine
-from ...store.connections.failures import Fault, connect_error, fault_of, parse_url
-from ...store.connections.server import detect
-from ...store.migrations.install import install
-from ...store.operator.inspect import overview
-from ..alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
-from ..faults.proxy import Address
-from ..model import EventId, Facts, NotVisible, Record
-from .broker import offset
-from .claims import PREFIX, abandoned, claim, claimed_here, forget, own_folder
-from .database_kinds import SERVERS, ServerKind, Sqlite
-from .facts import read_facts
+from pillarbox.errors import BadUrl
+from pillarbox.lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.model import EventId, Facts, NotVisible, Record
+from pillarbox.lab.sandboxes.broker import offset
+from pillarbox.lab.sandboxes.claims import PREFIX, abandoned, claim, claimed_here, forget, own_folder
+from pillarbox.lab.sandboxes.database_kinds import SERVERS, ServerKind, Sqlite
+from pillarbox.lab.sandboxes.facts import read_facts
+from pillarbox.store.connections.drivers import is_autocommit
+from pillarbox.store.connections.engines import BEGIN_OPTION, relay_engine
+from pillarbox.store.connections.failures import Fault, connect_error, fault_of, parse_url
+from pillarbox.store.connections.server import detect
+from pillarbox.store.migrations.install import install
+from pillarbox.store.operator.inspect import overview
 
 T = TypeVar("T")
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError
 
-from ..model import NotVisible
-from .claims import MARK
+from pillarbox.lab.model import NotVisible
+from pillarbox.lab.sandboxes.claims import MARK
 
 _QUOTED_MARK: Final = "'" + MARK.replace("'", "''") + "'"
 

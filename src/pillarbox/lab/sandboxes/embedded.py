@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from ...embedded import EmbeddedLog
-from ...event.destination import Destination, Topic
-from ..faults.proxy import Address
-from ..model import EventId, NotVisible, Record
-from .claims import own_folder
+from pillarbox.embedded import EmbeddedLog
+from pillarbox.event.destination import Destination, Topic
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.model import EventId, NotVisible, Record
+from pillarbox.lab.sandboxes.claims import own_folder
 
 PARTITIONS: Final = 4
 _LEASE: Final = 3.0  # seconds until a killed consumer's partitions go on elsewhere

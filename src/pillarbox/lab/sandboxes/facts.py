@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text
 
-from ..model import EventId, Facts, NotVisible, Record, Row
+from pillarbox.lab.model import EventId, Facts, NotVisible, Record, Row
 
 _AT_ONCE: Final = 400  # ids in one statement: SQLite once took 999 parameters at most
 

@@ -23,17 +23,26 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from ...consume.kafka.client import Fetching, make_client
-from ...consume.kafka.records import text_headers
-from ...errors import BrokerUnavailable, LabError
-from ...event.destination import Destination, Topic
-from ...publish.kafka.replication import MIN_IN_SYNC, observe_topics
-from ...publish.kafka.url import KafkaUrl
-from ..faults.proxy import Address
-from ..model import EventId, NotVisible, Record
-from .broker import offset
-from .claims import Claim, forget
-from .kafka_names import DEADLINE, answer_of, clock_of, cluster, connect, create, new_topic, remove
+from pillarbox.consume.kafka.client import Fetching, make_client
+from pillarbox.consume.kafka.records import text_headers
+from pillarbox.errors import BrokerUnavailable, LabError
+from pillarbox.event.destination import Destination, Topic
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.model import EventId, NotVisible, Record
+from pillarbox.lab.sandboxes.broker import offset
+from pillarbox.lab.sandboxes.claims import Claim, forget
+from pillarbox.lab.sandboxes.kafka_names import (
+    DEADLINE,
+    answer_of,
+    clock_of,
+    cluster,
+    connect,
+    create,
+    new_topic,
+    remove,
+)
+from pillarbox.publish.kafka.replication import MIN_IN_SYNC, observe_topics
+from pillarbox.publish.kafka.url import KafkaUrl
 
 PARTITIONS: Final = 4
 _SESSION_MS: Final = 6_000

@@ -21,10 +21,10 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from ...errors import BrokerUnavailable
-from ...logs import get_logger
-from ...publish.kafka.url import parse_kafka_url
-from .claims import abandoned, base_of, belongs, claimed_here, forget
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.lab.sandboxes.claims import abandoned, base_of, belongs, claimed_here, forget
+from pillarbox.logs import get_logger
+from pillarbox.publish.kafka.url import parse_kafka_url
 
 log = get_logger("pillarbox.lab")
 

@@ -11,16 +11,16 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from ...consume.dead_letters import dead_name
-from ...consume.retries import retry_name
-from ...errors import BrokerUnavailable
-from ...event.destination import Destination, Exchange
-from ...publish.broker_url import PARTS
-from ...publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from ..faults.proxy import Address
-from ..model import EventId, NotVisible, Record
-from .claims import MARK, Claim
-from .rabbitmq_names import ARGUMENT, Management, NoManagement, open_channel, remove
+from pillarbox.consume.dead_letters import dead_name
+from pillarbox.consume.retries import retry_name
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.event.destination import Destination, Exchange
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.model import EventId, NotVisible, Record
+from pillarbox.lab.sandboxes.claims import MARK, Claim
+from pillarbox.lab.sandboxes.rabbitmq_names import ARGUMENT, Management, NoManagement, open_channel, remove
+from pillarbox.publish.broker_url import PARTS
+from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 
 ROUTING_KEY: Final = "lab.alarm"
 _UNUSED_MS: Final = 86_400_000  # a killed run's queues are deleted by the broker after a day without use

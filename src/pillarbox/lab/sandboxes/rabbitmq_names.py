@@ -16,11 +16,11 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from ...errors import AccessRefused, BrokerUnavailable
-from ...publish.rabbitmq.inspection import ManagementApi
-from ...publish.rabbitmq.refusals import reason_of
-from ...publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from .claims import MARK, abandoned, base_of, belongs, claimed_here, forget
+from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.lab.sandboxes.claims import MARK, abandoned, base_of, belongs, claimed_here, forget
+from pillarbox.publish.rabbitmq.inspection import ManagementApi
+from pillarbox.publish.rabbitmq.refusals import reason_of
+from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 
 CLAIMED: Final = "rabbitmq"
 ARGUMENT: Final = "x-pillarbox-lab"

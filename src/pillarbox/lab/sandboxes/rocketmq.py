@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ...event.destination import Destination, Topic
-from ..faults.proxy import Address
-from ..model import EventId, NotVisible, Record
-from .claims import Claim
-from .rocketmq_admin import Request, Stored, ask, end_of, endpoints, read, settings_of
-from .rocketmq_names import create, remove
+from pillarbox.event.destination import Destination, Topic
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.model import EventId, NotVisible, Record
+from pillarbox.lab.sandboxes.claims import Claim
+from pillarbox.lab.sandboxes.rocketmq_admin import Request, Stored, ask, end_of, endpoints, read, settings_of
+from pillarbox.lab.sandboxes.rocketmq_names import create, remove
 
 HALVES: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 """Where the half messages of all topics wait. For each check-back the broker appends the whole message again."""

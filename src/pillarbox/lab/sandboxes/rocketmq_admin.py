@@ -15,8 +15,8 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
-from ...errors import BadUrl, BrokerUnavailable
-from ..faults.proxy import Address
+from pillarbox.errors import BadUrl, BrokerUnavailable
+from pillarbox.lab.faults.proxy import Address
 
 DEADLINE: Final = 30.0
 _NOTHING_THERE: Final = frozenset({17, 19, 22})  # no such topic, no new message, no offset yet

@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 import time
 
-from ...errors import BrokerUnavailable
-from ..faults.proxy import Address
-from .claims import abandoned, base_of, forget
-from .rocketmq_admin import DEADLINE, Request, address, ask, endpoints, settings_of
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.lab.faults.proxy import Address
+from pillarbox.lab.sandboxes.claims import abandoned, base_of, forget
+from pillarbox.lab.sandboxes.rocketmq_admin import DEADLINE, Request, address, ask, endpoints, settings_of
 
 
 def foreign_names(url: str, prefix: str) -> list[str]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from .balance import Balance, Finding, balance
-from .result import SoakResult
-from .run import run_soak
-from .schedule import SoakOptions
+from pillarbox.lab.soak.balance import Balance, Finding, balance
+from pillarbox.lab.soak.result import SoakResult
+from pillarbox.lab.soak.run import run_soak
+from pillarbox.lab.soak.schedule import SoakOptions
 
 __all__ = ["Balance", "Finding", "SoakOptions", "SoakResult", "balance", "run_soak"]

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Literal, NamedTuple
 
-from ..model import Value
+from pillarbox.lab.model import Value
 
 FindingKind = Literal["ghost", "loss", "not applied", "applied twice", "order", "unfinished", "tables"]
 

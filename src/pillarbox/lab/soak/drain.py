@@ -8,14 +8,14 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ...event.destination import Destination
-from ...store.connections.engines import relay_engine
-from ...store.connections.transactions import Transactions
-from ...store.operator.inspect import dead_letters
-from ...store.operator.replay import replay
-from .members import Members
-from .reading import Gauge
-from .roles import adding, device_names, engine_for
+from pillarbox.event.destination import Destination
+from pillarbox.lab.soak.members import Members
+from pillarbox.lab.soak.reading import Gauge
+from pillarbox.lab.soak.roles import adding, device_names, engine_for
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator.inspect import dead_letters
+from pillarbox.store.operator.replay import replay
 
 CRASH_LOOP: Final = "crash-loop"
 """How the reason of a dead letter begins that is a suspect."""

@@ -10,10 +10,10 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from ..processes import Launcher, Process
-from ..processes.child import Task
-from .result import Happened
-from .schedule import HitProcess, RoleName
+from pillarbox.lab.processes import Launcher, Process
+from pillarbox.lab.processes.child import Task
+from pillarbox.lab.soak.result import Happened
+from pillarbox.lab.soak.schedule import HitProcess, RoleName
 
 PATIENCE: Final = 1.0
 """Seconds in which a process has to pass the point where it is to be hit; then it is hit wherever it is."""

@@ -14,12 +14,12 @@ from typing import Any
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from ...store.connections.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
-from ...store.operator.in_log import in_log
-from ...store.tables.view import of_range
-from ..model import Record, Value
-from .balance import KeyRecord, ServerRows
-from .roles import KEY_HEADER, NUMBER_HEADER
+from pillarbox.lab.model import Record, Value
+from pillarbox.lab.soak.balance import KeyRecord, ServerRows
+from pillarbox.lab.soak.roles import KEY_HEADER, NUMBER_HEADER
+from pillarbox.store.connections.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
+from pillarbox.store.operator.in_log import in_log
+from pillarbox.store.tables.view import of_range
 
 _BUSINESS = "SELECT event_id, device FROM lab_alarm"
 _OUTBOX = "SELECT event_id, id FROM outbox_event"

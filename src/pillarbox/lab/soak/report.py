@@ -12,9 +12,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from ..model import NotVisible
-from ..results import as_text, to_json, write_whole
-from .result import Evidence, SoakResult
+from pillarbox.lab.model import NotVisible
+from pillarbox.lab.results import as_text, to_json, write_whole
+from pillarbox.lab.soak.result import Evidence, SoakResult
 
 JSON_NAME: Final = "soak.json"
 PAGE_NAME: Final = "soak.md"

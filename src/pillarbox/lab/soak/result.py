@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from ..model import Facts, Value, Verdict
-from .balance import Balance, Finding
-from .reading import Sample
+from pillarbox.lab.model import Facts, Value, Verdict
+from pillarbox.lab.soak.balance import Balance, Finding
+from pillarbox.lab.soak.reading import Sample
 
 HappenedKind = Literal["kill", "freeze", "link", "disturb", "ended by itself", "missed", "stage"]
 

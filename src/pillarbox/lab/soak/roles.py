@@ -13,22 +13,22 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from ...consume import Consumer, Received
-from ...errors import PillarboxError
-from ...event.destination import Destination
-from ...event.event import Event
-from ...event.ids import EventIds
-from ...event.types import event_type
-from ...logs import get_logger
-from ...outbox import Outbox
-from ...policy.retry import RetryPolicy
-from ...relay import RelaySettings
-from ...store.connections.engines import Timeouts, relay_engine, sqlite_engine
-from ...wiring import relay_for
-from ..alarms import lab_alarm, lab_notification
-from ..processes.child import LabConnection, Role, Task
-from ..sandboxes import BrokerSandbox
-from .schedule import LinkName, RoleName, SoakOptions
+from pillarbox.consume import Consumer, Received
+from pillarbox.errors import PillarboxError
+from pillarbox.event.destination import Destination
+from pillarbox.event.event import Event
+from pillarbox.event.ids import EventIds
+from pillarbox.event.types import event_type
+from pillarbox.lab.alarms import lab_alarm, lab_notification
+from pillarbox.lab.processes.child import LabConnection, Role, Task
+from pillarbox.lab.sandboxes import BrokerSandbox
+from pillarbox.lab.soak.schedule import LinkName, RoleName, SoakOptions
+from pillarbox.logs import get_logger
+from pillarbox.outbox import Outbox
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.relay import RelaySettings
+from pillarbox.store.connections.engines import Timeouts, relay_engine, sqlite_engine
+from pillarbox.wiring import relay_for
 
 KEY_HEADER: Final = "soak-key"
 NUMBER_HEADER: Final = "soak-number"

@@ -10,13 +10,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ...errors import LabError
-from ...masking import mask_whole_url
-from ...store.connections.engines import relay_engine
-from ...store.log.switching import use_log
-from ..model import EventId, Record, Value
-from ..processes import Launcher, modules_for
-from ..sandboxes import (
+from pillarbox.errors import LabError
+from pillarbox.lab.model import EventId, Record, Value
+from pillarbox.lab.processes import Launcher, modules_for
+from pillarbox.lab.sandboxes import (
     BrokerSandbox,
     DatabaseSandbox,
     broker_sandbox,
@@ -24,17 +21,20 @@ from ..sandboxes import (
     refuse_foreign,
     remove_leftovers,
 )
-from ..sandboxes.claims import own_folder
-from ..verdict import judge
-from ..versions import versions
-from .balance import Finding, balance
-from .drain import close, drain
-from .members import Members
-from .reading import Gauge, read_rows
-from .result import Evidence, Happened, SoakResult
-from .roles import make_devices, tasks
-from .schedule import SoakOptions, schedule
-from .storm import Commands, Links, Storm, linked
+from pillarbox.lab.sandboxes.claims import own_folder
+from pillarbox.lab.soak.balance import Finding, balance
+from pillarbox.lab.soak.drain import close, drain
+from pillarbox.lab.soak.members import Members
+from pillarbox.lab.soak.reading import Gauge, read_rows
+from pillarbox.lab.soak.result import Evidence, Happened, SoakResult
+from pillarbox.lab.soak.roles import make_devices, tasks
+from pillarbox.lab.soak.schedule import SoakOptions, schedule
+from pillarbox.lab.soak.storm import Commands, Links, Storm, linked
+from pillarbox.lab.verdict import judge
+from pillarbox.lab.versions import versions
+from pillarbox.masking import mask_whole_url
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.store.log.switching import use_log
 
 SHOWN_FINDINGS: Final = 10
 BEGIN_DEADLINE: Final = 60.0  # seconds until the first event has gone all the way

@@ -12,8 +12,8 @@ from pathlib import Path
 from random import Random
 from typing import Final, Literal
 
-from ...errors import ConfigError
-from ..model import Value
+from pillarbox.errors import ConfigError
+from pillarbox.lab.model import Value
 
 RoleName = Literal["relay", "consumer", "writer"]
 

@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ...errors import ConfigError
-from ..links import Link, broker_link, database_link
-from ..model import NotVisible
-from ..sandboxes import BrokerSandbox, DatabaseSandbox
-from .members import Members
-from .result import Happened
-from .schedule import BreakLink, Due, HitProcess, LinkName, RunCommand, SoakFault
+from pillarbox.errors import ConfigError
+from pillarbox.lab.links import Link, broker_link, database_link
+from pillarbox.lab.model import NotVisible
+from pillarbox.lab.sandboxes import BrokerSandbox, DatabaseSandbox
+from pillarbox.lab.soak.members import Members
+from pillarbox.lab.soak.result import Happened
+from pillarbox.lab.soak.schedule import BreakLink, Due, HitProcess, LinkName, RunCommand, SoakFault
 
 
 class Commands:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from .direct import DIRECT
-from .half_message import HALF_MESSAGE
-from .outbox import BY_DEBEZIUM, BY_LOG, BY_POLLING
-from .strategy import Strategy
+from pillarbox.lab.strategies.direct import DIRECT
+from pillarbox.lab.strategies.half_message import HALF_MESSAGE
+from pillarbox.lab.strategies.outbox import BY_DEBEZIUM, BY_LOG, BY_POLLING
+from pillarbox.lab.strategies.strategy import Strategy
 
 STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_LOG, BY_DEBEZIUM, HALF_MESSAGE)
 """In the order of the matrix's columns."""

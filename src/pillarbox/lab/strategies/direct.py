@@ -8,11 +8,11 @@ from typing import Any, Final
 from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
-from ..alarms import Alarm, lab_alarm
-from ..faults import reach
-from ..model import CommitFails, Fail, Impossible, Kill, LoseAnswer, Outcome, Plan
-from ..plans import planned
-from .strategy import NO_RELAY, ONE_COMMIT, Shop, Strategy
+from pillarbox.lab.alarms import Alarm, lab_alarm
+from pillarbox.lab.faults import reach
+from pillarbox.lab.model import CommitFails, Fail, Impossible, Kill, LoseAnswer, Outcome, Plan
+from pillarbox.lab.plans import planned
+from pillarbox.lab.strategies.strategy import NO_RELAY, ONE_COMMIT, Shop, Strategy
 
 _PAUSE: Final = 0.05  # seconds between the attempts of who tries again
 

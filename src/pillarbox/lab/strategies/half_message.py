@@ -8,12 +8,12 @@ from typing import Any, Final
 from sqlalchemy import exists, insert, select
 from sqlalchemy.orm import Session
 
-from ..alarms import Alarm, lab_alarm
-from ..faults import reach
-from ..model import CommitFails, Fail, Freeze, Kill, LoseAnswer, Outcome
-from ..plans import planned
-from ..processes.child import about
-from .strategy import NO_RELAY, Shop, Strategy
+from pillarbox.lab.alarms import Alarm, lab_alarm
+from pillarbox.lab.faults import reach
+from pillarbox.lab.model import CommitFails, Fail, Freeze, Kill, LoseAnswer, Outcome
+from pillarbox.lab.plans import planned
+from pillarbox.lab.processes.child import about
+from pillarbox.lab.strategies.strategy import NO_RELAY, Shop, Strategy
 
 LONGEST_REQUEST: Final = 10.0
 """Seconds. No row can also mean "not yet", so a check-back needs such a bet; a slower commit may lose its message."""

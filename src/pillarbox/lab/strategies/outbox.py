@@ -7,11 +7,11 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from ..alarms import Alarm, lab_alarm
-from ..faults import reach
-from ..model import Fail, Freeze, Kill, LoseAnswer, Outcome, Plan
-from ..plans import planned
-from .strategy import ONE_COMMIT, Shop, Strategy
+from pillarbox.lab.alarms import Alarm, lab_alarm
+from pillarbox.lab.faults import reach
+from pillarbox.lab.model import Fail, Freeze, Kill, LoseAnswer, Outcome, Plan
+from pillarbox.lab.plans import planned
+from pillarbox.lab.strategies.strategy import ONE_COMMIT, Shop, Strategy
 
 
 def _with_outbox(shop: Shop, alarm: Alarm) -> None:

@@ -9,14 +9,14 @@ from typing import Any, Final
 
 from sqlalchemy import Engine
 
-from ...event.destination import Destination
-from ...event.event import to_message
-from ...event.message import to_headers
-from ...outbox import Outbox
-from ..alarms import Alarm
-from ..clients import ClientSender
-from ..model import Impossible
-from ..plans import Column
+from pillarbox.event.destination import Destination
+from pillarbox.event.event import to_message
+from pillarbox.event.message import to_headers
+from pillarbox.lab.alarms import Alarm
+from pillarbox.lab.clients import ClientSender
+from pillarbox.lab.model import Impossible
+from pillarbox.lab.plans import Column
+from pillarbox.outbox import Outbox
 
 NO_RELAY: Final = Impossible("There is no relay: whoever commits also sends.")
 ONE_COMMIT: Final = Impossible("The broker has no transaction of its own here that could fail to commit.")

@@ -6,9 +6,9 @@ from dataclasses import replace
 from importlib.resources import files
 from typing import Final, get_args
 
-from ...errors import ConfigError
-from ...ports.facts import Facts, Finding, Severity
-from . import database, events, log, relays
+from pillarbox.errors import ConfigError
+from pillarbox.ops.diagnose import database, events, log, relays
+from pillarbox.ports.facts import Facts, Finding, Severity
 
 RULES: Final = (
     database.unread,

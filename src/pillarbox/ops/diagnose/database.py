@@ -6,9 +6,9 @@ import math
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
-from ...errors import StatementRejected
-from ...ports.facts import Facts, Finding
-from .wording import REFUSED
+from pillarbox.errors import StatementRejected
+from pillarbox.ops.diagnose.wording import REFUSED
+from pillarbox.ports.facts import Facts, Finding
 
 
 def unreachable(error: str) -> Finding:

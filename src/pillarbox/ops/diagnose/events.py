@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from shlex import join
 from typing import Final
 
-from ...ports.facts import Facts, Finding
-from ...wording import counted
-from .wording import LATE, REFUSED
+from pillarbox.ops.diagnose.wording import LATE, REFUSED
+from pillarbox.ports.facts import Facts, Finding
+from pillarbox.wording import counted
 
 MOST: Final = 5
 """Findings of one cause; the commands list the rest."""

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from ...ports.facts import Facts, Finding, RelayFacts
-from ...wording import counted
-from .log import OF_LOG
-from .wording import LATE, REFUSED, runs
+from pillarbox.ops.diagnose.log import OF_LOG
+from pillarbox.ops.diagnose.wording import LATE, REFUSED, runs
+from pillarbox.ports.facts import Facts, Finding, RelayFacts
+from pillarbox.wording import counted
 
 SILENT: Final = 7.0
 """Seconds in which a relay with work has settled some, or has said why not."""

@@ -1,6 +1,6 @@
 """All events of a time, compared by event id: :mod:`.collect` reads the places into a ledger, :mod:`.judge` decides."""
 
-from .collect import Scope
-from .run import Report, reconcile
+from pillarbox.ops.reconcile.collect import Scope
+from pillarbox.ops.reconcile.run import Report, reconcile
 
 __all__ = ["Report", "Scope", "reconcile"]

@@ -10,18 +10,18 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from ...event.destination import Destination
-from ...ports.browsing import Browser
-from ...store.connections import clock
-from ...store.connections.transactions import Transactions
-from ...store.operator import events, marks
-from ...store.operator.deliveries import DeliveryState, deliveries_of
-from ...store.operator.ledger import Ledger, Sighting
-from ...store.operator.own_query import stream_ids
-from ..find import When
-from ..places import InboxPlace
-from ..windows import oldest_first
-from .judge import Topic
+from pillarbox.event.destination import Destination
+from pillarbox.ops.find import When
+from pillarbox.ops.places import InboxPlace
+from pillarbox.ops.reconcile.judge import Topic
+from pillarbox.ops.windows import oldest_first
+from pillarbox.ports.browsing import Browser
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.operator import events, marks
+from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
+from pillarbox.store.operator.ledger import Ledger, Sighting
+from pillarbox.store.operator.own_query import stream_ids
 
 SLACK: Final = timedelta(seconds=60)
 """The other places are read from so much earlier: a business row is older than its event, and clocks drift."""

@@ -13,9 +13,9 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from uuid import UUID
 
-from ...store.operator.ledger import Sighting
-from ...store.operator.marks import DEAD
-from ..discrepancies import Discrepancy, Kind
+from pillarbox.ops.discrepancies import Discrepancy, Kind
+from pillarbox.store.operator.ledger import Sighting
+from pillarbox.store.operator.marks import DEAD
 
 
 class Excuse(StrEnum):

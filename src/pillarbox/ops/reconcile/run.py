@@ -12,17 +12,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
-from ...errors import BadFile, ConfigError
-from ...store.connections import clock
-from ...store.connections.engines import check_schema
-from ...store.operator import events
-from ...store.operator.ledger import Ledger, Sighting, open_ledger
-from ..discrepancies import Discrepancy, Kind
-from ..find import moment_of
-from ..places import Gap, Places, asking
-from .collect import Collector, Scope
-from .judge import Excuse, Judged, Known, judge, judge_stranger
-from .survey import Survey
+from pillarbox.errors import BadFile, ConfigError
+from pillarbox.ops.discrepancies import Discrepancy, Kind
+from pillarbox.ops.find import moment_of
+from pillarbox.ops.places import Gap, Places, asking
+from pillarbox.ops.reconcile.collect import Collector, Scope
+from pillarbox.ops.reconcile.judge import Excuse, Judged, Known, judge, judge_stranger
+from pillarbox.ops.reconcile.survey import Survey
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.engines import check_schema
+from pillarbox.store.operator import events
+from pillarbox.store.operator.ledger import Ledger, Sighting, open_ledger
 
 _EXAMPLES: Final = 3
 _LOOKED_UP: Final = 500

@@ -9,16 +9,16 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ...errors import SourceMissing
-from ...event.destination import Destination
-from ...ports.browsing import Browser
-from ...store.connections import clock
-from ...store.operator import events, marks
-from ...store.operator.deliveries import oldest_sent
-from ...store.operator.ledger import Ledger
-from ..places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
-from .collect import Collector, Scope
-from .judge import Known, Reader, Topic
+from pillarbox.errors import SourceMissing
+from pillarbox.event.destination import Destination
+from pillarbox.ops.places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
+from pillarbox.ops.reconcile.collect import Collector, Scope
+from pillarbox.ops.reconcile.judge import Known, Reader, Topic
+from pillarbox.ports.browsing import Browser
+from pillarbox.store.connections import clock
+from pillarbox.store.operator import events, marks
+from pillarbox.store.operator.deliveries import oldest_sent
+from pillarbox.store.operator.ledger import Ledger
 
 _SAMPLE: Final = 500
 """So many of the newest events, and of the oldest, tell which topics and consumers are this outbox's: after a restore

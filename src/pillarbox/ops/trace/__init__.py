@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..find import event_id_of
-from ..places import Places
-from .facts import Facts, gather
-from .story import Step, Verdict, timeline, verdict
+from pillarbox.ops.find import event_id_of
+from pillarbox.ops.places import Places
+from pillarbox.ops.trace.facts import Facts, gather
+from pillarbox.ops.trace.story import Step, Verdict, timeline, verdict
 
 __all__ = ["Facts", "Step", "Trace", "Verdict", "trace"]
 

@@ -5,6 +5,6 @@ sends what could not go at once, ``sending`` hands messages to the ``client`` an
 the cluster about its health, ``priming`` knows where the broker will refuse a gap, ``verdicts`` what error codes mean.
 """
 
-from .publisher import KafkaPublisher
+from pillarbox.publish.kafka.publisher import KafkaPublisher
 
 __all__ = ["KafkaPublisher"]

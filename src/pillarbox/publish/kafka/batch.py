@@ -9,10 +9,10 @@ from confluent_kafka import KafkaError
 from confluent_kafka import Message as Report
 from confluent_kafka.cimpl import Producer
 
-from ...event.message import Message, to_headers
-from ...ports import Confirmed, Outcome
-from ..batch import BlockedKeys, MessageBatch
-from .topics import TopicState
+from pillarbox.event.message import Message, to_headers
+from pillarbox.ports import Confirmed, Outcome
+from pillarbox.publish.batch import BlockedKeys, MessageBatch
+from pillarbox.publish.kafka.topics import TopicState
 
 HeadersOf = Callable[[Message], list[tuple[str, str]]]
 

@@ -15,10 +15,10 @@ from confluent_kafka import KafkaError, KafkaException, ThrottleEvent
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import Producer  # the package's own name may be instrumented
 
-from ...errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError
-from ...logs import get_logger
-from .priming import Primed
-from .url import KafkaUrl, alone, gapless
+from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.publish.kafka.priming import Primed
+from pillarbox.publish.kafka.url import KafkaUrl, alone, gapless
 
 log = get_logger("pillarbox.publish.kafka")
 

@@ -14,13 +14,13 @@ from collections.abc import Sequence
 from math import isqrt
 from typing import Final
 
-from ...ports import Confirmed, Rejected, Unavailable
-from ..batch import NO_TIME, BlockedKeys, DestinationKey
-from .batch import KafkaBatch
-from .client import Client
-from .sending import Hopeless, await_reports, hand_over, send_alone
-from .topics import Topics
-from .verdicts import MISSING, OF_ITS_BATCH, PURGED_IN_FLIGHT, SPOILED, TOO_LARGE, outcome_of
+from pillarbox.ports import Confirmed, Rejected, Unavailable
+from pillarbox.publish.batch import NO_TIME, BlockedKeys, DestinationKey
+from pillarbox.publish.kafka.batch import KafkaBatch
+from pillarbox.publish.kafka.client import Client
+from pillarbox.publish.kafka.sending import Hopeless, await_reports, hand_over, send_alone
+from pillarbox.publish.kafka.topics import Topics
+from pillarbox.publish.kafka.verdicts import MISSING, OF_ITS_BATCH, PURGED_IN_FLIGHT, SPOILED, TOO_LARGE, outcome_of
 
 _FEW: Final = 64
 """Messages that are cheap enough to be sent one by one."""

@@ -12,11 +12,11 @@ import time
 from collections import deque
 from typing import Final
 
-from ..batch import BlockedKeys
-from .batch import KafkaBatch
-from .client import Client
-from .sending import hand_over, serve
-from .topics import Topics
+from pillarbox.publish.batch import BlockedKeys
+from pillarbox.publish.kafka.batch import KafkaBatch
+from pillarbox.publish.kafka.client import Client
+from pillarbox.publish.kafka.sending import hand_over, serve
+from pillarbox.publish.kafka.topics import Topics
 
 _SLICE: Final = 0.002
 """Seconds. A flush ends only when the batches behind are there, too, so the first one is looked at so often."""

@@ -11,19 +11,19 @@ from typing import Any
 
 from confluent_kafka import KafkaException
 
-from ...errors import UsedAfterFork
-from ...event.cloudevents import to_binary
-from ...event.message import Message, to_headers
-from ...ports import BrokerIdentity, Outcome, PublisherCapabilities, Rejected, Unavailable, UnderWay, Unknown
-from .batch import Failure, HeadersOf, KafkaBatch
-from .client import Client
-from .epochs import Epochs
-from .pipeline import Pipeline
-from .replication import TopicReplication, Watch, observe
-from .sending import Ending, await_reports
-from .topics import Topics, TopicState
-from .url import KafkaUrl, gapless, parse_kafka_url
-from .verdicts import MISSING, needs_metadata, outcome_of
+from pillarbox.errors import UsedAfterFork
+from pillarbox.event.cloudevents import to_binary
+from pillarbox.event.message import Message, to_headers
+from pillarbox.ports import BrokerIdentity, Outcome, PublisherCapabilities, Rejected, Unavailable, UnderWay, Unknown
+from pillarbox.publish.kafka.batch import Failure, HeadersOf, KafkaBatch
+from pillarbox.publish.kafka.client import Client
+from pillarbox.publish.kafka.epochs import Epochs
+from pillarbox.publish.kafka.pipeline import Pipeline
+from pillarbox.publish.kafka.replication import TopicReplication, Watch, observe
+from pillarbox.publish.kafka.sending import Ending, await_reports
+from pillarbox.publish.kafka.topics import Topics, TopicState
+from pillarbox.publish.kafka.url import KafkaUrl, gapless, parse_kafka_url
+from pillarbox.publish.kafka.verdicts import MISSING, needs_metadata, outcome_of
 
 
 class KafkaPublisher:

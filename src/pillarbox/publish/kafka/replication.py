@@ -19,10 +19,10 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     TopicMetadata,
 )
 
-from ...errors import BrokerUnavailable
-from ...logs import get_logger
-from .client import Client
-from .url import parse_kafka_url
+from pillarbox.errors import BrokerUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.publish.kafka.client import Client
+from pillarbox.publish.kafka.url import parse_kafka_url
 
 log = get_logger("pillarbox.publish.kafka")
 

@@ -10,9 +10,9 @@ from typing import Final, Literal
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.cimpl import Producer
 
-from ..batch import BlockedKeys
-from .batch import KafkaBatch
-from .client import FrailProducer
+from pillarbox.publish.batch import BlockedKeys
+from pillarbox.publish.kafka.batch import KafkaBatch
+from pillarbox.publish.kafka.client import FrailProducer
 
 _SLICE: Final = 0.1
 """Seconds. In a longer flush the binding goes on serving reports after a fatal error, and loses them."""

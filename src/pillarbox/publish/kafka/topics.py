@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import TopicMetadata  # type: ignore[attr-defined]  # documented, but not in its __all__
 
-from ...ports import Rejected
-from .client import Client
-from .replication import min_in_sync
+from pillarbox.ports import Rejected
+from pillarbox.publish.kafka.client import Client
+from pillarbox.publish.kafka.replication import min_in_sync
 
 KNOWN_FOR: Final = 300.0
 """Seconds for which a topic that was found is not looked up again."""

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from ...errors import BadUrl
-from ...event.cloudevents import is_source
-from ..broker_url import PASSWORD_FILE, parse_broker_url, password_of
-from ..renewed import Renewed, Stamp, stamp_of
+from pillarbox.errors import BadUrl
+from pillarbox.event.cloudevents import is_source
+from pillarbox.publish.broker_url import PASSWORD_FILE, parse_broker_url, password_of
+from pillarbox.publish.renewed import Renewed, Stamp, stamp_of
 
 EXAMPLE: Final = "kafka://host1:9092,host2:9092?security.protocol=SSL"
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from confluent_kafka import KafkaError
 
-from ...ports import Outcome, Rejected, Unavailable, Unknown
+from pillarbox.ports import Outcome, Rejected, Unavailable, Unknown
 
 TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 

@@ -5,6 +5,6 @@ messages, ``verdicts`` what answers mean, ``connection`` what consumers use as w
 and ``writing`` say how a message is written. Nothing but ``connection`` and ``session`` imports the client.
 """
 
-from .publisher import NatsPublisher
+from pillarbox.publish.nats.publisher import NatsPublisher
 
 __all__ = ["NatsPublisher"]

@@ -12,10 +12,10 @@ from typing import Any, Final
 import nats.errors
 from nats.aio.client import Client
 
-from ...errors import AccessRefused, BrokerUnavailable, PillarboxError
-from ...logs import get_logger
-from .headers import parse
-from .url import NatsUrl
+from pillarbox.errors import AccessRefused, BrokerUnavailable, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.publish.nats.headers import parse
+from pillarbox.publish.nats.url import NatsUrl
 
 log = get_logger("pillarbox.nats")
 

@@ -7,15 +7,15 @@ import threading
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from ...errors import BrokerUnavailable, UsedAfterFork
-from ...event.message import Message
-from ...ports import BrokerIdentity, Outcome, PublisherCapabilities, UnderWay
-from ..broker_url import format_addresses
-from ..loop_thread import LoopThread
-from .connection import Connection
-from .queue import NatsBatch
-from .session import Session
-from .url import NatsUrl, parse_nats_url
+from pillarbox.errors import BrokerUnavailable, UsedAfterFork
+from pillarbox.event.message import Message
+from pillarbox.ports import BrokerIdentity, Outcome, PublisherCapabilities, UnderWay
+from pillarbox.publish.broker_url import format_addresses
+from pillarbox.publish.loop_thread import LoopThread
+from pillarbox.publish.nats.connection import Connection
+from pillarbox.publish.nats.queue import NatsBatch
+from pillarbox.publish.nats.session import Session
+from pillarbox.publish.nats.url import NatsUrl, parse_nats_url
 
 _SPARE: Final = 0.95
 """Of the deadline: batches end a little before their callers give up, so that every message gets its own reason."""

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from ...event.message import Message
-from ...ports import Confirmed, Outcome
-from ..batch import NO_TIME, AwaitedBatch, BlockedKeys, DestinationKey, withheld
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Outcome
+from pillarbox.publish.batch import NO_TIME, AwaitedBatch, BlockedKeys, DestinationKey, withheld
 
 
 class NatsBatch(AwaitedBatch):

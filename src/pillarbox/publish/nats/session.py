@@ -11,16 +11,16 @@ from typing import Any, Final, NamedTuple
 import nats.errors
 from nats.aio.msg import Msg
 
-from ...errors import PillarboxError
-from ...logs import get_logger
-from ...ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from ..subjects import subject_of, why_not
-from .connection import FAILURES, Connection, connect, reason_of
-from .headers import size_of
-from .queue import NatsBatch, QueuedMessage, SendQueue
-from .url import NatsUrl
-from .verdicts import forbidden, no_leader, no_stream, too_large, verdict
-from .writing import headers_of
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.publish.nats.connection import FAILURES, Connection, connect, reason_of
+from pillarbox.publish.nats.headers import size_of
+from pillarbox.publish.nats.queue import NatsBatch, QueuedMessage, SendQueue
+from pillarbox.publish.nats.url import NatsUrl
+from pillarbox.publish.nats.verdicts import forbidden, no_leader, no_stream, too_large, verdict
+from pillarbox.publish.nats.writing import headers_of
+from pillarbox.publish.subjects import subject_of, why_not
 
 log = get_logger("pillarbox.publish.nats")
 

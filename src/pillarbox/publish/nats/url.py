@@ -5,8 +5,8 @@ from __future__ import annotations
 import ssl
 from typing import Final, NamedTuple
 
-from ...errors import BadUrl
-from ..broker_url import (
+from pillarbox.errors import BadUrl
+from pillarbox.publish.broker_url import (
     PASSWORD_FILE,
     TLS_OPTIONS,
     parse_broker_url,
@@ -15,7 +15,7 @@ from ..broker_url import (
     tls_of,
     yes_or_no,
 )
-from ..renewed import Renewed
+from pillarbox.publish.renewed import Renewed
 
 EXAMPLE: Final = "nats://user:password@host:4222"
 OPTIONS: Final = ("stream", "deduplicate", "tls", PASSWORD_FILE, *TLS_OPTIONS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from ...ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
 
 # Numbers from the server's own list, server/errors.json.
 _TOO_LARGE: Final = frozenset({10054, 10097})  # message or header over the stream's limit

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import quote
 
-from ...event.message import KEY, Message, to_headers
-from .headers import written
-from .url import NatsUrl
+from pillarbox.event.message import KEY, Message, to_headers
+from pillarbox.publish.nats.headers import written
+from pillarbox.publish.nats.url import NatsUrl
 
 MSG_ID: Final = "Nats-Msg-Id"
 EXPECTED_STREAM: Final = "Nats-Expected-Stream"

@@ -5,7 +5,7 @@ From the outside in: ``publisher`` is the face, ``batch`` one call of it, ``sess
 frames, ``refusals`` says what the broker's refusals mean. ``inspection`` tells what queues lie behind a destination.
 """
 
-from .inspection import DestinationFacts, QueueFacts, inspect
-from .publisher import RabbitPublisher
+from pillarbox.publish.rabbitmq.inspection import DestinationFacts, QueueFacts, inspect
+from pillarbox.publish.rabbitmq.publisher import RabbitPublisher
 
 __all__ = ["DestinationFacts", "QueueFacts", "RabbitPublisher", "inspect"]

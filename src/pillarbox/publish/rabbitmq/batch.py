@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from ...event.message import Message
-from ...ports import Confirmed, Outcome
-from ..batch import AwaitedBatch, DestinationKey, withheld
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Outcome
+from pillarbox.publish.batch import AwaitedBatch, DestinationKey, withheld
 
 
 class RabbitBatch(AwaitedBatch):

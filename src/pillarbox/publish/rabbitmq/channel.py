@@ -14,12 +14,19 @@ from typing import Any, Final
 from pika import spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from ...logs import get_logger
-from ...ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from .batch import DeliveryTags, RabbitBatch
-from .connection import CorkedConnection
-from .encoding import encoded, publish_frames, routing_key_of
-from .refusals import NACKED, NOT_FOUND, no_such_exchange, unencodable, unroutable, verdict_on_close
+from pillarbox.logs import get_logger
+from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.publish.rabbitmq.batch import DeliveryTags, RabbitBatch
+from pillarbox.publish.rabbitmq.connection import CorkedConnection
+from pillarbox.publish.rabbitmq.encoding import encoded, publish_frames, routing_key_of
+from pillarbox.publish.rabbitmq.refusals import (
+    NACKED,
+    NOT_FOUND,
+    no_such_exchange,
+    unencodable,
+    unroutable,
+    verdict_on_close,
+)
 
 log = get_logger("pillarbox.publish.rabbitmq")
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pika
 
-from ...logs import get_logger
+from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.publish.rabbitmq")
 

@@ -15,11 +15,11 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from ...errors import AccessRefused, BrokerUnavailable
-from ...event.destination import Destination
-from ..https import open_url
-from .delivery_limit import delivery_limit
-from .url import RabbitUrl, parse_rabbitmq_url
+from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.event.destination import Destination
+from pillarbox.publish.https import open_url
+from pillarbox.publish.rabbitmq.delivery_limit import delivery_limit
+from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 
 _PORT: Final = 15672
 _TLS_PORT: Final = 15671

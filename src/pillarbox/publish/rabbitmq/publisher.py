@@ -7,13 +7,13 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from ...errors import BrokerUnavailable, UsedAfterFork
-from ...event.message import Message
-from ...ports import BrokerIdentity, Outcome, PublisherCapabilities
-from .batch import RabbitBatch
-from .refusals import explain
-from .session import Session
-from .url import RabbitUrl, parse_rabbitmq_url
+from pillarbox.errors import BrokerUnavailable, UsedAfterFork
+from pillarbox.event.message import Message
+from pillarbox.ports import BrokerIdentity, Outcome, PublisherCapabilities
+from pillarbox.publish.rabbitmq.batch import RabbitBatch
+from pillarbox.publish.rabbitmq.refusals import explain
+from pillarbox.publish.rabbitmq.session import Session
+from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 
 _CLOSE_SECONDS: Final = 2.0
 

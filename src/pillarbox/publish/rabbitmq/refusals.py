@@ -13,9 +13,9 @@ from pika.exceptions import (
     StreamLostError,
 )
 
-from ...errors import AccessRefused, BrokerUnavailable, PillarboxError
-from ...event.message import Message
-from ...ports import Rejected
+from pillarbox.errors import AccessRefused, BrokerUnavailable, PillarboxError
+from pillarbox.event.message import Message
+from pillarbox.ports import Rejected
 
 NOT_FOUND: Final = 404
 _ACCESS_REFUSED: Final = 403

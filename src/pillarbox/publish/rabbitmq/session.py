@@ -10,16 +10,16 @@ from typing import Any, Final
 from pika.adapters.select_connection import IOLoop
 from pika.exceptions import AMQPError
 
-from ...logs import get_logger
-from ...ports import Outcome, Unavailable, Unknown
-from ..batch import NO_TIME
-from .batch import RabbitBatch
-from .channel import ExchangeChannel
-from .connection import CorkedConnection
-from .encoding import routing_key_of
-from .refusals import reason_of
-from .topology import Topology
-from .url import RabbitUrl
+from pillarbox.logs import get_logger
+from pillarbox.ports import Outcome, Unavailable, Unknown
+from pillarbox.publish.batch import NO_TIME
+from pillarbox.publish.rabbitmq.batch import RabbitBatch
+from pillarbox.publish.rabbitmq.channel import ExchangeChannel
+from pillarbox.publish.rabbitmq.connection import CorkedConnection
+from pillarbox.publish.rabbitmq.encoding import routing_key_of
+from pillarbox.publish.rabbitmq.refusals import reason_of
+from pillarbox.publish.rabbitmq.topology import Topology
+from pillarbox.publish.rabbitmq.url import RabbitUrl
 
 log = get_logger("pillarbox.publish.rabbitmq")
 

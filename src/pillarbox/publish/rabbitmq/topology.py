@@ -12,11 +12,11 @@ from typing import Any, Final
 
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from ...logs import get_logger
-from ...ports import Outcome, Rejected, Unavailable
-from .connection import CorkedConnection
-from .delivery_limit import declared
-from .refusals import NOT_FOUND, no_such_exchange
+from pillarbox.logs import get_logger
+from pillarbox.ports import Outcome, Rejected, Unavailable
+from pillarbox.publish.rabbitmq.connection import CorkedConnection
+from pillarbox.publish.rabbitmq.delivery_limit import declared
+from pillarbox.publish.rabbitmq.refusals import NOT_FOUND, no_such_exchange
 
 log = get_logger("pillarbox.publish.rabbitmq")
 

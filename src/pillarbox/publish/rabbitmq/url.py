@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 import pika
 
-from ...errors import BadUrl
-from ..broker_url import (
+from pillarbox.errors import BadUrl
+from pillarbox.publish.broker_url import (
     PASSWORD_FILE,
     TLS_OPTIONS,
     BrokerUrl,

@@ -17,11 +17,11 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, scoped_session
 
-from ...errors import DatabaseUnavailable, ForeignEngine, NoTransaction, SessionClosed, WrongColour
-from ..tables.schema import outbox_event
-from .failures import Fault, connect_error, fault_of, shown
-from .pooler import prepare_nothing
-from .session_parts import chooses_engine, engines_by_table, written_by
+from pillarbox.errors import DatabaseUnavailable, ForeignEngine, NoTransaction, SessionClosed, WrongColour
+from pillarbox.store.connections.failures import Fault, connect_error, fault_of, shown
+from pillarbox.store.connections.pooler import prepare_nothing
+from pillarbox.store.connections.session_parts import chooses_engine, engines_by_table, written_by
+from pillarbox.store.tables.schema import outbox_event
 
 Target = Session | scoped_session[Any] | Connection
 """What the synchronous faces take."""

@@ -14,15 +14,15 @@ from sqlalchemy import Connection, Engine, create_engine, event, exc, text
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from ...errors import BadUrl, SchemaMismatch, TablesMissing
-from ..tables.catalog import has_table, unseen_schemas
-from ..tables.naming import Naming, dedicate, naming_of
-from ..tables.schema import SCHEMA_VERSION, inbox_event, inbox_metadata, outbox_meta, outbox_metadata
-from .failures import connect_error, missing_driver, parse_url, shown
-from .logins import Database, for_sync_driver, log_in_like, url_of
-from .pooler import bear_poolers
-from .row_security import check_rows_seen
-from .tls import enforce_tls
+from pillarbox.errors import BadUrl, SchemaMismatch, TablesMissing
+from pillarbox.store.connections.failures import connect_error, missing_driver, parse_url, shown
+from pillarbox.store.connections.logins import Database, for_sync_driver, log_in_like, url_of
+from pillarbox.store.connections.pooler import bear_poolers
+from pillarbox.store.connections.row_security import check_rows_seen
+from pillarbox.store.connections.tls import enforce_tls
+from pillarbox.store.tables.catalog import has_table, unseen_schemas
+from pillarbox.store.tables.naming import Naming, dedicate, naming_of
+from pillarbox.store.tables.schema import SCHEMA_VERSION, inbox_event, inbox_metadata, outbox_meta, outbox_metadata
 
 __all__ = ["Timeouts", "check_schema", "connect_error", "relay_engine", "sqlite_engine", "use_explicit_begin"]
 
@@ -276,7 +276,7 @@ def _with_limited_answers(seconds: float) -> Callable[..., Any]:
     """A server that takes bytes but never answers (frozen, not dead) passes every keepalive: end the wait ourselves."""
 
     def connect(*arguments: Any, **parameters: Any) -> Any:
-        from . import psycopg_connection
+        from pillarbox.store.connections import psycopg_connection
 
         return psycopg_connection.connect(seconds, *arguments, **parameters)
 

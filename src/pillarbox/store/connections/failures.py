@@ -12,7 +12,7 @@ from typing import Final
 from sqlalchemy import exc
 from sqlalchemy.engine import URL, make_url
 
-from ...errors import (
+from pillarbox.errors import (
     AccessRefused,
     BadUrl,
     DatabaseBusy,
@@ -23,7 +23,7 @@ from ...errors import (
     StatementRejected,
     TablesMissing,
 )
-from ...masking import MASK, mask_url, mask_whole_url
+from pillarbox.masking import MASK, mask_url, mask_whole_url
 
 
 class Fault(Enum):

@@ -11,8 +11,8 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
-from ...errors import UnorderedIds
-from ..tables.naming import PLAIN, Naming
+from pillarbox.errors import UnorderedIds
+from pillarbox.store.tables.naming import PLAIN, Naming
 
 _SINGLE_ALLOCATOR: Final = re.compile(r"\bAUTO_ID_CACHE=1\b", re.I)
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import Connection, exc
 
-from .raw import fetch
+from pillarbox.store.connections.raw import fetch
 
 # A frozen process, a host that vanished, or a person with an open transaction: all three are silent.
 _POSTGRES: Final = (

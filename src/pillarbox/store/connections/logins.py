@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from sqlalchemy import URL, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from ...errors import ConfigError
-from .pooler import set_in_transactions
+from pillarbox.errors import ConfigError
+from pillarbox.store.connections.pooler import set_in_transactions
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine  # slow to import, and most processes do without
@@ -107,7 +107,7 @@ def _settle(made: Any, driver: str, record: ConnectionPoolEntry, own: Mapping[st
     if "options" in own:
         set_in_transactions(record, made, own["options"])
         if driver == "psycopg":
-            from . import psycopg_connection
+            from pillarbox.store.connections import psycopg_connection
 
             psycopg_connection.adopt(made, own["tcp_user_timeout"] / 1_000 + 1)
         return

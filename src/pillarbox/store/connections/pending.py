@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
 
-from ...errors import NotAwaited
+from pillarbox.errors import NotAwaited
 
 _PENDING: Final = "pillarbox.pending"
 

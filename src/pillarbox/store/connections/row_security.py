@@ -7,8 +7,8 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
-from ...errors import AccessRefused
-from ..tables.naming import Naming
+from pillarbox.errors import AccessRefused
+from pillarbox.store.tables.naming import Naming
 
 _SECURED: Final = """
 SELECT c.relname, current_user FROM pg_class c

@@ -8,8 +8,8 @@ from typing import Final, Literal
 
 from sqlalchemy import Connection
 
-from ...errors import BadUrl, ConfigError
-from .engines import check_schema
+from pillarbox.errors import BadUrl, ConfigError
+from pillarbox.store.connections.engines import check_schema
 
 _OLDEST: Final = {"MySQL": (5, 7), "MariaDB": (10, 2), "PostgreSQL": (12,), "SQLite": (3, 24)}
 

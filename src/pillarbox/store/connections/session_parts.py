@@ -18,9 +18,9 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ...errors import ForeignEngine, PillarboxWarning
-from .failures import shown
-from .hidden_writes import describe_hidden_write, find_called_names
+from pillarbox.errors import ForeignEngine, PillarboxWarning
+from pillarbox.store.connections.failures import shown
+from pillarbox.store.connections.hidden_writes import describe_hidden_write, find_called_names
 
 _PARTS: Final = "pillarbox.parts"
 _PART: Final = "pillarbox.part"

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, event
 
-from ...errors import ConfigError
-from .logins import login_beyond_url
+from pillarbox.errors import ConfigError
+from pillarbox.store.connections.logins import login_beyond_url
 
 MYSQL_MODES: Final = {
     "disable": "DISABLED",

@@ -10,10 +10,10 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine, exc
 
-from ...errors import UsedAfterFork
-from ...logs import get_logger
-from .engines import BEGIN_OPTION
-from .failures import Fault, connect_error, fault_of
+from pillarbox.errors import UsedAfterFork
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.engines import BEGIN_OPTION
+from pillarbox.store.connections.failures import Fault, connect_error, fault_of
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Connection, Engine
 
-from ...errors import ConfigError, PillarboxError, UsedAfterFork
-from ...logs import get_logger
-from ..tables.naming import check_prefix
-from .engines import connect_error, relay_engine
-from .failures import shown
-from .logins import Database
-from .pooler import is_pooled
+from pillarbox.errors import ConfigError, PillarboxError, UsedAfterFork
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.engines import connect_error, relay_engine
+from pillarbox.store.connections.failures import shown
+from pillarbox.store.connections.logins import Database
+from pillarbox.store.connections.pooler import is_pooled
+from pillarbox.store.tables.naming import check_prefix
 
 if TYPE_CHECKING:
     import psycopg

@@ -16,8 +16,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch, in_parts, styled
-from . import inbox
+from pillarbox.store.connections.raw import fetch, in_parts, styled
+from pillarbox.store.consumer import inbox
 
 # Each setting holds until the transaction ends, and gives way to what the session has already. Nobody else says
 # 1001 ms, so the statement can tell afterwards that this limit is its own, and take it back. Where no mark was new it

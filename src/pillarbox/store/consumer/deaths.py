@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, delete, insert, select, text
 
-from ..connections import clock
-from ..tables.schema import inbox_effect
-from .effects import EffectKey
+from pillarbox.store.connections import clock
+from pillarbox.store.consumer.effects import EffectKey
+from pillarbox.store.tables.schema import inbox_effect
 
 
 class Note(NamedTuple):

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from ...event.destination import Destination
-from ..connections import clock
+from pillarbox.event.destination import Destination
+from pillarbox.store.connections import clock
 
 SAMPLE: Final = 1_000
 """Rows that one question looks at, at most."""

@@ -5,9 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from ...event.message import Message
-from . import scheduled
-from .rows import COLUMNS, MARKS, Executor, Row, deliveries_of, event_parameters, later_deliveries, naive, read_ids
+from pillarbox.event.message import Message
+from pillarbox.store.insert import scheduled
+from pillarbox.store.insert.rows import (
+    COLUMNS,
+    MARKS,
+    Executor,
+    Row,
+    deliveries_of,
+    event_parameters,
+    later_deliveries,
+    naive,
+    read_ids,
+)
 
 _PAYLOAD: Final = Message._fields.index("payload")
 _STATEMENT_BYTES: Final = 1_048_576  # below every server's default max_allowed_packet (MySQL 5.7: 4 MiB), even escaped

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple, Protocol
 
-from ...event.destination import Destination
-from ...event.message import Message
-from ...policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
+from pillarbox.policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
 
 COLUMNS: Final = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, occurred_at, headers, "

@@ -4,8 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from . import scheduled
-from .rows import COLUMNS, MARKS, Executor, Row, as_text, deliveries_of, event_parameters, later_deliveries, read_ids
+from pillarbox.store.insert import scheduled
+from pillarbox.store.insert.rows import (
+    COLUMNS,
+    MARKS,
+    Executor,
+    Row,
+    as_text,
+    deliveries_of,
+    event_parameters,
+    later_deliveries,
+    read_ids,
+)
 
 _LITE_NOW = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
 _LITE_EVENT = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, {_LITE_NOW})"

@@ -13,12 +13,12 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ...logs import get_logger
-from ..connections.raw import fetch, in_parts
-from ..prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from ..prune.ranges import runs_of, untouched
-from .source import Logged, Source
-from .state import Fence, highest_id
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.log.source import Logged, Source
+from pillarbox.store.log.state import Fence, highest_id
+from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.store.prune.ranges import runs_of, untouched
 
 log = get_logger("pillarbox.store")
 

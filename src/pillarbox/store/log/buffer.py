@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from ...errors import LogLost
-from ...policy.retention import within_bytes
-from ...ports import Delivery, OrphanWork, Reading, WorkKey
-from ...ports.columns import Columns
-from ..prune.ranges import Range, joined, ranges_of
-from .feed import size_of
-from .source import Logged
+from pillarbox.errors import LogLost
+from pillarbox.policy.retention import within_bytes
+from pillarbox.ports import Delivery, OrphanWork, Reading, WorkKey
+from pillarbox.ports.columns import Columns
+from pillarbox.store.log.feed import size_of
+from pillarbox.store.log.source import Logged
+from pillarbox.store.prune.ranges import Range, joined, ranges_of
 
 EVENTS: Final = 16_000
 BYTES: Final = 32 << 20

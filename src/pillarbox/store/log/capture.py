@@ -13,19 +13,19 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ...errors import BadUrl, WrongSource
-from ...ports.browsing import Stored
-from ..connections import clock
-from ..connections.raw import fetch
-from ..connections.server import detect
-from ..connections.standbys import can_be_synchronous
-from ..connections.tls import Tls, tls_in_use
-from ..operator import notes
-from ..tables import modes
-from ..tables.naming import naming_of, translated
-from ..tables.view import of_range
-from . import state
-from .mysql.position import as_number
+from pillarbox.errors import BadUrl, WrongSource
+from pillarbox.ports.browsing import Stored
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.connections.server import detect
+from pillarbox.store.connections.standbys import can_be_synchronous
+from pillarbox.store.connections.tls import Tls, tls_in_use
+from pillarbox.store.log import state
+from pillarbox.store.log.mysql.position import as_number
+from pillarbox.store.operator import notes
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.naming import naming_of, translated
+from pillarbox.store.tables.view import of_range
 
 HEARTBEAT: Final = "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')"
 

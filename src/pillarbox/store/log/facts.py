@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, Engine
 
-from ...ports.facts import LogFacts
-from ..connections.transactions import Transactions
-from ..tables import modes
-from ..tables.catalog import has_table
-from . import state
-from .sources import retained, source_of
+from pillarbox.ports.facts import LogFacts
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.log import state
+from pillarbox.store.log.sources import retained, source_of
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.catalog import has_table
 
 
 def stored(connection: Connection) -> LogFacts | None:

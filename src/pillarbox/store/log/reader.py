@@ -13,24 +13,24 @@ from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from ... import faultpoints
-from ...errors import DatabaseUnavailable, LogLost, PillarboxError
-from ...logs import get_logger
-from ...memory_limit import within_memory
-from ...ports import Reading
-from ..connections.failures import connect_error
-from ..operator import notes
-from ..prune.dialect import PruneDialect
-from ..prune.ranges import Range
-from ..relay.connection import Database
-from . import state
-from .admission import Admission, log_skipped, missing
-from .audit import Audit, Auditor
-from .buffer import BYTES, Buffer, Mark
-from .feed import Feed
-from .source import Logged, Piece
-from .sources import source_of
-from .state import Deposed, Fence
+from pillarbox import faultpoints
+from pillarbox.errors import DatabaseUnavailable, LogLost, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.memory_limit import within_memory
+from pillarbox.ports import Reading
+from pillarbox.store.connections.failures import connect_error
+from pillarbox.store.log import state
+from pillarbox.store.log.admission import Admission, log_skipped, missing
+from pillarbox.store.log.audit import Audit, Auditor
+from pillarbox.store.log.buffer import BYTES, Buffer, Mark
+from pillarbox.store.log.feed import Feed
+from pillarbox.store.log.source import Logged, Piece
+from pillarbox.store.log.sources import source_of
+from pillarbox.store.log.state import Deposed, Fence
+from pillarbox.store.operator import notes
+from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.store.prune.ranges import Range
+from pillarbox.store.relay.connection import Database
 
 log = get_logger("pillarbox.store")
 

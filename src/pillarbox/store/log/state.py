@@ -8,15 +8,15 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from ...ports import Lease
-from ..connections import clock
-from ..connections.raw import fetch, in_parts
-from ..prune.events import destinations
-from ..prune.ranges import Range, unless_there
-from ..tables import modes
-from ..tables.limits import storable_error
-from .buffer import Mark
-from .source import Logged
+from pillarbox.ports import Lease
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.log.buffer import Mark
+from pillarbox.store.log.source import Logged
+from pillarbox.store.prune.events import destinations
+from pillarbox.store.prune.ranges import Range, unless_there
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.limits import storable_error
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
 

@@ -15,20 +15,20 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 
-from ...errors import DatabaseUnavailable, WrongSource
-from ...ports import HasWork, Lease, Members, Partition, Progress, Reading, Settled, Settlement, Span, WorkKey
-from ...ports.columns import ids_of
-from ..operator.in_log import in_log
-from ..prune.dialect import dialect_of
-from ..relay import ownership
-from ..relay.ownership import Wanted
-from ..relay.statements import Renewal
-from ..relay.store import DatabaseStore
-from ..tables import modes
-from .buffer import merged
-from .reader import LogReader
-from .recovery import Recovery
-from .state import Deposed, Fence, load, mode_of
+from pillarbox.errors import DatabaseUnavailable, WrongSource
+from pillarbox.ports import HasWork, Lease, Members, Partition, Progress, Reading, Settled, Settlement, Span, WorkKey
+from pillarbox.ports.columns import ids_of
+from pillarbox.store.log.buffer import merged
+from pillarbox.store.log.reader import LogReader
+from pillarbox.store.log.recovery import Recovery
+from pillarbox.store.log.state import Deposed, Fence, load, mode_of
+from pillarbox.store.operator.in_log import in_log
+from pillarbox.store.prune.dialect import dialect_of
+from pillarbox.store.relay import ownership
+from pillarbox.store.relay.ownership import Wanted
+from pillarbox.store.relay.statements import Renewal
+from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.store.tables import modes
 
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}

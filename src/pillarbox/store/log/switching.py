@@ -15,24 +15,24 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine
 
-from ... import faultpoints
-from ...errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
-from ...logs import get_logger
-from ..connections import clock
-from ..connections.raw import fetch
-from ..connections.server import look_at
-from ..connections.transactions import Transactions
-from ..operator import notes
-from ..prune.dialect import dialect_of
-from ..prune.ranges import drop_stale, waiting
-from ..relay.connection import KeptConnection
-from ..tables import modes
-from ..tables.catalog import columns
-from ..tables.naming import naming_of
-from . import state
-from .buffer import Mark
-from .capture import forget_skipped
-from .sources import retained, source_of
+from pillarbox import faultpoints
+from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
+from pillarbox.logs import get_logger
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.connections.server import look_at
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.log import state
+from pillarbox.store.log.buffer import Mark
+from pillarbox.store.log.capture import forget_skipped
+from pillarbox.store.log.sources import retained, source_of
+from pillarbox.store.operator import notes
+from pillarbox.store.prune.dialect import dialect_of
+from pillarbox.store.prune.ranges import drop_stale, waiting
+from pillarbox.store.relay.connection import KeptConnection
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.catalog import columns
+from pillarbox.store.tables.naming import naming_of
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

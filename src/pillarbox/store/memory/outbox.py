@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple
 
-from ...clock import Clock, SystemClock
-from ...event.destination import Destination
-from ...event.message import Message
-from ...policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from ...ports import EVERY_KEY, OrderingKey, WorkKey
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
+from pillarbox.policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
+from pillarbox.ports import EVERY_KEY, OrderingKey, WorkKey
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

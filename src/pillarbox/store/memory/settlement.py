@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
-from ...ports import Hold, OrderingKey, Parked, Sent, SentParked, Settled, Settlement, WorkKey
-from ..tables.limits import MAX_ATTEMPTS, storable_error
-from .outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
+from pillarbox.ports import Hold, OrderingKey, Parked, Sent, SentParked, Settled, Settlement, WorkKey
+from pillarbox.store.memory.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
+from pillarbox.store.tables.limits import MAX_ATTEMPTS, storable_error
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from datetime import timedelta
 from typing import Literal, TypeVar
 
-from ...ports import (
+from pillarbox.ports import (
     SUSPICIOUS,
     Delivery,
     HasWork,
@@ -27,8 +27,8 @@ from ...ports import (
     Span,
     WorkKey,
 )
-from .outbox import NEVER, MemoryOutbox, PartitionRow, ReadyRow
-from .settlement import MemorySettlement
+from pillarbox.store.memory.outbox import NEVER, MemoryOutbox, PartitionRow, ReadyRow
+from pillarbox.store.memory.settlement import MemorySettlement
 
 Fault = Callable[[str, Literal["before", "after"]], None]
 """Called with the name of each method before and after its transaction; what it raises, the method raises."""

@@ -10,11 +10,11 @@ from typing import Final
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
-from ...errors import ConfigError, InitBusy
-from ..connections.drivers import driver_of, is_autocommit
-from ..connections.engines import BEGIN_OPTION
-from ..connections.failures import Fault, fault_of
-from ..tables.naming import Naming, naming_of, prefixed, speaking
+from pillarbox.errors import ConfigError, InitBusy
+from pillarbox.store.connections.drivers import driver_of, is_autocommit
+from pillarbox.store.connections.engines import BEGIN_OPTION
+from pillarbox.store.connections.failures import Fault, fault_of
+from pillarbox.store.tables.naming import Naming, naming_of, prefixed, speaking
 
 _LOCK: Final = 0x70696C6C617262  # "pillarb": the advisory lock's number, the same for every process of one outbox
 _POLL: Final = 0.05

@@ -19,12 +19,12 @@ from alembic.operations import Operations
 from sqlalchemy import Connection, bindparam, exc, text
 from sqlalchemy.exc import DBAPIError
 
-from ...errors import InitBusy, SchemaMismatch
-from ...logs import get_logger
-from ..connections.failures import Fault, fault_of
-from ..connections.pooler import is_pooled
-from ..tables.naming import naming_of
-from .alone import in_use
+from pillarbox.errors import InitBusy, SchemaMismatch
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.failures import Fault, fault_of
+from pillarbox.store.connections.pooler import is_pooled
+from pillarbox.store.migrations.alone import in_use
+from pillarbox.store.tables.naming import naming_of
 
 log = get_logger("pillarbox.store")
 

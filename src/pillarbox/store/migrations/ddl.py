@@ -13,11 +13,11 @@ from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Dialect, MetaData, make_url
 
-from ...errors import BadUrl
-from ..tables import view
-from ..tables.archive import archive_metadata
-from ..tables.naming import NAMES, Naming, naming_of
-from ..tables.schema import INBOX_VERSION_TABLE, VERSION_TABLE, inbox_metadata, outbox_metadata
+from pillarbox.errors import BadUrl
+from pillarbox.store.tables import view
+from pillarbox.store.tables.archive import archive_metadata
+from pillarbox.store.tables.naming import NAMES, Naming, naming_of
+from pillarbox.store.tables.schema import INBOX_VERSION_TABLE, VERSION_TABLE, inbox_metadata, outbox_metadata
 
 Part = Literal["outbox", "inbox"]
 PARTS: Final[tuple[Part, ...]] = ("outbox", "inbox")

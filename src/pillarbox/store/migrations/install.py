@@ -10,20 +10,20 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 from sqlalchemy import ColumnElement, Connection, Engine, inspect, select, text
 
-from ...errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
-from ..connections import clock
-from ..connections.id_allocation import check_id_allocation
-from ..prune import ranges
-from ..tables import view
-from ..tables.archive import archive_metadata
-from ..tables.catalog import columns, has_table, has_view
-from ..tables.naming import PLAIN, Naming, naming_of
-from ..tables.schema import SINCE, inbox_effect, outbox_ready, outbox_relay
-from . import bytewise
-from .alone import Place, alone, lock_tables
-from .ddl import METADATA, PARTS, Part, ddl, include_object, migration, scripts
-from .mend import mend
-from .target import Target, run_on
+from pillarbox.errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.id_allocation import check_id_allocation
+from pillarbox.store.migrations import bytewise
+from pillarbox.store.migrations.alone import Place, alone, lock_tables
+from pillarbox.store.migrations.ddl import METADATA, PARTS, Part, ddl, include_object, migration, scripts
+from pillarbox.store.migrations.mend import mend
+from pillarbox.store.migrations.target import Target, run_on
+from pillarbox.store.prune import ranges
+from pillarbox.store.tables import view
+from pillarbox.store.tables.archive import archive_metadata
+from pillarbox.store.tables.catalog import columns, has_table, has_view
+from pillarbox.store.tables.naming import PLAIN, Naming, naming_of
+from pillarbox.store.tables.schema import SINCE, inbox_effect, outbox_ready, outbox_relay
 
 __all__ = ["PARTS", "Part", "ddl", "downgrade", "include_object", "install"]
 

@@ -6,10 +6,10 @@ from typing import Any
 
 from sqlalchemy import Connection, func, insert, select
 
-from ...policy.partitions import HASH_NAME, PARTITIONS
-from ..tables import modes
-from ..tables.catalog import has_table
-from ..tables.schema import SCHEMA_VERSION, outbox_log, outbox_meta, outbox_partition
+from pillarbox.policy.partitions import HASH_NAME, PARTITIONS
+from pillarbox.store.tables import modes
+from pillarbox.store.tables.catalog import has_table
+from pillarbox.store.tables.schema import SCHEMA_VERSION, outbox_log, outbox_meta, outbox_partition
 
 
 def mend(connection: Connection, revision: str) -> list[str]:

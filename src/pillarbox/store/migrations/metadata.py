@@ -17,11 +17,11 @@ from alembic.operations.ops import MigrateOperation, UpgradeOps
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
-from ..tables.naming import Naming
-from ..tables.schema import outbox_meta, outbox_partition
-from ..tables.view import VIEW
-from .ddl import METADATA, OUR_TABLES, VERSION_TABLES, scripts
-from .install import install
+from pillarbox.store.migrations.ddl import METADATA, OUR_TABLES, VERSION_TABLES, scripts
+from pillarbox.store.migrations.install import install
+from pillarbox.store.tables.naming import Naming
+from pillarbox.store.tables.schema import outbox_meta, outbox_partition
+from pillarbox.store.tables.view import VIEW
 
 _MARK: Final = "pillarbox"
 

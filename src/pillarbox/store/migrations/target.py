@@ -12,8 +12,8 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util.concurrency import in_greenlet
 
-from ...errors import ConfigError, WrongColour
-from ..connections.engines import Timeouts, connect_error, relay_engine
+from pillarbox.errors import ConfigError, WrongColour
+from pillarbox.store.connections.engines import Timeouts, connect_error, relay_engine
 
 T = TypeVar("T")
 Target = Engine | AsyncEngine | Connection | URL | str

@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from ...ports.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
-from ..connections import clock
-from .dead import destination_of
-from .in_log import in_log
+from pillarbox.ports.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
+from pillarbox.store.connections import clock
+from pillarbox.store.operator.dead import destination_of
+from pillarbox.store.operator.in_log import in_log
 
 WAITING: Final = ("RETRY", "HELD")
 """Parked states that count as late; SCHEDULED waits by intent, DEAD and BURIED do not wait."""

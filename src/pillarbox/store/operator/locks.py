@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, exc, text
 
-from ...logs import get_logger
-from ...ports.facts import Lock
+from pillarbox.logs import get_logger
+from pillarbox.ports.facts import Lock
 
 log = get_logger("pillarbox.store")
 

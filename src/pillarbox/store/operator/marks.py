@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, func, or_, select
 
-from ..connections.clock import aware
-from ..connections.engines import check_schema
-from ..prune.inbox import next_consumer
-from ..tables.catalog import has_table
-from ..tables.schema import inbox_effect, inbox_event
-from .indexes import using
+from pillarbox.store.connections.clock import aware
+from pillarbox.store.connections.engines import check_schema
+from pillarbox.store.operator.indexes import using
+from pillarbox.store.prune.inbox import next_consumer
+from pillarbox.store.tables.catalog import has_table
+from pillarbox.store.tables.schema import inbox_effect, inbox_event
 
 STRETCH: Final = 10_000
 IN_DOUBT: Final = ("started", "unknown")

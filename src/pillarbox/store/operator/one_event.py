@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, func, select
 
-from ..connections.clock import aware
-from ..tables.archive import outbox_archive
-from ..tables.catalog import has_table
-from ..tables.schema import outbox_attempt, outbox_event, outbox_replay
-from .inspect import ReplayRecord
+from pillarbox.store.connections.clock import aware
+from pillarbox.store.operator.inspect import ReplayRecord
+from pillarbox.store.tables.archive import outbox_archive
+from pillarbox.store.tables.catalog import has_table
+from pillarbox.store.tables.schema import outbox_attempt, outbox_event, outbox_replay
 
 MOST: Final = 100
 """Attempts, and replays, that are read of one event: the latest."""

@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch, in_parts
-from .bounds import Bounds
-from .dialect import IDS_PER_STATEMENT, PruneDialect
-from .events import EventRow, events, existing
-from .heads import HoldKey, heads
-from .lookups import LookUp, alone
-from .unsent import ENDED, UNFINISHED, quoted, with_work
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.prune.bounds import Bounds
+from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.store.prune.events import EventRow, events, existing
+from pillarbox.store.prune.heads import HoldKey, heads
+from pillarbox.store.prune.lookups import LookUp, alone
+from pillarbox.store.prune.unsent import ENDED, UNFINISHED, quoted, with_work
 
 _KEYS_PER_STATEMENT: Final = 250
 _KEY: Final = "partition_no, lane, id, dest"

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch, in_parts
-from .dialect import IDS_PER_STATEMENT, PruneDialect
-from .lookups import LookUp, alone
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.store.prune.lookups import LookUp, alone
 
 
 class EventRow(NamedTuple):

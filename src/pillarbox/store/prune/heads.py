@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text, update
 
-from ...ports import EVERY_KEY
-from ..connections import clock
-from ..connections.raw import fetch, in_parts
-from ..tables.schema import outbox_lane
-from .dialect import PruneDialect
-from .lookups import LookUp
-from .unsent import UNFINISHED, quoted
+from pillarbox.ports import EVERY_KEY
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.store.prune.lookups import LookUp
+from pillarbox.store.prune.unsent import UNFINISHED, quoted
+from pillarbox.store.tables.schema import outbox_lane
 
 _KEYS_PER_STATEMENT: Final = 250
 _BACKLOG: Final = 500

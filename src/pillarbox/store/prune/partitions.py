@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch
-from ..tables.view import of_range
-from .bounds import Bounds
-from .dialect import PruneDialect
-from .events import destinations
-from .unsent import any_work
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.prune.bounds import Bounds
+from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.store.prune.events import destinations
+from pillarbox.store.prune.unsent import any_work
+from pillarbox.store.tables.view import of_range
 
 _PAGE: Final = 5_000
 _RANGE: Final = re.compile(r"^FOR VALUES FROM \('?(\d+|MINVALUE)'?\) TO \('?(\d+)'?\)$")

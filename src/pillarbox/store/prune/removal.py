@@ -8,9 +8,9 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch, in_parts
-from .dialect import IDS_PER_STATEMENT, PruneDialect
-from .lookups import Key, LookUp, alone
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.store.prune.lookups import Key, LookUp, alone
 
 _EVENT: Final = LookUp("id", "outbox_event", ("id",))
 _RECEIPT: Final = LookUp("id", "outbox_receipt", ("id", "dest"))

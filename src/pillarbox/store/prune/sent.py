@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch
-from .bounds import Bounds
-from .dialect import PruneDialect
-from .events import EventRow, events, existing
-from .unsent import with_work
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.prune.bounds import Bounds
+from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.store.prune.events import EventRow, events, existing
+from pillarbox.store.prune.unsent import with_work
 
 
 class Receipts(NamedTuple):

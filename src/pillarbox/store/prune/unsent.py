@@ -10,9 +10,9 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from ...policy.retention import stretches
-from ..connections.raw import fetch, in_parts
-from .dialect import PruneDialect
+from pillarbox.policy.retention import stretches
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.prune.dialect import PruneDialect
 
 UNFINISHED: Final = ("RETRY", "SCHEDULED", "HELD")
 ENDED: Final = ("DEAD", "BURIED")

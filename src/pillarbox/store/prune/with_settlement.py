@@ -11,12 +11,12 @@ from collections.abc import Iterable, Sequence
 
 from sqlalchemy import Connection
 
-from ..connections.raw import fetch
-from ..connections.server import detect
-from .dialect import PruneDialect, dialect_of
-from .events import events
-from .removal import remove_events, remove_receipts
-from .unsent import with_work
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.connections.server import detect
+from pillarbox.store.prune.dialect import PruneDialect, dialect_of
+from pillarbox.store.prune.events import events
+from pillarbox.store.prune.removal import remove_events, remove_receipts
+from pillarbox.store.prune.unsent import with_work
 
 
 def remove_sent(

@@ -9,10 +9,10 @@ from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
-from ...logs import get_logger
-from ..connections.failures import Fault, connect_error, fault_of
-from ..connections.pooler import settings_of
-from ..connections.transactions import Transactions
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.failures import Fault, connect_error, fault_of
+from pillarbox.store.connections.pooler import settings_of
+from pillarbox.store.connections.transactions import Transactions
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

@@ -10,10 +10,10 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
-from ...ports import EVERY_KEY, Hold, OrderingKey
-from ..connections.clock import age, now
-from ..connections.raw import fetch, in_parts
-from .statements import HOLDS, Statements
+from pillarbox.ports import EVERY_KEY, Hold, OrderingKey
+from pillarbox.store.connections.clock import age, now
+from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.store.relay.statements import HOLDS, Statements
 
 
 def of_partitions(connection: Connection, partition_nos: Sequence[int], *, drain_only: bool = False) -> list[Hold]:

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from ...ports import Hold, Parked, Progress, Sent, Span
-from ..connections.raw import fetch, in_light_parts, in_parts
-from .ownership import lease_ms
-from .statements import Key, Keyed, Receipt, Renewal
+from pillarbox.ports import Hold, Parked, Progress, Sent, Span
+from pillarbox.store.connections.raw import fetch, in_light_parts, in_parts
+from pillarbox.store.relay.ownership import lease_ms
+from pillarbox.store.relay.statements import Key, Keyed, Receipt, Renewal
 
 KEYS_PER_STATEMENT: Final = 2_000
 """A usual batch. Beyond range_optimizer_max_mem_size (8 MiB; 1.4 MB for these) MySQL scans, with warning 3170."""

@@ -16,9 +16,9 @@ from typing import Final
 
 from sqlalchemy import Connection, exc
 
-from ..connections.failures import Fault, fault_of
-from ..connections.raw import fetch
-from .connection import Database
+from pillarbox.store.connections.failures import Fault, fault_of
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.relay.connection import Database
 
 # INSERT locks the table before it draws an id, and the lock lasts as long as the transaction, also a prepared one.
 # Transactions that never touched the table are not there. PREPARE changes the virtual name, but not the xid.

@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import OperationalError
 
-from ...ports import SUSPICIOUS, Lease, Members, Partition, PartitionState, Progress
-from ..connections.clock import after, age, now
-from ..connections.engines import check_schema
-from . import holds
+from pillarbox.ports import SUSPICIOUS, Lease, Members, Partition, PartitionState, Progress
+from pillarbox.store.connections.clock import after, age, now
+from pillarbox.store.connections.engines import check_schema
+from pillarbox.store.relay import holds
 
 FORGOTTEN_AFTER: Final = 86_400.0  # seconds after its end that a registration is deleted
 

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from ...ports import Hold, Parked, Progress, Sent, Span
-from ..connections.raw import fetch, numbers
-from .ownership import lease_ms
-from .statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
+from pillarbox.ports import Hold, Parked, Progress, Sent, Span
+from pillarbox.store.connections.raw import fetch, numbers
+from pillarbox.store.relay.ownership import lease_ms
+from pillarbox.store.relay.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
 
 _DUE: Final = "clock_timestamp() + k.due * interval '1 second'"
 _ADVANCE: Final = (

@@ -7,9 +7,9 @@ from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection
 
-from ...ports import EVERY_KEY, OrderingKey, Reading, Span
-from . import events
-from .rows import Found, Rows, fit, rows_of
+from pillarbox.ports import EVERY_KEY, OrderingKey, Reading, Span
+from pillarbox.store.relay import events
+from pillarbox.store.relay.rows import Found, Rows, fit, rows_of
 
 _FIRST_GUESS: Final = 65_536  # bytes of an average payload, before any was read
 _WAITING: Final = "('HELD', 'RETRY')"

@@ -10,11 +10,11 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from sqlalchemy import Connection
 
-from ...event.message import Message
-from ...ports import Delivery, OrphanWork, WorkKey
-from ..connections.raw import fetch
-from . import events
-from .events import SEPARATOR, packed, part_count, unpacked_message
+from pillarbox.event.message import Message
+from pillarbox.ports import Delivery, OrphanWork, WorkKey
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.relay import events
+from pillarbox.store.relay.events import SEPARATOR, packed, part_count, unpacked_message
 
 INLINE: Final = 16_384
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from ...ports import Hold, Parked, Progress, Sent, Span
-from .ownership import lease_ms
-from .statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
+from pillarbox.ports import Hold, Parked, Progress, Sent, Span
+from pillarbox.store.relay.ownership import lease_ms
+from pillarbox.store.relay.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
 
 _NOW: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
 _LATER: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now', ?)"

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection
 
-from ...ports import Hold, Parked, Progress, Sent
-from .reading import Spans
+from pillarbox.ports import Hold, Parked, Progress, Sent
+from pillarbox.store.relay.reading import Spans
 
 
 class Keyed(NamedTuple):

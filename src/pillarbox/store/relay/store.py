@@ -8,9 +8,9 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine, text
 
-from ...errors import BadUrl, ConfigError, DatabaseUnavailable
-from ...logs import get_logger
-from ...ports import (
+from pillarbox.errors import BadUrl, ConfigError, DatabaseUnavailable
+from pillarbox.logs import get_logger
+from pillarbox.ports import (
     HasWork,
     Hold,
     Lease,
@@ -24,27 +24,27 @@ from ...ports import (
     Span,
     WorkKey,
 )
-from ...ports.journal import RelayState
-from ..connections.failures import shown
-from ..connections.id_allocation import check_id_allocation
-from ..connections.lock_holders import silent_holder
-from ..connections.server import Capabilities, look_at
-from ..connections.transactions import Transactions
-from ..prune.with_settlement import AtOnce
-from . import has_work, holds, moving, ownership
-from .broker_registry import DatabaseBrokerRegistry
-from .connection import Check, Database, KeptConnection, LastWords, Run
-from .holds import Place, Unheld
-from .journal import DatabaseJournal
-from .lost_commits import NewestRead
-from .mysql import MysqlStatements
-from .open_transactions import OpenTransactions
-from .ownership import Registration, Wanted, add_missing_partitions
-from .postgres import PostgresStatements
-from .reading import RowReader
-from .settling import Settling
-from .sqlite import SqliteStatements
-from .statements import Statements
+from pillarbox.ports.journal import RelayState
+from pillarbox.store.connections.failures import shown
+from pillarbox.store.connections.id_allocation import check_id_allocation
+from pillarbox.store.connections.lock_holders import silent_holder
+from pillarbox.store.connections.server import Capabilities, look_at
+from pillarbox.store.connections.transactions import Transactions
+from pillarbox.store.prune.with_settlement import AtOnce
+from pillarbox.store.relay import has_work, holds, moving, ownership
+from pillarbox.store.relay.broker_registry import DatabaseBrokerRegistry
+from pillarbox.store.relay.connection import Check, Database, KeptConnection, LastWords, Run
+from pillarbox.store.relay.holds import Place, Unheld
+from pillarbox.store.relay.journal import DatabaseJournal
+from pillarbox.store.relay.lost_commits import NewestRead
+from pillarbox.store.relay.mysql import MysqlStatements
+from pillarbox.store.relay.open_transactions import OpenTransactions
+from pillarbox.store.relay.ownership import Registration, Wanted, add_missing_partitions
+from pillarbox.store.relay.postgres import PostgresStatements
+from pillarbox.store.relay.reading import RowReader
+from pillarbox.store.relay.settling import Settling
+from pillarbox.store.relay.sqlite import SqliteStatements
+from pillarbox.store.relay.statements import Statements
 
 __all__ = ["DatabaseStore"]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from sqlalchemy import Column, MetaData, Table
 
-from .schema import outbox_event, outbox_parked, outbox_receipt
+from pillarbox.store.tables.schema import outbox_event, outbox_parked, outbox_receipt
 
 archive_metadata = MetaData()
 _options: dict[str, Any] = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, inspect, text
 
-from .naming import Naming, naming_of
+from pillarbox.store.tables.naming import Naming, naming_of
 
 
 def has_table(connection: Connection, name: str, naming: Naming | None = None) -> bool:

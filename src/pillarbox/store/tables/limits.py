@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...masking import mask_url
+from pillarbox.masking import mask_url
 
 MAX_ERROR: Final = 2_000
 MAX_ATTEMPTS: Final = 32_767

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, Engine, event
 
-from ...errors import BadTablePrefix, ConfigError
+from pillarbox.errors import BadTablePrefix, ConfigError
 
 LONGEST: Final = 32
 """PostgreSQL cuts names at 63 bytes, and the longest that it makes of ours, `outbox_archive_delivery_pkey`, has 28."""

@@ -20,9 +20,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...policy.partitions import PARTITIONS
-from .limits import LONGEST_RANGE
-from .schema import SCHEMA_VERSION
+from pillarbox.policy.partitions import PARTITIONS
+from pillarbox.store.tables.limits import LONGEST_RANGE
+from pillarbox.store.tables.schema import SCHEMA_VERSION
 
 VIEW: Final = "outbox_status"
 

@@ -15,9 +15,9 @@ can be run alone: ``DeliveryConformance`` for another broker, ``TransactionConfo
 
 from __future__ import annotations
 
-from .consumer_deliveries import DeliveryConformance
-from .consumer_transactions import TransactionConformance
-from .consumer_world import BrokerUnderTest, ConsumerCapabilities, DeadCopy
+from pillarbox.testing.conformance.consumer_deliveries import DeliveryConformance
+from pillarbox.testing.conformance.consumer_transactions import TransactionConformance
+from pillarbox.testing.conformance.consumer_world import BrokerUnderTest, ConsumerCapabilities, DeadCopy
 
 
 class ConsumerConformance(DeliveryConformance, TransactionConformance):

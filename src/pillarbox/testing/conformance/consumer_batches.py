@@ -11,8 +11,17 @@ from sqlalchemy import Engine, insert, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from ...consume import Received, dead_letters
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Crash, Thing, crash_at, effect, write_effect
+from pillarbox.consume import Received, dead_letters
+from pillarbox.testing.conformance.consumer_world import (
+    WAIT,
+    BrokerUnderTest,
+    ConsumerWorld,
+    Crash,
+    Thing,
+    crash_at,
+    effect,
+    write_effect,
+)
 
 
 class BatchConformance:

@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from ...consume import Received, dead_letters
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox.consume import Received, dead_letters
+from pillarbox.testing.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
 
 class ControlConformance:

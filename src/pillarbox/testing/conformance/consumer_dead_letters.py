@@ -6,13 +6,13 @@ from datetime import UTC, datetime
 
 import pytest
 
-from ...consume import dead_letters, retries
-from ...consume.brokers import open_dead_letters
-from ...consume.dead_letters import Choice, DeadMessage, Replayed, ReplayRequest, chosen, replay
-from ...errors import SourceMissing
-from ...ports import Source
-from .consumer_world import BrokerUnderTest, Crash, crash_at
-from .source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox.consume import dead_letters, retries
+from pillarbox.consume.brokers import open_dead_letters
+from pillarbox.consume.dead_letters import Choice, DeadMessage, Replayed, ReplayRequest, chosen, replay
+from pillarbox.errors import SourceMissing
+from pillarbox.ports import Source
+from pillarbox.testing.conformance.consumer_world import BrokerUnderTest, Crash, crash_at
+from pillarbox.testing.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 
 REQUEST = ReplayRequest("ann@laptop", "the bug is mended", datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC))
 

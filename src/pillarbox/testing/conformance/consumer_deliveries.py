@@ -10,9 +10,17 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from ...consume import Received, dead_letters
-from ...errors import SourceMissing
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Crash, Thing, crash_at, write_effect
+from pillarbox.consume import Received, dead_letters
+from pillarbox.errors import SourceMissing
+from pillarbox.testing.conformance.consumer_world import (
+    WAIT,
+    BrokerUnderTest,
+    ConsumerWorld,
+    Crash,
+    Thing,
+    crash_at,
+    write_effect,
+)
 
 
 class DeliveryConformance:

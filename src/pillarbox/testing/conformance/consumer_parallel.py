@@ -9,9 +9,17 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from ...consume import Received
-from ...policy.retry import RetryPolicy
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Crash, Thing, crash_at, write_effect
+from pillarbox.consume import Received
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.testing.conformance.consumer_world import (
+    WAIT,
+    BrokerUnderTest,
+    ConsumerWorld,
+    Crash,
+    Thing,
+    crash_at,
+    write_effect,
+)
 
 SLOW_RETRY = RetryPolicy(base=1.0, cap=1.0, max_attempts=3, jitter=False)
 

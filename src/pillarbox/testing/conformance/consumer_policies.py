@@ -8,12 +8,12 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from ...consume import Consumer, Received, dead_letters
-from ...consume.brokers import open_dead_letters
-from ...consume.dead_letters import Choice, ReplayRequest, replay
-from ...errors import CannotDecode, UnknownEventType
-from ...policy.retry import RetryPolicy
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox.consume import Consumer, Received, dead_letters
+from pillarbox.consume.brokers import open_dead_letters
+from pillarbox.consume.dead_letters import Choice, ReplayRequest, replay
+from pillarbox.errors import CannotDecode, UnknownEventType
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.testing.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
 
 class NoSuchOrder(LookupError):

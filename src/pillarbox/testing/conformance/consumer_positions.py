@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from .consumer_world import BrokerUnderTest
-from .source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox.testing.conformance.consumer_world import BrokerUnderTest
+from pillarbox.testing.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 
 
 class PositionConformance:

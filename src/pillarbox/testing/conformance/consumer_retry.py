@@ -6,10 +6,10 @@ import time
 
 import pytest
 
-from ...consume import dead_letters, retries
-from ...ports import Incoming, Source
-from .consumer_world import WAIT, BrokerUnderTest
-from .source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox.consume import dead_letters, retries
+from pillarbox.ports import Incoming, Source
+from pillarbox.testing.conformance.consumer_world import WAIT, BrokerUnderTest
+from pillarbox.testing.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 
 
 class RetryConformance:

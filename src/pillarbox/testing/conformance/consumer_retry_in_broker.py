@@ -6,9 +6,9 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from ...consume import Received, dead_letters
-from ...policy.retry import RetryPolicy
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox.consume import Received, dead_letters
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.testing.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
 SHORT = RetryPolicy(base=0.5, cap=0.5, max_attempts=3, jitter=False)
 LONG = RetryPolicy(base=3.0, cap=3.0, max_attempts=3, jitter=False)  # longer than a stop takes

@@ -9,8 +9,15 @@ from sqlalchemy import Connection, Engine, insert, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from ...consume import Received, dead_letters
-from .consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, only_once, write_effect
+from pillarbox.consume import Received, dead_letters
+from pillarbox.testing.conformance.consumer_world import (
+    WAIT,
+    BrokerUnderTest,
+    ConsumerWorld,
+    Thing,
+    only_once,
+    write_effect,
+)
 
 
 class TransactionConformance:

@@ -15,12 +15,12 @@ import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, delete, func, insert, select
 from sqlalchemy.orm import Session
 
-from ... import faultpoints
-from ...consume import Broker, Consumer, Received
-from ...event.codec import JSON
-from ...event.message import Message
-from ...policy.retry import RetryPolicy
-from ...store.tables.schema import inbox_event
+from pillarbox import faultpoints
+from pillarbox.consume import Broker, Consumer, Received
+from pillarbox.event.codec import JSON
+from pillarbox.event.message import Message
+from pillarbox.policy.retry import RetryPolicy
+from pillarbox.store.tables.schema import inbox_event
 
 
 class ConsumerCapabilities(NamedTuple):

@@ -13,11 +13,19 @@ import time
 
 import pytest
 
-from ...event.destination import Destination
-from ...event.message import to_headers
-from ...ports import Confirmed, Outcome, PublisherCapabilities, Rejected
-from .publisher_order import PublisherOrderConformance
-from .publisher_world import PublisherUnderTest, PublisherWorld, kinds, message, messages, needs, same
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import to_headers
+from pillarbox.ports import Confirmed, Outcome, PublisherCapabilities, Rejected
+from pillarbox.testing.conformance.publisher_order import PublisherOrderConformance
+from pillarbox.testing.conformance.publisher_world import (
+    PublisherUnderTest,
+    PublisherWorld,
+    kinds,
+    message,
+    messages,
+    needs,
+    same,
+)
 
 
 class PublisherConformance(PublisherOrderConformance):

@@ -12,10 +12,18 @@ from collections.abc import Callable, Collection, Sequence
 
 import pytest
 
-from ...event.destination import Destination
-from ...event.message import Message
-from ...ports import Confirmed, Outcome, PipelinesBatches, Publisher, Rejected, UnderWay, Withheld
-from .publisher_world import Arrived, PublisherUnderTest, PublisherWorld, kinds, message, messages, same
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Outcome, PipelinesBatches, Publisher, Rejected, UnderWay, Withheld
+from pillarbox.testing.conformance.publisher_world import (
+    Arrived,
+    PublisherUnderTest,
+    PublisherWorld,
+    kinds,
+    message,
+    messages,
+    same,
+)
 
 
 class PublisherOrderConformance:

@@ -12,10 +12,10 @@ from uuid import uuid4
 
 import pytest
 
-from ...event.codec import JSON
-from ...event.destination import Destination
-from ...event.message import Message
-from ...ports import Confirmed, Outcome, Publisher
+from pillarbox.event.codec import JSON
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
+from pillarbox.ports import Confirmed, Outcome, Publisher
 
 
 class Arrived(NamedTuple):

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
-from ...consume.brokers import make_source
-from ...event.message import ID, Message
-from ...ports import Incoming, Source
-from .consumer_world import WAIT, BrokerUnderTest, a_message
+from pillarbox.consume.brokers import make_source
+from pillarbox.event.message import ID, Message
+from pillarbox.ports import Incoming, Source
+from pillarbox.testing.conformance.consumer_world import WAIT, BrokerUnderTest, a_message
 
 
 @dataclass(slots=True)

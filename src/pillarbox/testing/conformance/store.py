@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import pytest
 
-from .store_holding import HoldingConformance
-from .store_owning import OwningConformance
-from .store_reading import ReadingConformance
-from .store_settling import SettlingConformance
-from .store_world import StoreUnderTest, StoreWorld
+from pillarbox.testing.conformance.store_holding import HoldingConformance
+from pillarbox.testing.conformance.store_owning import OwningConformance
+from pillarbox.testing.conformance.store_reading import ReadingConformance
+from pillarbox.testing.conformance.store_settling import SettlingConformance
+from pillarbox.testing.conformance.store_world import StoreUnderTest, StoreWorld
 
 
 class StoreConformance(OwningConformance, ReadingConformance, SettlingConformance, HoldingConformance):

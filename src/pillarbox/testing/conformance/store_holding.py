@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from ...ports import EVERY_KEY, Settled
-from .store_world import Owner, StoreWorld, event, hold_on, ordering_key_of, park
+from pillarbox.ports import EVERY_KEY, Settled
+from pillarbox.testing.conformance.store_world import Owner, StoreWorld, event, hold_on, ordering_key_of, park
 
 
 class HoldingConformance:

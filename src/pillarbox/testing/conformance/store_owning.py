@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import threading
 
-from ...ports import Lease, Progress, Settlement
-from .store_world import PARTITIONS, Owner, StoreWorld, needs
+from pillarbox.ports import Lease, Progress, Settlement
+from pillarbox.testing.conformance.store_world import PARTITIONS, Owner, StoreWorld, needs
 
 
 class OwningConformance:

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from ...event.destination import Destination
-from ...policy.partitions import hash_of, partition_of
-from ...ports import EVERY_KEY, Span
-from .store_world import StoreWorld, event, hold_on, needs, ordering_key_of, park
+from pillarbox.event.destination import Destination
+from pillarbox.policy.partitions import hash_of, partition_of
+from pillarbox.ports import EVERY_KEY, Span
+from pillarbox.testing.conformance.store_world import StoreWorld, event, hold_on, needs, ordering_key_of, park
 
 
 class ReadingConformance:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ...errors import PillarboxError
-from ...ports import Sent, Settled, Settlement
-from .store_world import StoredReceipt, StoreWorld, hold_on, ordering_key_of, park
+from pillarbox.errors import PillarboxError
+from pillarbox.ports import Sent, Settled, Settlement
+from pillarbox.testing.conformance.store_world import StoredReceipt, StoreWorld, hold_on, ordering_key_of, park
 
 
 class SettlingConformance:

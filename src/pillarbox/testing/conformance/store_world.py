@@ -11,11 +11,11 @@ from uuid import uuid4
 
 import pytest
 
-from ...event.codec import JSON
-from ...event.destination import Destination
-from ...event.message import Message
-from ...policy.partitions import hash_of
-from ...ports import (
+from pillarbox.event.codec import JSON
+from pillarbox.event.destination import Destination
+from pillarbox.event.message import Message
+from pillarbox.policy.partitions import hash_of
+from pillarbox.ports import (
     Delivery,
     Hold,
     Lease,

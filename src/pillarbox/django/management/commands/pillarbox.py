@@ -11,12 +11,12 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
-from ....cli import main
-from ....cli.command import Application
-from ....cli.exit_codes import ExitCode
-from ....masking import MASK
-from ... import engines
-from ...consumer import discover
+from pillarbox.cli import main
+from pillarbox.cli.command import Application
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.django import engines
+from pillarbox.django.consumer import discover
+from pillarbox.masking import MASK
 
 
 class Command(BaseCommand):

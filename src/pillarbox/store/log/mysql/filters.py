@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from sqlalchemy import Connection
 
-from ....errors import LogUnfit
-from ...connections import clock
-from ...connections.raw import fetch
-from .position import binlog_status
+from pillarbox.errors import LogUnfit
+from pillarbox.store.connections import clock
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.log.mysql.position import binlog_status
 
 
 def check_database_is_logged(connection: Connection) -> None:

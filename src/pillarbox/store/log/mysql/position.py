@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
-from ...connections.raw import fetch
+from pillarbox.store.connections.raw import fetch
 
 
 class Position(NamedTuple):

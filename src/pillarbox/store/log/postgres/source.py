@@ -10,15 +10,15 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, exc
 
-from ....errors import DatabaseBusy, InitBusy, LogUnfit
-from ....logs import get_logger
-from ...connections.failures import Fault, fault_of
-from ...connections.pooler import settings_of
-from ...connections.raw import fetch, numbers
-from ...tables.naming import naming_of
-from ..source import COLUMNS, Logged, Retained
-from .pgoutput import Decoder
-from .stream import APPLICATION, PostgresStream, lsn
+from pillarbox.errors import DatabaseBusy, InitBusy, LogUnfit
+from pillarbox.logs import get_logger
+from pillarbox.store.connections.failures import Fault, fault_of
+from pillarbox.store.connections.pooler import settings_of
+from pillarbox.store.connections.raw import fetch, numbers
+from pillarbox.store.log.postgres.pgoutput import Decoder
+from pillarbox.store.log.postgres.stream import APPLICATION, PostgresStream, lsn
+from pillarbox.store.log.source import COLUMNS, Logged, Retained
+from pillarbox.store.tables.naming import naming_of
 
 log = get_logger("pillarbox.store")
 

@@ -21,13 +21,13 @@ from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection
 
-from ....errors import LogLost
-from ....logs import get_logger
-from ...connections import psycopg_connection
-from ...connections.raw import fetch
-from ...connections.standbys import can_be_synchronous
-from ..source import PIECE, PIECE_BYTES, Logged, Piece
-from .pgoutput import Decoder
+from pillarbox.errors import LogLost
+from pillarbox.logs import get_logger
+from pillarbox.store.connections import psycopg_connection
+from pillarbox.store.connections.raw import fetch
+from pillarbox.store.connections.standbys import can_be_synchronous
+from pillarbox.store.log.postgres.pgoutput import Decoder
+from pillarbox.store.log.source import PIECE, PIECE_BYTES, Logged, Piece
 
 log = get_logger("pillarbox.store")
 
