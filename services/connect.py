@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pillarbox.cdc import connect, plugin
-from pillarbox.cdc.worker import LocalWorker
+from pillarbox_lab.connect_worker import LocalWorker
 from services import apt, maven
 from services.apt import Package
 from services.cache import kept

@@ -16,7 +16,7 @@ from pillarbox.publish.loop_thread import LoopThread
 from pillarbox.publish.nats.connection import Connection, connect
 from pillarbox.publish.nats.headers import read
 from pillarbox.publish.nats.url import parse_nats_url
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_world import Arrived
 from services.nats import PORT, Nats, answers, program
 from services.place import PORTS_IN_A_BLOCK, Place
 from tests.ports import reserve_ports

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pillarbox.event.destination import Destination
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Outcome, Publisher, Withheld
-from pillarbox.testing.conformance.publisher_world import Arrived, message
+from pillarbox_lab.conformance.publisher_world import Arrived, message
 
 
 def copies(arrived: Sequence[Arrived]) -> int:

@@ -9,10 +9,10 @@ import pika
 from sqlalchemy import make_url
 
 from pillarbox.event.destination import Exchange
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.ports import Publisher
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox_lab.conformance.publisher_world import Arrived
 
 QUEUE = Exchange("", "events")
 

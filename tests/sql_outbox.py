@@ -18,7 +18,7 @@ from pillarbox.store.migrations.install import install
 from pillarbox.store.relay import ownership
 from pillarbox.store.relay.ownership import Wanted
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, StoreCapabilities, StoredReceipt
+from pillarbox_lab.conformance.store_world import Owner, StoreCapabilities, StoredReceipt
 
 EARLIER = {
     "postgresql": "{column} - {seconds} * interval '1 second'",

@@ -19,14 +19,14 @@ from bench import machine
 from bench.servers import NoServer, server_of, servers_of
 from pillarbox import Inbox, Outbox
 from pillarbox.event.destination import Topic
-from pillarbox.lab.alarms import Alarm, lab_alarm, plain_engine
-from pillarbox.lab.clients import open_sender
-from pillarbox.lab.clients.kafka import processor
-from pillarbox.lab.sandboxes import DatabaseSandbox, broker_sandbox, database_sandbox
-from pillarbox.lab.strategies import RUNNABLE
-from pillarbox.lab.strategies.strategy import Shop
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.switching import use_log
+from pillarbox_lab.alarms import Alarm, lab_alarm, plain_engine
+from pillarbox_lab.clients import open_sender
+from pillarbox_lab.clients.kafka import processor
+from pillarbox_lab.sandboxes import DatabaseSandbox, broker_sandbox, database_sandbox
+from pillarbox_lab.strategies import RUNNABLE
+from pillarbox_lab.strategies.strategy import Shop
 from tests.servers import PREFIX, read_settings
 
 Programs = Iterator[tuple[str, Callable[[Alarm], object]]]

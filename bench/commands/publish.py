@@ -23,7 +23,7 @@ from pillarbox.event.destination import Topic
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 
 WARM_UP = 2_000
 

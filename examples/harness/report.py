@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from pillarbox.demo.screen import console, report
-from pillarbox.demo.tally import Tally
+from pillarbox_lab.demo.screen import console, report
+from pillarbox_lab.demo.tally import Tally
 
 
 def print_account(

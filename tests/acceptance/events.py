@@ -12,7 +12,7 @@ from sqlalchemy import text
 from pillarbox import Event, Outbox, install
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, park
+from pillarbox_lab.conformance.store_world import Owner, park
 
 
 @dataclass(frozen=True)

@@ -21,8 +21,8 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.store.connections.engines import relay_engine
+from pillarbox.testing.faults.proxy import FaultProxy
 from services.place import Place
 from services.postgres import BINARIES
 from tests.crash.relay_lab import wait_until

@@ -15,7 +15,7 @@ from pillarbox.effects import Effects
 from pillarbox.event.ids import EventIds
 from pillarbox.store.connections import clock
 from pillarbox.store.insert import insert
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.nats_server import Streams
 from tests.sql_outbox import wait_until
 

@@ -14,7 +14,7 @@ from pillarbox import Received
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.embedded import EmbeddedLog
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats

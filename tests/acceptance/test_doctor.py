@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from pillarbox.doctor.checks import CHECKS
 from pillarbox.doctor.prometheus import DEAD, LATE
-from pillarbox.lab.results import save_run
 from pillarbox.observe.metrics import names
+from pillarbox_lab.results import save_run
 from tests.unit.lab_samples import ghosts, sample_run, surprise
 
 from .events import Shop

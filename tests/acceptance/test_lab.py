@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.lab import results
-from pillarbox.lab.model import Outcome, Run
+from pillarbox_lab import results
+from pillarbox_lab.model import Outcome, Run
 
 from ..unit.lab_samples import RUN_FACTS, ghosts, sample_run
 from .processes import Cli, Inline

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer
-from pillarbox.testing.conformance.consumer_world import QUICK_RETRY, ConsumerWorld
+from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld
 
 H = TypeVar("H", bound=Callable[..., object])
 

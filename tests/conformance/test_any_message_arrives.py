@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from pillarbox.event.message import RESERVED_HEADERS, Message, from_wire
 from pillarbox.ports import Confirmed
-from pillarbox.testing.conformance.publisher_world import PublisherUnderTest, PublisherWorld, message
+from pillarbox_lab.conformance.publisher_world import PublisherUnderTest, PublisherWorld, message
 from tests.conformance.test_embedded_and_memory_publishers import Embedded
 from tests.conformance.test_kafka_publisher import Kafka
 from tests.conformance.test_nats_publisher import NatsBroker

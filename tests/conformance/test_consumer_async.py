@@ -12,10 +12,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from pillarbox import Consumer, Received
 from pillarbox.consume.engine import consumer_async_engine
 from pillarbox.errors import BadHandler, TablesMissing
-from pillarbox.testing.conformance.consumer import DeliveryConformance, TransactionConformance
-from pillarbox.testing.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
-from pillarbox.testing.conformance.consumer_policies import PolicyConformance
-from pillarbox.testing.conformance.consumer_world import WAIT, Thing, effect
+from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
+from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
+from pillarbox_lab.conformance.consumer_policies import PolicyConformance
+from pillarbox_lab.conformance.consumer_world import WAIT, Thing, effect
 from tests.conformance.async_face import AsyncWorld
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory

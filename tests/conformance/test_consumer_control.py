@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.testing.conformance.consumer_control import ControlConformance
+from pillarbox_lab.conformance.consumer_control import ControlConformance
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_nats import NatsBroker
 from tests.conformance.test_consumer_parallel import EmbeddedBroker, InMemoryBroker, KafkaBroker, RabbitBroker

@@ -12,8 +12,8 @@ from pillarbox.embedded import EmbeddedLog, NewRecord
 from pillarbox.event.message import Message
 from pillarbox.publish.registry import open_publisher
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 
 
 class Embedded:

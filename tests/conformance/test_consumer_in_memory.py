@@ -10,7 +10,7 @@ from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.memory import MemoryBroker
 from pillarbox.event.message import Message
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer import (
+from pillarbox_lab.conformance.consumer import (
     ConsumerCapabilities,
     DeadCopy,
     DeliveryConformance,

@@ -12,7 +12,7 @@ from sqlalchemy import Engine
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
 from tests.conformance.shared_database import shared_database
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic

@@ -10,8 +10,8 @@ from pillarbox.consume.nats.own_streams import DEAD_STREAM, dead_subject, durabl
 from pillarbox.event.message import KEY, Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
+from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.conformance.shared_database import shared_database
 from tests.nats_server import Streams
 

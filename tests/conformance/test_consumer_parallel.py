@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
-from pillarbox.testing.conformance.consumer_parallel import ParallelConformance
+from pillarbox_lab.conformance.consumer_parallel import ParallelConformance
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_in_memory import InMemory

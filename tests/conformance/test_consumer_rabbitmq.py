@@ -11,8 +11,8 @@ from sqlalchemy import Engine
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.shared_database import shared_database
 
 

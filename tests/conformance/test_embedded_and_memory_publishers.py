@@ -10,8 +10,8 @@ from pillarbox.event.message import Message, to_headers
 from pillarbox.ports import Outcome, Rejected
 from pillarbox.publish.embedded import EmbeddedPublisher
 from pillarbox.publish.memory import MemoryPublisher
-from pillarbox.testing.conformance.publisher import PublisherConformance
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher import PublisherConformance
+from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.servers import unique
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import create_engine
 from pillarbox import Consumer, Received, event_type, install
 from pillarbox.event.message import from_wire
 from pillarbox.ports import Confirmed
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 from tests.conformance.test_kafka_publisher import Kafka
 from tests.servers import unique
 

@@ -11,8 +11,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from pillarbox.event.destination import Destination, Topic
 from pillarbox.ports import Confirmed, Publisher, Rejected
 from pillarbox.publish.registry import make_publisher
-from pillarbox.testing.conformance.publisher import PublisherConformance
-from pillarbox.testing.conformance.publisher_world import Arrived, messages
+from pillarbox_lab.conformance.publisher import PublisherConformance
+from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.servers import bootstrap_of, unique
 
 

@@ -16,13 +16,13 @@ from pillarbox import Event
 from pillarbox.consume.brokers import make_source
 from pillarbox.errors import BadUrl, BrokerUnavailable, LabError
 from pillarbox.event.event import to_message
-from pillarbox.lab import sandboxes
-from pillarbox.lab.faults.proxy import Address
-from pillarbox.lab.model import NotVisible
-from pillarbox.lab.sandboxes import BrokerSandbox, broker_sandbox, refuse_foreign, remove_leftovers
-from pillarbox.lab.sandboxes.claims import MARK, PREFIX, claimed_here
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
+from pillarbox.testing.faults.proxy import Address
+from pillarbox_lab import sandboxes
+from pillarbox_lab.model import NotVisible
+from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, refuse_foreign, remove_leftovers
+from pillarbox_lab.sandboxes.claims import MARK, PREFIX, claimed_here
 from tests.deadlines import FOREVER
 from tests.servers import PREFIX as SETTING
 from tests.servers import bootstrap_of, fresh_virtual_host, read_settings, unique
@@ -219,7 +219,7 @@ def test_records_that_were_not_committed_are_counted_and_not_shown(server: str, 
 @pytest.mark.parametrize("broker_name", ["kafka"], indirect=True)
 def test_a_topic_of_somebody_else_is_foreign_and_left_alone(server: str, tmp_path: Path) -> None:
     # Not the lab's own prefix: labs of other tests on this cluster would rightly refuse to run meanwhile.
-    from pillarbox.lab.sandboxes.kafka_names import foreign_names
+    from pillarbox_lab.sandboxes.kafka_names import foreign_names
     from tests.servers import create_topic
 
     admin = AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0})
@@ -317,8 +317,8 @@ def _names(server: str) -> set[str]:
         return set(
             AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0}).list_topics(timeout=10).topics
         )
-    from pillarbox.lab.sandboxes.rabbitmq_names import Management
     from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
+    from pillarbox_lab.sandboxes.rabbitmq_names import Management
 
     api = Management(parse_rabbitmq_url(server, connect_timeout=5))
     return {*api.names("queues"), *api.names("exchanges")}

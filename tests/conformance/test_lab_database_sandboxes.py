@@ -13,10 +13,11 @@ from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, relay_for
 from pillarbox.errors import BadUrl
-from pillarbox.lab.alarms import lab_alarm, lab_notification, plain_engine
-from pillarbox.lab.faults.proxy import Address
-from pillarbox.lab.model import EventId, Facts, NotVisible, Record, Row
-from pillarbox.lab.sandboxes import (
+from pillarbox.store.connections.engines import relay_engine
+from pillarbox.testing.faults.proxy import Address
+from pillarbox_lab.alarms import lab_alarm, lab_notification, plain_engine
+from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
+from pillarbox_lab.sandboxes import (
     BrokerSandbox,
     DatabaseSandbox,
     broker_sandbox,
@@ -24,10 +25,9 @@ from pillarbox.lab.sandboxes import (
     refuse_foreign,
     remove_leftovers,
 )
-from pillarbox.lab.sandboxes.claims import MARK, PREFIX
-from pillarbox.lab.sandboxes.database import foreign_databases
-from pillarbox.lab.sandboxes.database_kinds import Mysql
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox_lab.sandboxes.claims import MARK, PREFIX
+from pillarbox_lab.sandboxes.database import foreign_databases
+from pillarbox_lab.sandboxes.database_kinds import Mysql
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 

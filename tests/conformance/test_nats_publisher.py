@@ -12,8 +12,8 @@ from pillarbox.event.destination import Destination, Topic
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Publisher
 from pillarbox.publish.registry import make_publisher
-from pillarbox.testing.conformance.publisher import PublisherConformance
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher import PublisherConformance
+from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.nats_server import Streams
 from tests.servers import unique
 

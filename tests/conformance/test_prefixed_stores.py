@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.store import StoreConformance
+from pillarbox_lab.conformance.store import StoreConformance
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import TABLES, SqlOutbox

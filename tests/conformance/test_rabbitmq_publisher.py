@@ -8,8 +8,8 @@ import pytest
 from pillarbox.event.destination import Destination, Exchange
 from pillarbox.ports import Publisher
 from pillarbox.publish.registry import make_publisher
-from pillarbox.testing.conformance.publisher import PublisherConformance
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher import PublisherConformance
+from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.servers import unique
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.testing.conformance.consumer_dead_letters import DeadLetterConformance
-from pillarbox.testing.conformance.consumer_positions import PositionConformance
-from pillarbox.testing.conformance.consumer_retry import RetryConformance
+from pillarbox_lab.conformance.consumer_dead_letters import DeadLetterConformance
+from pillarbox_lab.conformance.consumer_positions import PositionConformance
+from pillarbox_lab.conformance.consumer_retry import RetryConformance
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.conformance.test_consumer_kafka import Kafka

@@ -10,11 +10,11 @@ from pillarbox.errors import DatabaseUnavailable
 from pillarbox.event.destination import Destination
 from pillarbox.event.message import Message
 from pillarbox.ports import Delivery, OrderingKey, WorkKey
-from pillarbox.store.memory.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
-from pillarbox.store.memory.store import MemoryStore
 from pillarbox.testing.clock import FakeClock
-from pillarbox.testing.conformance.store import StoreConformance
-from pillarbox.testing.conformance.store_world import StoreCapabilities, StoredReceipt
+from pillarbox_lab.conformance.store import StoreConformance
+from pillarbox_lab.conformance.store_world import StoreCapabilities, StoredReceipt
+from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction, ReadyRow
+from pillarbox_lab.memory_store.store import MemoryStore
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import SqlOutbox

@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine, text
 
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit

@@ -1,15 +1,15 @@
 """Real processes, killed with SIGKILL at each named point: no ghost, no loss, every effect once.
 
-The order service, the relay and the stock service are those of ``pillarbox.demo``; here each run is killed at one point
+The order service, the relay and the stock service are those of ``pillarbox_lab.demo``; here each run is killed at one point
 only, so that a failure names the place.
 """
 
 import pytest
 
-from pillarbox.demo.options import DemoOptions
-from pillarbox.demo.services import failing_orders
-from pillarbox.demo.tally import Tally
-from pillarbox.demo.way import run_way
+from pillarbox_lab.demo.options import DemoOptions
+from pillarbox_lab.demo.services import failing_orders
+from pillarbox_lab.demo.tally import Tally
+from pillarbox_lab.demo.way import run_way
 from tests.crash.pairs import PAIRS
 
 ORDERS = 80

@@ -10,15 +10,15 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import create_engine, make_url, text
 
-from pillarbox.lab.sandboxes import refuse_foreign, remove_leftovers
-from pillarbox.lab.sandboxes.claims import claimed_here
+from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
+from pillarbox_lab.sandboxes.claims import claimed_here
 from tests.servers import bootstrap_of
 from tests.services_fixtures import _need
 
 PROGRAM = """
 import json, os, signal, sys
 from contextlib import ExitStack
-from pillarbox.lab.sandboxes import broker_sandbox, database_sandbox
+from pillarbox_lab.sandboxes import broker_sandbox, database_sandbox
 
 with ExitStack() as stack:
     names = []

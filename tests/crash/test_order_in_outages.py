@@ -15,8 +15,8 @@ from confluent_kafka.admin import AdminClient
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Rejected
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order
-from pillarbox.testing.conformance.publisher_world import Arrived
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
+from pillarbox_lab.conformance.publisher_world import Arrived
 from services.faults import killed, stopped
 from services.process import ServiceError
 from tests.publisher_pump import OrderedPump, copies

@@ -17,7 +17,7 @@ from confluent_kafka.admin import AdminClient
 from pillarbox.event.destination import Destination, Exchange, Topic
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unknown
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 from services.faults import killed, stopped
 from services.process import ServiceError
 from tests.rabbitmq_broker import queue_that_survives

@@ -9,12 +9,12 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox.event.destination import Topic
-from pillarbox.lab.sandboxes import broker_sandbox, database_sandbox
-from pillarbox.lab.soak import SoakOptions, SoakResult, balance, run_soak
-from pillarbox.lab.soak.drain import replay_suspects
-from pillarbox.lab.soak.reading import read_rows
-from pillarbox.lab.soak.report import JSON_NAME, PAGE_NAME, page
-from pillarbox.lab.soak.roles import Withdrawn, adding, engine_for, make_devices
+from pillarbox_lab.sandboxes import broker_sandbox, database_sandbox
+from pillarbox_lab.soak import SoakOptions, SoakResult, balance, run_soak
+from pillarbox_lab.soak.drain import replay_suspects
+from pillarbox_lab.soak.reading import read_rows
+from pillarbox_lab.soak.report import JSON_NAME, PAGE_NAME, page
+from pillarbox_lab.soak.roles import Withdrawn, adding, engine_for, make_devices
 from tests.soak_servers import PAIRS
 
 CONSUMER = "pillarbox_lab_notifier"

@@ -64,7 +64,7 @@ class Project:
         self.manage("migrate", *arguments)
 
     def killed_at(self, point: str, *arguments: str) -> None:
-        self.run("-m", "pillarbox.lab.faults", "--kill-at", point, MANAGE, *arguments, status=-signal.SIGKILL)
+        self.run("-m", "pillarbox.testing.faults", "--kill-at", point, MANAGE, *arguments, status=-signal.SIGKILL)
 
     def running(self, *arguments: str, **how: Any) -> AbstractContextManager[subprocess.Popen[bytes]]:
         return process([PYTHON, *arguments], **self._where(), **how)

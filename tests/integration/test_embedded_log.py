@@ -19,7 +19,7 @@ from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed, Unavailable
 from pillarbox.publish.embedded import EmbeddedPublisher
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 
 
 class Now:

@@ -10,8 +10,8 @@ from confluent_kafka import Consumer, TopicPartition
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.kafka import KafkaPublisher
-from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order, resend
-from pillarbox.testing.conformance.publisher_world import Arrived, messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
+from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
 

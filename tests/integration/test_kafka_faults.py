@@ -13,7 +13,7 @@ from pillarbox.event.destination import Topic
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.kafka_java import java_quota

@@ -10,8 +10,8 @@ from pillarbox.event.destination import Topic
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Rejected, Unknown, Withheld
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
-from pillarbox.testing.conformance.publisher_world import Arrived, messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
+from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.matrix import in_rounds

@@ -9,7 +9,7 @@ from pillarbox.embedded.murmur2 import partition_of_key
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_java import java_produce
 from tests.servers import bootstrap_of
 

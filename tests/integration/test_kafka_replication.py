@@ -17,8 +17,8 @@ from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.kafka import KafkaPublisher
 from pillarbox.publish.kafka.replication import TopicReplication, observe_topics
-from pillarbox.testing.conformance.publisher_world import message
 from pillarbox.wiring import relay_for
+from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import bootstrap_of, create_topic, unique
 

@@ -15,7 +15,7 @@ from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.kafka_broker import PASSWORD, KafkaBroker

@@ -9,7 +9,7 @@ from pillarbox.errors import BadUrl
 from pillarbox.event.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique
 

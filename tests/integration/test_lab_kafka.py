@@ -11,13 +11,13 @@ from confluent_kafka import Producer
 from msgspec.structs import replace
 
 from pillarbox.errors import ConfigError, LabError
-from pillarbox.lab.faults.proxy import Address
-from pillarbox.lab.kafka.cluster import Cluster, private_cluster
-from pillarbox.lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_session
-from pillarbox.lab.kafka.replicas import EARLY, LATE, strike
-from pillarbox.lab.kafka.running import run_trials
-from pillarbox.lab.kafka.trial import Trial
-from pillarbox.lab.kafka.via import Detour, KafkaVia, kafka_via, parse_via, why_not
+from pillarbox.testing.faults.proxy import Address
+from pillarbox_lab.kafka.cluster import Cluster, private_cluster
+from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_session
+from pillarbox_lab.kafka.replicas import EARLY, LATE, strike
+from pillarbox_lab.kafka.running import run_trials
+from pillarbox_lab.kafka.trial import Trial
+from pillarbox_lab.kafka.via import Detour, KafkaVia, kafka_via, parse_via, why_not
 from services.kafka import LIBRARIES
 from services.maven import jars
 from services.place import Place, locked
@@ -155,7 +155,7 @@ def lose_and_heal(via: KafkaVia, topic: str, partitions: int) -> None:
 @pytest.mark.services
 @pytest.mark.timeout(120)
 def test_clients_stay_behind_the_proxies_of_a_whole_cluster(cluster: Cluster) -> None:
-    from pillarbox.lab.kafka.topics import trial_topic
+    from pillarbox_lab.kafka.topics import trial_topic
 
     with trial_topic(cluster.bootstrap, "via") as topic, kafka_via(cluster.via) as via:
         lose_and_heal(via, topic, 1)
@@ -215,7 +215,7 @@ def test_a_folder_without_kafka_is_refused(tmp_path: Path) -> None:
 def test_what_was_found_is_kept_and_shown(tmp_path: Path) -> None:
     from rich.console import Console
 
-    from pillarbox.lab.kafka.trial import SentEvent, Sync, as_json, load_trials, save_trials, table
+    from pillarbox_lab.kafka.trial import SentEvent, Sync, as_json, load_trials, save_trials, table
 
     found = replace(
         RETRIED_IDEMPOTENT,
@@ -237,7 +237,7 @@ def test_what_was_found_is_kept_and_shown(tmp_path: Path) -> None:
 
 
 def test_a_surprise_is_told_from_what_was_expected() -> None:
-    from pillarbox.lab.kafka.trial import SentEvent
+    from pillarbox_lab.kafka.trial import SentEvent
 
     once, twice = SentEvent("a", True, 0, ("t[0]@0",)), SentEvent("b", True, 2, ("t[0]@1", "t[0]@2"))
     assert replace(RETRIED_IDEMPOTENT, events=(once,)).as_expected

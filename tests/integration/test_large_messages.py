@@ -10,7 +10,7 @@ SCRIPT = """
 import resource, sys
 from pillarbox.event.destination import Exchange, Topic
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_world import messages
 
 url, name = sys.argv[1:]
 there = Exchange("", name) if url.startswith("amqp") else Topic(name)

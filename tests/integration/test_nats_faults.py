@@ -13,14 +13,14 @@ import pytest
 
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.event.destination import Exchange, Topic
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.loop_thread import LoopThread
 from pillarbox.publish.nats.connection import connect
 from pillarbox.publish.nats.url import parse_nats_url
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order, resend
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
+from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.nats_server import OwnNats, Streams, own_nats

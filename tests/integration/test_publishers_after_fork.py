@@ -13,7 +13,7 @@ from pillarbox.errors import UsedAfterFork
 from pillarbox.event.destination import Destination, Exchange, Topic
 from pillarbox.ports import Confirmed, Publisher
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 from tests.nats_server import Streams
 
 pytestmark = [
@@ -40,7 +40,7 @@ def test_a_child_of_a_process_that_publishes_to_kafka_ends_as_any_other(
 import os, sys, threading, time
 from pillarbox.event.destination import Topic
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 publisher = open_publisher({kafka_url!r}, deadline=10)
 publisher.publish([message(Topic({make_topic(1)!r}))])
 deadline = time.monotonic() + 20

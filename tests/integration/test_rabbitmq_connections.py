@@ -11,7 +11,7 @@ import pytest
 
 from pillarbox.ports import Confirmed, Unavailable
 from pillarbox.publish.registry import make_publisher, open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 
 

@@ -16,7 +16,7 @@ from pillarbox.event.destination import Exchange, Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.rabbitmq import inspect
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 from tests.management import Management, with_api
 from tests.sql_outbox import wait_until
 

@@ -16,7 +16,7 @@ from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.publish.rabbitmq import RabbitPublisher
 from pillarbox.publish.registry import make_publisher, open_publisher
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.deadlines import FOREVER
 from tests.management import Management
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

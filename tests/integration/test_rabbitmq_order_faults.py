@@ -12,8 +12,8 @@ from pillarbox.event.destination import Exchange, Topic
 from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
+from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.management import Management
 from tests.matrix import in_rounds
 from tests.publisher_pump import OrderedPump

@@ -17,8 +17,8 @@ import pytest
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.ports import Confirmed, Rejected, Unavailable
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_order import assert_delivered_in_order
-from pillarbox.testing.conformance.publisher_world import Arrived, message, messages
+from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
+from pillarbox_lab.conformance.publisher_world import Arrived, message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq

@@ -14,7 +14,7 @@ from pillarbox.ports import Confirmed, Rejected, Unavailable
 from pillarbox.publish.rabbitmq import DestinationFacts, inspect
 from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.publish.registry import open_publisher
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.management import Management, with_api
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
 

@@ -9,9 +9,9 @@ from random import Random
 from typing import cast
 
 from pillarbox.errors import LabError
-from pillarbox.lab.processes.launcher import Launcher, modules_for
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.store.log.sources import source_of
+from pillarbox_lab.processes.launcher import Launcher, modules_for
 from tests.property import child
 from tests.property.broker import Broker
 from tests.property.files import FileBroker

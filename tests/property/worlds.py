@@ -15,11 +15,11 @@ from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.ports import OrderingKey, Store
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.insert import insert
-from pillarbox.store.memory.outbox import MemoryOutbox, MemoryTransaction
-from pillarbox.store.memory.store import MemoryStore
 from pillarbox.store.migrations.install import install
 from pillarbox.store.operator.replay import replay
 from pillarbox.store.relay.store import DatabaseStore
+from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction
+from pillarbox_lab.memory_store.store import MemoryStore
 
 UNORDERED = "anything"
 """The type of events that have a key, and are added with ``ordered=False``."""

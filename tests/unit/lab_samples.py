@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from pillarbox.lab.model import (
+from pillarbox_lab.model import (
     CellKey,
     CellResult,
     EventId,

@@ -11,7 +11,7 @@ from pillarbox.cdc.settings import RECORDS
 from pillarbox.errors import CannotDecode
 from pillarbox.event.message import ID, PACKED, from_wire, to_headers
 from pillarbox.store.log.capture import LogKept, position_of
-from pillarbox.testing.conformance.consumer_world import a_message
+from pillarbox_lab.conformance.consumer_world import a_message
 
 WELL = Status("shop", "cdc", State("RUNNING", "RUNNING"), None, LogKept(), 0, {}, False, "")
 PLAIN = a_message("orders")

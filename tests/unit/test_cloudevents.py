@@ -12,7 +12,7 @@ from pillarbox.event.cloudevents import NAMES, to_binary, to_plain
 from pillarbox.event.destination import Topic
 from pillarbox.event.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
 from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.testing.conformance.publisher_world import message
+from pillarbox_lab.conformance.publisher_world import message
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=20)

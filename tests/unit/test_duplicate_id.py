@@ -10,7 +10,7 @@ from pillarbox.errors import RelayIdTaken
 from pillarbox.ports import Members, PartitionState
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay.duplicate_id import DuplicateId
-from pillarbox.store.memory.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from tests.unit.test_relay import eventually, relay
 
 LEASE = 60.0

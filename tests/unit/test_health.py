@@ -9,9 +9,9 @@ from pillarbox.policy.health import Vitals, judge
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.relay.health import Pulse
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
 from pillarbox.testing.clock import FakeClock
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 
 WELL = Vitals(True, 0.1, True, True, owned=4, entitled=4)
 

@@ -12,7 +12,7 @@ from pillarbox.ports import Confirmed, Outcome, Rejected, Unknown, Withheld
 from pillarbox.publish.kafka.client import Kind
 from pillarbox.publish.kafka.publisher import KafkaPublisher
 from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.testing.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_world import messages
 from tests.unit.test_kafka_verdicts import THERE, Answer, ScriptedClient, ScriptedProducer, fails
 
 

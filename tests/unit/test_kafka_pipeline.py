@@ -12,7 +12,7 @@ from pillarbox.event.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, UnderWay, Unknown, Withheld
 from pillarbox.publish.kafka.publisher import KafkaPublisher
 from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.testing.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_world import messages
 from tests.unit.test_kafka_epochs import ByKind, Gapless, kinds
 from tests.unit.test_kafka_verdicts import THERE, fails
 

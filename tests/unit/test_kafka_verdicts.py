@@ -16,7 +16,7 @@ from pillarbox.publish.kafka.client import Client, Kind
 from pillarbox.publish.kafka.publisher import KafkaPublisher
 from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox.publish.kafka.verdicts import outcome_of
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 
 THERE = Topic("things")
 Answer = Callable[[bytes], KafkaError | None]

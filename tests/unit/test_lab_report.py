@@ -14,11 +14,11 @@ import pytest
 from msgspec.structs import replace
 from rich.console import Console
 
-from pillarbox.lab import consumers, report, results, strategies, windows
-from pillarbox.lab.kafka.trial import SentEvent, Trial, save_trials
-from pillarbox.lab.matrix.run import matrix
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.model import (
+from pillarbox_lab import consumers, report, results, strategies, windows
+from pillarbox_lab.kafka.trial import SentEvent, Trial, save_trials
+from pillarbox_lab.matrix.run import matrix
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import (
     CellKey,
     CellResult,
     EventId,
@@ -32,13 +32,13 @@ from pillarbox.lab.model import (
     Run,
     Verdict,
 )
-from pillarbox.lab.points import MEANINGS
-from pillarbox.lab.report import reading
-from pillarbox.lab.report.chinese import SAID
-from pillarbox.lab.report.html import page
-from pillarbox.lab.report.markdown import document
-from pillarbox.lab.report.texts import LANGUAGES, texts
-from pillarbox.lab.report.timeline import picture
+from pillarbox_lab.points import MEANINGS
+from pillarbox_lab.report import reading
+from pillarbox_lab.report.chinese import SAID
+from pillarbox_lab.report.html import page
+from pillarbox_lab.report.markdown import document
+from pillarbox_lab.report.texts import LANGUAGES, texts
+from pillarbox_lab.report.timeline import picture
 
 from .lab_samples import HOSTILE, RUN_FACTS, event, ghosts, losses, sample_run, surprise, unseen
 

@@ -13,11 +13,11 @@ from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
 from pillarbox.errors import ConfigError
-from pillarbox.lab import model, results
-from pillarbox.lab.matrix.run import command_of
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.model import CellKey, CellResult, NotVisible, Run
-from pillarbox.lab.results import to_json
+from pillarbox_lab import model, results
+from pillarbox_lab.matrix.run import command_of
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import CellKey, CellResult, NotVisible, Run
+from pillarbox_lab.results import to_json
 
 from .lab_samples import RUN_FACTS, ghosts, sample_run
 

@@ -11,12 +11,12 @@ from pillarbox.event.message import Message
 from pillarbox.ports import Store
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.insert import insert
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
 from pillarbox.store.migrations.install import install
 from pillarbox.store.operator.replay import replay
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 
 HEAD = Message("e-1", "t", 1, None, None, "k", datetime(2026, 1, 1, tzinfo=UTC), None, "x/y", b"x", "orders", None)
 

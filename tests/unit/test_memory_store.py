@@ -24,9 +24,9 @@ from pillarbox.ports import (
     Span,
     Store,
 )
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
 from pillarbox.testing.clock import FakeClock
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -18,7 +18,7 @@ from pillarbox.publish.nats.queue import NatsBatch, QueuedMessage, SendQueue
 from pillarbox.publish.nats.url import parse_nats_url
 from pillarbox.publish.nats.verdicts import verdict
 from pillarbox.publish.subjects import takes, why_not
-from pillarbox.testing.conformance.publisher_world import messages
+from pillarbox_lab.conformance.publisher_world import messages
 
 THERE = Topic("there")
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)

@@ -100,7 +100,7 @@ def test_the_plugin_loads_nothing_heavy_until_a_fixture_is_used(pytester: pytest
         import sys
 
         def test_nothing_is_loaded():
-            heavy = ("pillarbox.lab", "pillarbox.testing.recorder", "sqlalchemy")
+            heavy = ("pillarbox_lab", "pillarbox.testing.recorder", "sqlalchemy")
             assert [name for name in sys.modules if name.startswith(heavy)] == []
         """
     )

@@ -9,7 +9,7 @@ from pillarbox.publish.batch import BlockedKeys, MessageBatch
 from pillarbox.publish.kafka.priming import PRIMED_FOR, Primed
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.publish.rabbitmq.batch import RabbitBatch
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 
 THERE, ELSEWHERE = Topic("there"), Topic("elsewhere")
 

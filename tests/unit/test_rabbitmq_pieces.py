@@ -23,7 +23,7 @@ from pillarbox.publish.rabbitmq.batch import DeliveryTags, RabbitBatch
 from pillarbox.publish.rabbitmq.connection import CorkedConnection
 from pillarbox.publish.rabbitmq.encoding import encoded, publish_frames
 from pillarbox.publish.rabbitmq.refusals import reason_of
-from pillarbox.testing.conformance.publisher_world import message, messages
+from pillarbox_lab.conformance.publisher_world import message, messages
 
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=60)
 

@@ -20,8 +20,8 @@ from pillarbox.ports import Outcome, Rejected, Unavailable, Unknown
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.outage import MOST_DEAD
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 
 FAST = RetryPolicy(base=0.01, cap=0.02, max_attempts=3, jitter=False)
 

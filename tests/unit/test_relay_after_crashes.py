@@ -15,9 +15,9 @@ from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Rejected
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 
 SETTINGS = RelaySettings(
     lease=6.0,

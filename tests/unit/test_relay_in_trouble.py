@@ -21,8 +21,8 @@ from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings, crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 from tests.sql_outbox import wait_until
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)

@@ -18,8 +18,8 @@ from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Rejected
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, crash_loop
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.test_relay_after_crashes import SETTINGS, of_key, states
 
 PATIENT = replace(SETTINGS, retry=RetryPolicy(0.1, 0.1, 100, jitter=False))

@@ -12,8 +12,8 @@ from pillarbox.ports import Rejected
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
-from pillarbox.store.memory.outbox import MemoryOutbox
-from pillarbox.store.memory.store import MemoryStore
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.test_relay import eventually, message, messages, running, settings
 from tests.unit.test_relay import relay as relay_on
 

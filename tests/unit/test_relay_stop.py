@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
-from pillarbox.store.memory.store import MemoryOutbox, MemoryStore
+from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 
 
 @pytest.mark.parametrize("line", range(0, 40, 4))

@@ -13,7 +13,7 @@ from pillarbox.ops.replay import BATCH, count, replay
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, park
+from pillarbox_lab.conformance.store_world import Owner, park
 
 
 class StillClock:

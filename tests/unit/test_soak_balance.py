@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from pillarbox.lab.soak.balance import Finding, KeyRecord, ServerRows, balance
+from pillarbox_lab.soak.balance import Finding, KeyRecord, ServerRows, balance
 
 GOOD = ServerRows(
     business={"a": "k", "b": "k", "c": "l"},

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from rich.console import Console
 from typer.testing import CliRunner
 
-import pillarbox.lab.soak
+import pillarbox_lab.soak
 from pillarbox.cli.app import make_app
-from pillarbox.lab.model import EventId, Facts, NotVisible, Row, Verdict
-from pillarbox.lab.soak.balance import Finding, KeyRecord, ServerRows, balance
-from pillarbox.lab.soak.reading import Sample
-from pillarbox.lab.soak.report import as_json, page, terminal, verdict
-from pillarbox.lab.soak.result import Evidence, Happened, SoakResult
+from pillarbox_lab.model import EventId, Facts, NotVisible, Row, Verdict
+from pillarbox_lab.soak.balance import Finding, KeyRecord, ServerRows, balance
+from pillarbox_lab.soak.reading import Sample
+from pillarbox_lab.soak.report import as_json, page, terminal, verdict
+from pillarbox_lab.soak.result import Evidence, Happened, SoakResult
 
 BALANCE = balance(ServerRows({"a": "k"}, {"a": 1}, {}, ["a"], [KeyRecord("a", "k", 1, "t[0]@0")] * 2, ["a"], ["a"]))
 
@@ -113,7 +113,7 @@ def test_the_json_is_json_and_has_the_figures_and_the_timeline() -> None:
 def test_the_command_ends_with_one_when_a_promise_was_broken(
     result: SoakResult, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(pillarbox.lab.soak, "run_soak", lambda *_args, **_names: result)
+    monkeypatch.setattr(pillarbox_lab.soak, "run_soak", lambda *_args, **_names: result)
     done = CliRunner().invoke(make_app(), ["lab", "soak", "--out", str(tmp_path)])
     assert done.exit_code == code
     assert verdict(result) in " ".join(done.output.split())

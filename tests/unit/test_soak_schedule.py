@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from pillarbox.errors import ConfigError
-from pillarbox.lab.soak.schedule import (
+from pillarbox_lab.soak.schedule import (
     PAST_TIMEOUTS,
     POINTS,
     BreakLink,
@@ -15,7 +15,7 @@ from pillarbox.lab.soak.schedule import (
     SoakOptions,
     schedule,
 )
-from pillarbox.lab.soak.storm import split
+from pillarbox_lab.soak.storm import split
 
 
 def kills(due: tuple[Due, ...]) -> list[Due]:

@@ -20,7 +20,6 @@ from pillarbox.consume.decisions import MAX_REASON, reason_of
 from pillarbox.errors import CannotDecode
 from pillarbox.event.codec import decode
 from pillarbox.event.message import RESERVED_HEADERS, from_wire
-from pillarbox.lab.report.chinese import said_in_chinese
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
@@ -31,6 +30,7 @@ from pillarbox.store.doctor.grants import _like
 from pillarbox.store.tables.limits import MAX_ERROR, storable_error
 from pillarbox.web import language
 from pillarbox.web.payloads import masked
+from pillarbox_lab.report.chinese import said_in_chinese
 
 SIZE = 2_000_000
 """Linear code needs a fraction of a second for this many characters. Quadratic code exceeds the test timeout."""

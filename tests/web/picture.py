@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from pillarbox.demo import DemoOptions
-from pillarbox.demo.on_call import living_shop
+from pillarbox_lab.demo import DemoOptions
+from pillarbox_lab.demo.on_call import living_shop
 
 from .chromium import DESK, chromium, settled
 

@@ -7,8 +7,8 @@ from itertools import cycle, islice
 from typing import Any
 from uuid import UUID, uuid5
 
-from pillarbox.demo.tally import Tally, tally
-from pillarbox.lab.sandboxes.kafka import read_committed
+from pillarbox_lab.demo.tally import Tally, tally
+from pillarbox_lab.sandboxes.kafka import read_committed
 
 from .. import settings
 from .system import System

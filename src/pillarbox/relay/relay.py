@@ -52,7 +52,7 @@ class Relay(Lifecycle):
     Several relays on the same tables share the partitions.
 
     >>> from pillarbox.publish.memory import MemoryPublisher
-    >>> from pillarbox.store.memory.store import MemoryOutbox, MemoryStore
+    >>> from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
     >>> store = MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0)
     >>> relay = Relay(store, MemoryPublisher())
     >>> relay.run(until_empty=True)

@@ -1,6 +1,6 @@
 """For tests of your own: twins in memory, a clock that stands still, and what the plugin's fixtures give.
 
-``pillarbox.testing.conformance`` has the suites that hold a store, a publisher or a consumer's source to its contract.
+``pillarbox_lab.conformance`` has the suites that hold a store, a publisher or a consumer's source to its contract.
 Names are loaded when first used: pytest imports this package in every run, for its plugin.
 """
 
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pillarbox.consume.memory import MemoryBroker
     from pillarbox.publish.memory import MemoryPublisher
-    from pillarbox.store.memory.store import MemoryStore
     from pillarbox.testing.clock import FakeClock
     from pillarbox.testing.committed import CommittedEvent, CommittedEvents
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
@@ -24,7 +23,6 @@ _WHERE = {
     "FakeClock": "pillarbox.testing.clock",
     "MemoryBroker": "pillarbox.consume.memory",
     "MemoryPublisher": "pillarbox.publish.memory",
-    "MemoryStore": "pillarbox.store.memory.store",
     "OutboxRecorder": "pillarbox.testing.recorder",
     "assert_exactly_once_effect": "pillarbox.testing.exactly_once",
 }
@@ -35,7 +33,6 @@ __all__ = [
     "FakeClock",
     "MemoryBroker",
     "MemoryPublisher",
-    "MemoryStore",
     "OutboxRecorder",
     "assert_exactly_once_effect",
 ]

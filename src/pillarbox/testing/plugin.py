@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 import pytest
 
 if TYPE_CHECKING:
-    from pillarbox.lab.faults.proxy import FaultProxy
+    from pillarbox.testing.faults.proxy import FaultProxy
     from pillarbox.testing.recorder import OutboxRecorder
 
 
@@ -62,7 +62,7 @@ def fault_proxy() -> Iterator[MakeFaultProxy]:
         proxy.lose_answers()
         …
     """
-    from pillarbox.lab.faults.proxy import FaultProxy
+    from pillarbox.testing.faults.proxy import FaultProxy
 
     with ExitStack() as opened:
 

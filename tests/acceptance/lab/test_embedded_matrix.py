@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.lab.matrix.run import run_lab
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.model import CellKey, CellResult, Kill, Outcome, Planned, Run
+from pillarbox_lab.matrix.run import run_lab
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import CellKey, CellResult, Kill, Outcome, Planned, Run
 
 ROUNDS = 3
 
@@ -106,8 +106,8 @@ def test_the_same_seed_strikes_the_same_events_in_the_same_order() -> None:
 
 SCRIPT = """
 import json
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.matrix.run import RunProgress, run_lab
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.matrix.run import RunProgress, run_lab
 def show(one):
     if not isinstance(one, RunProgress) and one.ran:
         print("cell", flush=True)

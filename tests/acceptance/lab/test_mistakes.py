@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.lab.mistakes import MISTAKES
+from pillarbox_lab.mistakes import MISTAKES
 
 from ..processes import Inline
 

@@ -20,8 +20,8 @@ from pillarbox.store.insert.insert import insert, row_of
 from pillarbox.store.log.state import mode_of
 from pillarbox.store.log.switching import use_log
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer import DeliveryConformance
-from pillarbox.testing.conformance.consumer_world import a_message
+from pillarbox_lab.conformance.consumer import DeliveryConformance
+from pillarbox_lab.conformance.consumer_world import a_message
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
 from tests.servers import DATABASES, bootstrap_of, fresh_database

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from pillarbox import Consumer, Received
 from pillarbox.consume.engine import consumer_async_engine
-from pillarbox.testing.conformance.consumer_world import QUICK_RETRY, WAIT, Thing, effect
+from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, WAIT, Thing, effect
 from tests.conformance.async_face import AsyncWorld
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory

@@ -13,7 +13,7 @@ from pillarbox.consume.embedded import EmbeddedSource
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_embedded import Embedded
 
 

@@ -20,9 +20,9 @@ from pillarbox.consume.brokers import open_dead_letters
 from pillarbox.consume.dead_letters import Choice, DeadMessage
 from pillarbox.consume.kafka.records import readable_headers
 from pillarbox.publish.nats.headers import parse
-from pillarbox.testing.conformance.consumer_dead_letters import look, send_again
-from pillarbox.testing.conformance.consumer_world import WAIT, ConsumerWorld
-from pillarbox.testing.conformance.source_world import SourceWorld, fetch
+from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
+from pillarbox_lab.conformance.consumer_world import WAIT, ConsumerWorld
+from pillarbox_lab.conformance.source_world import SourceWorld, fetch
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats

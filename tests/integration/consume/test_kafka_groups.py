@@ -18,7 +18,7 @@ from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.kafka import KafkaSource
 from pillarbox.errors import BadConsumer, BadUrl, BrokerUnavailable
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld, Thing, write_effect
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic

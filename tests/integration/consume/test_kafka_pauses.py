@@ -8,7 +8,7 @@ from confluent_kafka.admin import AdminClient
 
 from pillarbox.consume.kafka import KafkaSource
 from pillarbox.consume.retries import DelayedMessages
-from pillarbox.testing.conformance.source_world import SourceWorld
+from pillarbox_lab.conformance.source_world import SourceWorld
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.services_fixtures import MakeTopic
 

@@ -7,8 +7,8 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.consume.dead_letters import Choice
-from pillarbox.testing.conformance.consumer_dead_letters import look, send_again
-from pillarbox.testing.conformance.source_world import SourceWorld, fetch
+from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
+from pillarbox_lab.conformance.source_world import SourceWorld, fetch
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.services_fixtures import MakeTopic

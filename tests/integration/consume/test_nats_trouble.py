@@ -21,9 +21,9 @@ from pillarbox.consume.nats.own_streams import durable_of
 from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
 from pillarbox.ports import Source
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer_dead_letters import REQUEST
-from pillarbox.testing.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, Thing, a_message, write_effect
-from pillarbox.testing.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
+from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, Thing, a_message, write_effect
+from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_nats import Nats
 from tests.nats_server import OwnNats, own_nats
 

@@ -6,7 +6,7 @@ import pytest
 from pika import BasicProperties
 
 from pillarbox.consume.rabbitmq import RabbitSource
-from pillarbox.testing.conformance.source_world import SourceWorld, fetch
+from pillarbox_lab.conformance.source_world import SourceWorld, fetch
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 NO_UTF8 = b"\xff\xfe"

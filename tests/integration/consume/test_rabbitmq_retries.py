@@ -11,10 +11,10 @@ from sqlalchemy import make_url
 
 from pillarbox.consume.rabbitmq import RabbitSource
 from pillarbox.errors import BadConsumer, BrokerUnavailable
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Incoming
-from pillarbox.testing.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
+from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
 

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.testing.conformance.source_world import fetch
+from pillarbox_lab.conformance.source_world import fetch
 from tests.integration.consume.test_rabbitmq_retries import Behind, behind
 from tests.integration.consume.test_rabbitmq_trouble import BehindProxy, engine
 from tests.integration.consume.test_rabbitmq_trouble import behind as behind_consumer

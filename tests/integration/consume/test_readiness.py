@@ -12,8 +12,8 @@ import pytest
 
 from pillarbox import Consumer, Received, relay_for
 from pillarbox.consume import endpoints, health
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.observe.server import ListenAddress
+from pillarbox.testing.faults.proxy import FaultProxy
 from tests.acceptance.events import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams

@@ -12,7 +12,7 @@ from sqlalchemy import text
 
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.deadlines import FOREVER
 

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
+from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.integration.consume.test_database_trouble import (  # noqa: F401 - fixtures
     BehindProxy,
     _no_long_pauses,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pillarbox.lab.matrix.run import run_lab
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.model import NotRun, Outcome
+from pillarbox_lab.matrix.run import run_lab
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import NotRun, Outcome
 from services.connect import Connect
 from services.place import Place
 from tests.integration.lab.test_real_servers import as_expected

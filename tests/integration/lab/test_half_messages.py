@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import LabError
-from pillarbox.lab.matrix.run import run_lab
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.model import Outcome
-from pillarbox.lab.sandboxes import refuse_foreign, remove_leftovers
-from pillarbox.lab.sandboxes.claims import claim
-from pillarbox.lab.sandboxes.rocketmq_admin import endpoints
-from pillarbox.lab.sandboxes.rocketmq_names import create, remove, topics
+from pillarbox_lab.matrix.run import run_lab
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import Outcome
+from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
+from pillarbox_lab.sandboxes.claims import claim
+from pillarbox_lab.sandboxes.rocketmq_admin import endpoints
+from pillarbox_lab.sandboxes.rocketmq_names import create, remove, topics
 from services.place import Place, port_is_free
 from services.rocketmq import GRPC, RocketMQ
 

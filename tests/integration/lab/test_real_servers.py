@@ -2,9 +2,9 @@
 
 import pytest
 
-from pillarbox.lab.matrix.run import run_lab
-from pillarbox.lab.matrix.schedule import LabOptions
-from pillarbox.lab.model import CellKey, CellResult, Outcome, Planned, Run
+from pillarbox_lab.matrix.run import run_lab
+from pillarbox_lab.matrix.schedule import LabOptions
+from pillarbox_lab.model import CellKey, CellResult, Outcome, Planned, Run
 from tests.kafka_broker import kafka_broker
 
 pytestmark = pytest.mark.timeout(200)

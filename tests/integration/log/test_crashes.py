@@ -87,7 +87,7 @@ def test_init_that_is_killed_after_any_step_loses_nothing(world: World) -> None:
         for source in ("polling", "log"):
             for step in range(1, 20):
                 world.add(2)
-                fault = ["-m", "pillarbox.lab.faults", "--kill-at", f"source.after-step:{step}"]
+                fault = ["-m", "pillarbox.testing.faults", "--kill-at", f"source.after-step:{step}"]
                 init = ["-m", "pillarbox", "init", "--source", source, "--database", world.url]
                 if (status := subprocess.call([sys.executable, *fault, *init], timeout=100)) != -signal.SIGKILL:
                     break

@@ -24,8 +24,8 @@ from pillarbox.consume.dead_letters import dead_name
 from pillarbox.consume.retries import retry_name
 from pillarbox.event.limits import MAX_HEADERS_BYTES
 from pillarbox.ports import Confirmed, Rejected, Withheld
-from pillarbox.testing.conformance.publisher_world import message
 from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
+from pillarbox_lab.conformance.publisher_world import message
 from tests.acceptance.events import Shop
 
 THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

@@ -27,7 +27,7 @@ from pillarbox.store.operator.inspect import overview
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox.store.tables import view
 from pillarbox.store.tables.schema import outbox_metadata
-from pillarbox.testing.conformance.store_world import Owner, hold_on, park
+from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from tests.integration.outbox.test_install import on, run_script
 
 AGO = {

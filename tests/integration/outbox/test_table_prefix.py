@@ -27,7 +27,7 @@ from pillarbox.store.operator.inspect import overview
 from pillarbox.store.prune.lock import turn
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox.store.tables.naming import NAMES, prefixed
-from pillarbox.testing.conformance.store_world import Owner
+from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.test_install import run_script
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need

@@ -14,7 +14,7 @@ from pillarbox.ports import Settlement
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner
+from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.shop import installed
 
 SOON = {

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from pillarbox.event.destination import Topic
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.sql_outbox import EARLIER, SqlOutbox
 
 DAY = 86_400

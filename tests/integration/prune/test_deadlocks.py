@@ -20,7 +20,7 @@ from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert import insert
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox
 

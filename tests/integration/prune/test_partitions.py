@@ -12,7 +12,7 @@ from pillarbox.ops.prune_partitions import drop_partitions
 from pillarbox.policy.retention import Keep
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.migrations.install import install
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import DAY, Planned, event_ids, put, receipt_ids
 from tests.sql_outbox import SqlOutbox
 

@@ -13,7 +13,7 @@ from pillarbox.store.connections.server import detect
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.with_settlement import remove_sent
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import event_ids, receipt_ids
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import pytest
 
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
 from pillarbox.store.insert import insert
-from pillarbox.testing.conformance.store_world import event
+from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox_lab.conformance.store_world import event
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic

@@ -9,7 +9,7 @@ import pytest
 from pillarbox.ops.status import Monitor
 from pillarbox.publish.registry import make_publisher
 from pillarbox.store.insert import insert
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.working import relay, wrong

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.store.tables.schema import outbox_metadata
+from pillarbox.testing.faults.proxy import FaultProxy
 from services.process import ServiceError
 from tests.integration.relay.working import relay
 from tests.own_mysql import own_mysql

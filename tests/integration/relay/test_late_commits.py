@@ -11,7 +11,7 @@ from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, housekeeping
 from pillarbox.store.insert import insert
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import out_of_order, relay, wrong
 

@@ -17,7 +17,7 @@ from pillarbox.relay import Relay
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.insert import insert
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay, settings, wrong
 

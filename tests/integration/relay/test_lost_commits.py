@@ -5,9 +5,9 @@ from collections.abc import Collection, Sequence
 from sqlalchemy import make_url
 
 from pillarbox.event.message import Message
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.ports import Outcome
 from pillarbox.publish.memory import MemoryPublisher
+from pillarbox.testing.faults.proxy import FaultProxy
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay
 

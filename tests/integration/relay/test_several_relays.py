@@ -11,7 +11,7 @@ from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner
+from pillarbox_lab.conformance.store_world import Owner
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay, settings
 

@@ -11,7 +11,7 @@ from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.store.connections import engines
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert import insert
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import KEYS, Lab, wait_until
 from tests.integration.relay.working import relay, wrong
 

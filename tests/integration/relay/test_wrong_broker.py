@@ -16,11 +16,11 @@ from pillarbox import RelaySettings, relay_for
 from pillarbox.celery import CeleryPublisher
 from pillarbox.embedded import EmbeddedLog
 from pillarbox.errors import WrongBroker
-from pillarbox.lab.faults.proxy import FaultProxy
 from pillarbox.ops import audit
 from pillarbox.ops.status import acknowledge
 from pillarbox.ports import Publisher
 from pillarbox.relay import Relay
+from pillarbox.testing.faults.proxy import FaultProxy
 from tests.integration.log.world import QUICK, World, findings, until, world_at
 from tests.nats_server import own_nats
 from tests.servers import bootstrap_of

@@ -7,7 +7,7 @@ from unittest.mock import patch
 from pillarbox.ports import Span
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import PARTITIONS, Owner
+from pillarbox_lab.conformance.store_world import PARTITIONS, Owner
 
 EVERYTHING = [Span(number, 0) for number in range(PARTITIONS)]
 

@@ -2,7 +2,7 @@
 
 from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator.backlog import backlog
-from pillarbox.testing.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 
 

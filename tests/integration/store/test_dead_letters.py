@@ -14,7 +14,7 @@ from pillarbox.ports import Delivery, Settlement
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import count_dead, dead_letter, dead_letters, overview
 from pillarbox.store.operator.replay import bury, replay
-from pillarbox.testing.conformance.store_world import event, hold_on, park
+from pillarbox_lab.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
 

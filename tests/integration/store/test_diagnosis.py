@@ -20,7 +20,7 @@ from pillarbox.store.operator import backlog, history, locks, notes, orphan_watc
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.removal import remove_events
 from pillarbox.store.relay import journal
-from pillarbox.testing.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_world import event, park
 from tests.crash.relay_lab import wait_until
 from tests.sql_outbox import SqlOutbox
 

@@ -11,7 +11,7 @@ from pillarbox.ports import Settled
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.operator.replay import replay
-from pillarbox.testing.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.services

@@ -27,7 +27,7 @@ from pillarbox.store.connections.engines import (
     use_explicit_begin,
 )
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_world import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox
 

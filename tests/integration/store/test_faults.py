@@ -14,8 +14,8 @@ from pillarbox.errors import DatabaseBusy
 from pillarbox.ports import Delivery, Settled, Settlement, Span
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, hold_on, park
-from pillarbox.testing.conformance.store_world import event as message
+from pillarbox_lab.conformance.store_world import Owner, hold_on, park
+from pillarbox_lab.conformance.store_world import event as message
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 

@@ -21,7 +21,7 @@ from pillarbox.store.operator import events, marks
 from pillarbox.store.operator.dead import dead_rows
 from pillarbox.store.operator.deliveries import deliveries_of
 from pillarbox.store.operator.replay import replay_rows
-from pillarbox.testing.conformance.store_world import event, hold_on, park
+from pillarbox_lab.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
 WHO = {"by": "ann", "reason": "mended"}

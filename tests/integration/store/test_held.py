@@ -21,7 +21,7 @@ from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.operator.replay import bury, replay
 from pillarbox.store.operator.skip import skip
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.sql_outbox import SqlOutbox
 
 Parked = dict[str, tuple[str, int, int]]

@@ -11,7 +11,7 @@ from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert import insert
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, event, hold_on, park
+from pillarbox_lab.conformance.store_world import Owner, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

@@ -14,8 +14,8 @@ from pillarbox.ports import Span
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.holds import PAGE
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.testing.conformance.store_world import Owner, hold_on, ordering_key_of, park
-from pillarbox.testing.conformance.store_world import event as message
+from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
+from pillarbox_lab.conformance.store_world import event as message
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import SqlOutbox

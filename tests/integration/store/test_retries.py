@@ -12,7 +12,7 @@ from pillarbox.errors import DatabaseBusy, DatabaseUnavailable
 from pillarbox.ports import Settled
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.connections.transactions import Transactions
-from pillarbox.testing.conformance.store_world import event, park
+from pillarbox_lab.conformance.store_world import event, park
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 

@@ -9,7 +9,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.store.insert import insert
-from pillarbox.testing.conformance.store_world import event
+from pillarbox_lab.conformance.store_world import event
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 

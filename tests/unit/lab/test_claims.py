@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.lab.sandboxes.claims import PREFIX, abandoned, base_of, claim, claimed_here, forget, journals
+from pillarbox_lab.sandboxes.claims import PREFIX, abandoned, base_of, claim, claimed_here, forget, journals
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +28,7 @@ def test_a_name_that_is_in_use_is_not_abandoned_and_its_journal_ends_with_it() -
 
 def test_a_killed_process_leaves_its_names_to_be_found_by_their_kind() -> None:
     program = (
-        "import os, signal\nfrom pillarbox.lab.sandboxes.claims import claim\n"
+        "import os, signal\nfrom pillarbox_lab.sandboxes.claims import claim\n"
         "with claim('kafka', 'W1-S1') as one, claim('folder', 'W1-S1'):\n"
         "    print(one.name, flush=True)\n    os.kill(os.getpid(), signal.SIGKILL)\n"
     )

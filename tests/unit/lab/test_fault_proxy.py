@@ -12,8 +12,8 @@ from contextlib import suppress
 import pytest
 
 from pillarbox.errors import CannotListen, ProxyClosed
-from pillarbox.lab.faults.connection import ProxiedConnection
-from pillarbox.lab.faults.proxy import FaultProxy
+from pillarbox.testing.faults.connection import ProxiedConnection
+from pillarbox.testing.faults.proxy import FaultProxy
 
 SOON = 20.0  # seconds in which what must happen happens
 NEVER = 0.1  # seconds for which what must not happen is waited for

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import LabError
-from pillarbox.lab.processes import Launcher, Process
-from pillarbox.lab.sandboxes import BrokerSandbox, DatabaseSandbox, broker_sandbox, database_sandbox
-from pillarbox.lab.sandboxes.claims import remove_left_folders
+from pillarbox_lab.processes import Launcher, Process
+from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox, broker_sandbox, database_sandbox
+from pillarbox_lab.sandboxes.claims import remove_left_folders
 
-ROLES = "pillarbox.lab.matrix.roles"
+ROLES = "pillarbox_lab.matrix.roles"
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def test_what_broke_a_process_is_in_its_exit(launcher: Launcher, tmp_path: Path)
 def test_no_process_outlives_the_lab(tmp_path: Path) -> None:
     """Even SIGKILL of the lab itself: nobody is left who could still send."""
     script = (
-        "import sys, time; from pathlib import Path; from pillarbox.lab.processes import Launcher\n"
+        "import sys, time; from pathlib import Path; from pillarbox_lab.processes import Launcher\n"
         f"launcher = Launcher({ROLES!r})\n"
         "task = {'strategy': 'S2', 'shop_url': 'sqlite:///' + sys.argv[2] + '.db',"
         " 'broker_url': 'embedded:' + sys.argv[2],"
@@ -141,7 +141,7 @@ def test_the_next_run_removes_the_folder_of_a_run_that_was_killed(
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     script = (
-        "import time; from pillarbox.lab.processes import Launcher;"
+        "import time; from pillarbox_lab.processes import Launcher;"
         f" launcher = Launcher({ROLES!r}); print(1, flush=True); time.sleep(60)"
     )
     lab = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True)

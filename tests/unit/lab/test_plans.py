@@ -4,11 +4,11 @@ import itertools
 
 import pytest
 
-from pillarbox.lab.consumers import WAYS
-from pillarbox.lab.model import Impossible, LoseAnswer, NotRun, Outcome, Planned
-from pillarbox.lab.points import MEANINGS
-from pillarbox.lab.strategies import STRATEGIES
-from pillarbox.lab.windows import WINDOWS
+from pillarbox_lab.consumers import WAYS
+from pillarbox_lab.model import Impossible, LoseAnswer, NotRun, Outcome, Planned
+from pillarbox_lab.points import MEANINGS
+from pillarbox_lab.strategies import STRATEGIES
+from pillarbox_lab.windows import WINDOWS
 
 SERVERS = list(itertools.product(("sqlite", "postgres", "mysql", "mariadb"), ("embedded", "kafka", "rabbitmq")))
 SENDING = [one.id for one in WINDOWS if one.side == "sending"]

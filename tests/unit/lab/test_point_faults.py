@@ -12,9 +12,9 @@ import pytest
 from pillarbox import faultpoints
 from pillarbox.errors import LabError, PointNotReached
 from pillarbox.faultpoints import reach
-from pillarbox.lab.faults import fail_at, kill_at, stall_at
+from pillarbox.testing.faults import fail_at, kill_at, stall_at
 
-WITH_FAULT = [sys.executable, "-m", "pillarbox.lab.faults"]
+WITH_FAULT = [sys.executable, "-m", "pillarbox.testing.faults"]
 PROGRAM = """
 import sys
 from pillarbox.faultpoints import reach

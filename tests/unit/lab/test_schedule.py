@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.errors import ConfigError
-from pillarbox.lab.matrix.run import command_of, matrix
-from pillarbox.lab.matrix.schedule import LabOptions, schedule, waves
-from pillarbox.lab.model import CellKey, Fail, Impossible, Planned
+from pillarbox_lab.matrix.run import command_of, matrix
+from pillarbox_lab.matrix.schedule import LabOptions, schedule, waves
+from pillarbox_lab.model import CellKey, Fail, Impossible, Planned
 
 KEY = CellKey("W3r", "S5")
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.lab.model import EventId, Facts, NotVisible, Outcome, Record, Row
-from pillarbox.lab.verdict import Prospect, judge, prospect_of
+from pillarbox_lab.model import EventId, Facts, NotVisible, Outcome, Record, Row
+from pillarbox_lab.verdict import Prospect, judge, prospect_of
 
 EVENT = EventId("0198c0de-0000-7000-8000-000000000001")
 WAITING = ("PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD")

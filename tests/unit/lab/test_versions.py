@@ -3,7 +3,7 @@
 import platform
 from importlib.metadata import version
 
-from pillarbox.lab.versions import versions
+from pillarbox_lab.versions import versions
 
 
 def test_python_pillarbox_and_every_client_that_is_installed_are_named() -> None:

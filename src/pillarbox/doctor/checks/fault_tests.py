@@ -21,7 +21,7 @@ _RUN: Final = "pillarbox lab run --database URL --broker URL --out DIR && pillar
 def fault_tests(at: Installation) -> Seen:
     if at.options.lab_report is None:
         raise NotVisible("no report of the lab is given", _RUN)
-    from pillarbox.lab.results import load_run
+    from pillarbox_lab.results import load_run
 
     run = load_run(at.options.lab_report)
     ran, ago = sum(cell.ran for cell in run.cells), max(0.0, time.time() - run.facts.started)

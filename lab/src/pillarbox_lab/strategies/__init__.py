@@ -1,0 +1,16 @@
+"""Every way of sending that the lab knows: a small honest program each, and where its faults can be."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pillarbox_lab.strategies.direct import DIRECT
+from pillarbox_lab.strategies.half_message import HALF_MESSAGE
+from pillarbox_lab.strategies.outbox import BY_DEBEZIUM, BY_LOG, BY_POLLING
+from pillarbox_lab.strategies.strategy import Strategy
+
+STRATEGIES: Final = (*DIRECT, BY_POLLING, BY_LOG, BY_DEBEZIUM, HALF_MESSAGE)
+"""In the order of the matrix's columns."""
+
+RUNNABLE: Final[dict[str, Strategy]] = {one.id: one for one in STRATEGIES}
+"""By id."""

@@ -1,0 +1,114 @@
+"""S5 and S6: the outbox. What is to be told is a row beside the alarm; a relay sends it, however long it takes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sqlalchemy import insert
+from sqlalchemy.orm import Session
+
+from pillarbox.testing.faults import reach
+from pillarbox_lab.alarms import Alarm, lab_alarm
+from pillarbox_lab.model import Fail, Freeze, Kill, LoseAnswer, Outcome, Plan
+from pillarbox_lab.plans import planned
+from pillarbox_lab.strategies.strategy import ONE_COMMIT, Shop, Strategy
+
+
+def _with_outbox(shop: Shop, alarm: Alarm) -> None:
+    """One transaction, one database. The application has no client of the broker."""
+    assert shop.outbox is not None
+    with Session(shop.engine) as session, session.begin():
+        session.execute(insert(lab_alarm).values(alarm.row))
+        shop.outbox.add(session, alarm.event, to=shop.destination)
+        reach("s5.added")
+    reach("s5.committed")
+
+
+_SENT_AGAIN: Final = "The relay cannot know and sends again: twice on the wire, once in the inbox."
+_ANSWERS_LOST: Final = LoseAnswer("relay.after-claim", "broker")
+
+BY_POLLING: Final = Strategy(
+    id="S5",
+    name="outbox by polling",
+    summary="INSERT alarm and event, COMMIT; a relay sends, and keeps the order of each key.",
+    program=_with_outbox,
+    needs_relay=True,
+    plans={
+        "W1": planned(
+            Fail("s5.added"),
+            why="The event is a row of the same transaction; a relay sees it only once it is committed.",
+        ),
+        "W2": planned(
+            Kill("s5.committed"),
+            why="What is to be told was committed with the alarm; the relay needs nothing of the dead process.",
+        ),
+        "W3": planned(_ANSWERS_LOST, Outcome.DUPLICATE, why=_SENT_AGAIN),
+        # Without positions the order of a key is kept by sending its next one behind a confirmation.
+        "W3 on rabbitmq": planned(
+            _ANSWERS_LOST, Outcome.DUPLICATE, why=f"{_SENT_AGAIN} Of each key only the first was on its way."
+        ),
+        "W3r": planned(
+            Kill("relay.after-confirm"),
+            Outcome.DUPLICATE,
+            why="What the dead relay knew is gone; the next one sends again: twice on the wire, once in the inbox.",
+        ),
+        "B1": planned(Kill("s5.added"), why="Alarm and event end with the process, both."),
+        "B2": planned(
+            LoseAnswer("outbox.before-commit", "database"),
+            why="The commit stands, whoever knows of it, and the relay reads what stands.",
+        ),
+        "B3": planned(
+            Freeze("relay.after-claim"),
+            Outcome.DUPLICATE,
+            why="Both relays send, since the first cannot know. Only the second one's settlement counts.",
+        ),
+        "B4": ONE_COMMIT,
+    },
+)
+
+
+_ONLY_COMMITTED: Final = "The log has only what was committed."
+_ALL_COMMITTED: Final = "What is committed is in the log, whoever is dead."
+_FROM_THE_LOG: Final[dict[str, Plan]] = {
+    "W1": planned(Fail("s5.added"), why=_ONLY_COMMITTED),
+    "W2": planned(Kill("s5.committed"), why=_ALL_COMMITTED),
+    "B1": planned(Kill("s5.added"), why=_ONLY_COMMITTED),
+    "B2": planned(LoseAnswer("outbox.before-commit", "database"), why=_ALL_COMMITTED),
+    "B4": ONE_COMMIT,
+}
+
+BY_LOG: Final = Strategy(
+    id="S6",
+    name="outbox from the log",
+    summary="INSERT alarm and event, COMMIT; a relay reads the database's log and sends.",
+    program=_with_outbox,
+    needs_relay=True,
+    needs_log=True,
+    plans={**BY_POLLING.plans, **_FROM_THE_LOG},
+)
+
+BY_DEBEZIUM: Final = Strategy(
+    id="S6d",
+    name="outbox by Debezium",
+    summary="INSERT alarm and event, COMMIT; a connector on Kafka Connect reads the log and sends.",
+    program=_with_outbox,
+    needs_relay=True,
+    needs_log=True,
+    plans={
+        **_FROM_THE_LOG,
+        "W3": planned(
+            LoseAnswer("connector.sending", "broker"),
+            why="Its producer is idempotent and never gives up: the broker knows the repetition and drops it.",
+        ),
+        "W3r": planned(
+            Kill("connector.confirmed"),
+            Outcome.DUPLICATE,
+            why="The next worker goes on from the last stored offset, and sends again all that was sent since.",
+        ),
+        "B3": planned(
+            Freeze("connector.confirmed"),
+            Outcome.DUPLICATE,
+            why="Another worker takes the task from the last stored offset; nothing fences the first when it wakes.",
+        ),
+    },
+)

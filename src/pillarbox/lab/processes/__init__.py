@@ -1,6 +1,0 @@
-"""The lab's processes: forked from one, talked to at named points, frozen, killed."""
-
-from pillarbox.lab.processes.launcher import Launcher, modules_for
-from pillarbox.lab.processes.process import Process, Reached
-
-__all__ = ["Launcher", "Process", "Reached", "modules_for"]
