@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Table, insert, text
 
-from pillarbox.event.ids import EventIds
+from pillarbox.events.ids import EventIds
 from pillarbox.policy.partitions import key_hash_of, partition_of
 from pillarbox.store.tables.schema import outbox_event, outbox_metadata, outbox_ready
 

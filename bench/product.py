@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from bench.job import Job, Stopwatch
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.memory_limit import collecting_less_often
 from pillarbox.ports import Confirmed, Outcome, PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
 from pillarbox.publish.registry import make_publisher

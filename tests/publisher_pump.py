@@ -7,8 +7,8 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Publisher, Withheld
 from pillarbox_lab.conformance.publisher_world import Arrived, message
 

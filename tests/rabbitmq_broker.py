@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 import pika
 from sqlalchemy import make_url
 
-from pillarbox.event.destination import Exchange
+from pillarbox.events.destination import Exchange
 from pillarbox.ports import Publisher
 from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.faults.proxy import FaultProxy

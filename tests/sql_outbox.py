@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import Connection, Engine, text
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.ports import Delivery, OrderingKey, WorkKey
 from pillarbox.store.connections.clock import after
 from pillarbox.store.connections.engines import relay_engine

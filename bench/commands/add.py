@@ -21,7 +21,7 @@ from sqlalchemy import Connection, Engine, create_engine, make_url, text
 
 from bench import machine
 from bench.servers import DATABASES, fresh_database, server_of
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.store.connections.engines import sqlite_engine

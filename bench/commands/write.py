@@ -31,7 +31,7 @@ from sqlalchemy import (
 
 from bench import machine
 from bench.servers import DATABASES, fresh_database, installed, server_of
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.store.connections.engines import sqlite_engine
 from pillarbox.store.connections.raw import styled

@@ -19,7 +19,7 @@ from bench.processes.child import Told, questions, say
 from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, follow
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.memory_limit import collecting_less_often
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.relay import RelaySettings

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from pillarbox.commit_hook import after_commit
     from pillarbox.consume import Consumer, Received
     from pillarbox.errors import PillarboxError, PillarboxWarning
-    from pillarbox.event.destination import Destination, Exchange, Topic
-    from pillarbox.event.event import Event
-    from pillarbox.event.types import event_type
-    from pillarbox.event.upcasting import upcaster
+    from pillarbox.events.destination import Destination, Exchange, Topic
+    from pillarbox.events.event import Event
+    from pillarbox.events.types import event_type
+    from pillarbox.events.upcasting import upcaster
     from pillarbox.inbox import AsyncInbox, Inbox
     from pillarbox.outbox import AsyncOutbox, Outbox, Queued
     from pillarbox.policy.retry import RetryPolicy
@@ -35,9 +35,9 @@ _WHERE = {
     "AsyncInbox": "pillarbox.inbox",
     "AsyncOutbox": "pillarbox.outbox",
     "Consumer": "pillarbox.consume",
-    "Destination": "pillarbox.event.destination",
-    "Event": "pillarbox.event.event",
-    "Exchange": "pillarbox.event.destination",
+    "Destination": "pillarbox.events.destination",
+    "Event": "pillarbox.events.event",
+    "Exchange": "pillarbox.events.destination",
     "Inbox": "pillarbox.inbox",
     "Outbox": "pillarbox.outbox",
     "Pillarbox": "pillarbox.application",
@@ -48,15 +48,15 @@ _WHERE = {
     "Relay": "pillarbox.relay",
     "RelaySettings": "pillarbox.relay",
     "RetryPolicy": "pillarbox.policy.retry",
-    "Topic": "pillarbox.event.destination",
+    "Topic": "pillarbox.events.destination",
     "after_commit": "pillarbox.commit_hook",
-    "event_type": "pillarbox.event.types",
+    "event_type": "pillarbox.events.types",
     "include_object": "pillarbox.store.migrations.ddl",
     "install": "pillarbox.store.migrations.install",
     "relay_for": "pillarbox.wiring",
     "sqlite_engine": "pillarbox.store.connections.engines",
     "tables": "pillarbox.store.migrations.metadata",
-    "upcaster": "pillarbox.event.upcasting",
+    "upcaster": "pillarbox.events.upcasting",
     "use_explicit_begin": "pillarbox.store.connections.engines",
 }
 

@@ -19,8 +19,8 @@ from pillarbox.consume import Consumer
 from pillarbox.consume.engine import is_async_url
 from pillarbox.consume.hints import ConsumerOptions
 from pillarbox.errors import BadConsumer, ConfigError
-from pillarbox.event.destination import To
-from pillarbox.event.event import Event
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event
 from pillarbox.logs import get_logger
 from pillarbox.outbox import AsyncOutbox, Queued
 from pillarbox.outbox.drafts import Routes

@@ -13,12 +13,12 @@ from uuid import UUID
 
 from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.errors import BadConsumer, InvalidEvent, NotSerialisable
-from pillarbox.event.amqp import AmqpProperties
-from pillarbox.event.codec import JSON
-from pillarbox.event.destination import Exchange
-from pillarbox.event.event import Event
-from pillarbox.event.identity import storable_id
-from pillarbox.event.message import Message
+from pillarbox.events.amqp import AmqpProperties
+from pillarbox.events.codec import JSON
+from pillarbox.events.destination import Exchange
+from pillarbox.events.event import Event
+from pillarbox.events.identity import storable_id
+from pillarbox.events.message import Message
 from pillarbox.inbox import Inbox
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.outgoing import Outgoing, in_colour

@@ -10,8 +10,8 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.errors import InvalidEvent, NoTransaction, SavepointTrap
-from pillarbox.event.identity import MAX_EVENT_ID
-from pillarbox.event.limits import check_name
+from pillarbox.events.identity import MAX_EVENT_ID
+from pillarbox.events.limits import check_name
 from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
 from pillarbox.store.connections.drivers import begins_by_itself, is_autocommit
 from pillarbox.store.connections.pending import Pending, waiting_on

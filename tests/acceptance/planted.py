@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.effects import Effects
-from pillarbox.event.ids import EventIds
+from pillarbox.events.ids import EventIds
 from pillarbox.store.connections import clock
 from pillarbox.store.insert import insert
 from pillarbox_lab.conformance.store_world import event

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import relay_for
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Outcome, PublisherCapabilities, Rejected
 
 from .events import Shop

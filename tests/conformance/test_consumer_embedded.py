@@ -9,7 +9,7 @@ from sqlalchemy import Engine
 
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.embedded import EmbeddedLog, NewRecord
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.publish.registry import open_publisher
 from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy

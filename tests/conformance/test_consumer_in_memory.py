@@ -8,7 +8,7 @@ from sqlalchemy import Engine
 
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.memory import MemoryBroker
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer import (
     ConsumerCapabilities,

@@ -9,7 +9,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox.consume.nats.own_streams import DEAD_STREAM, dead_subject, durable_of
-from pillarbox.event.message import KEY, Message
+from pillarbox.events.message import KEY, Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance

@@ -8,7 +8,7 @@ import pika
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from pillarbox.embedded import EmbeddedLog
-from pillarbox.event.destination import Destination, Topic
-from pillarbox.event.message import Message, to_headers
+from pillarbox.events.destination import Destination, Topic
+from pillarbox.events.message import Message, to_headers
 from pillarbox.ports import Outcome, Rejected
 from pillarbox.publish.embedded import EmbeddedPublisher
 from pillarbox.publish.memory import MemoryPublisher

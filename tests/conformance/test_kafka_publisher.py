@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from pillarbox.event.destination import Destination, Topic
+from pillarbox.events.destination import Destination, Topic
 from pillarbox.ports import Confirmed, Publisher, Rejected
 from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance

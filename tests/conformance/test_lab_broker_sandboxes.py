@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 from pillarbox import Event
 from pillarbox.consume.brokers import make_source
 from pillarbox.errors import BadUrl, BrokerUnavailable, LabError
-from pillarbox.event.event import to_message
+from pillarbox.events.event import to_message
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.faults.proxy import Address

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pillarbox.event.destination import Destination, Topic
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination, Topic
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Publisher
 from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance

@@ -5,7 +5,7 @@ import time
 import pika
 import pytest
 
-from pillarbox.event.destination import Destination, Exchange
+from pillarbox.events.destination import Destination, Exchange
 from pillarbox.ports import Publisher
 from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.ports import Delivery, OrderingKey, WorkKey
 from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.conformance.store import StoreConformance

@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Collection, Sequence
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Rejected, Withheld
 from pillarbox.publish.embedded import EmbeddedPublisher

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.publish.kafka import KafkaPublisher
 from pillarbox.publish.registry import open_publisher

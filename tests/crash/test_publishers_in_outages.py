@@ -14,7 +14,7 @@ import pika
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.event.destination import Destination, Exchange, Topic
+from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unknown
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages

@@ -14,7 +14,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
-from pillarbox.event.destination import Exchange
+from pillarbox.events.destination import Exchange
 from pillarbox.publish.registry import open_publisher
 from tests.conformance.shared_database import shared_database
 from tests.publisher_pump import OrderedPump

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox_lab.sandboxes import broker_sandbox, database_sandbox
 from pillarbox_lab.soak import SoakOptions, SoakResult, balance, run_soak
 from pillarbox_lab.soak.drain import replay_suspects

@@ -18,7 +18,7 @@ from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_f
 from pillarbox.celery import CeleryPublisher, configure, delay, once
 from pillarbox.celery.recording import record
 from pillarbox.celery.sending import call_of
-from pillarbox.event.event import to_message
+from pillarbox.events.event import to_message
 from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown
 from tests.frameworks.celery_worker import application
 from tests.frameworks.workers import note, noted, prepared, worker

@@ -15,7 +15,7 @@ import pytest
 from pillarbox.embedded import EmbeddedLog, NewRecord, Record
 from pillarbox.embedded.file import explain
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed, Unavailable
 from pillarbox.publish.embedded import EmbeddedPublisher
 from pillarbox.publish.registry import open_publisher

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.kafka import KafkaPublisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend

@@ -9,8 +9,8 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
-from pillarbox.event.destination import Topic
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Topic
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.event.destination import Topic
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Topic
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Rejected, Unknown, Withheld
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend

@@ -6,7 +6,7 @@ from contextlib import closing
 from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.embedded.murmur2 import partition_of_key
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message

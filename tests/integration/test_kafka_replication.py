@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.kafka import KafkaPublisher
 from pillarbox.publish.kafka.replication import TopicReplication, observe_topics

@@ -12,7 +12,7 @@ import pytest
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for, sqlite_engine
 from pillarbox.consume.kafka import KafkaSource, source
 from pillarbox.errors import AccessRefused, BrokerUnavailable
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages

@@ -8,7 +8,7 @@ import pytest
 
 SCRIPT = """
 import resource, sys
-from pillarbox.event.destination import Exchange, Topic
+from pillarbox.events.destination import Exchange, Topic
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import messages
 

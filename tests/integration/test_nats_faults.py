@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import AccessRefused, BrokerUnavailable
-from pillarbox.event.destination import Exchange, Topic
+from pillarbox.events.destination import Exchange, Topic
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.loop_thread import LoopThread
 from pillarbox.publish.nats.connection import connect

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.errors import UsedAfterFork
-from pillarbox.event.destination import Destination, Exchange, Topic
+from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox.ports import Confirmed, Publisher
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
@@ -38,7 +38,7 @@ def test_a_child_of_a_process_that_publishes_to_kafka_ends_as_any_other(
     """The interpreter takes apart what the child inherited; a client of Kafka's for questions would crash there."""
     script = f"""
 import os, sys, threading, time
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 publisher = open_publisher({kafka_url!r}, deadline=10)

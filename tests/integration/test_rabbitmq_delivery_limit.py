@@ -12,7 +12,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pillarbox.consume.brokers import open_dead_letters
 from pillarbox.consume.rabbitmq import RabbitSource
 from pillarbox.errors import PillarboxError
-from pillarbox.event.destination import Exchange, Topic
+from pillarbox.events.destination import Exchange, Topic
 from pillarbox.ports import Confirmed
 from pillarbox.publish.rabbitmq import inspect
 from pillarbox.publish.registry import open_publisher

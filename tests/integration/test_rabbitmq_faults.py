@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.errors import AccessRefused, BrokerUnavailable
-from pillarbox.event.destination import Exchange, Topic
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Exchange, Topic
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.publish.rabbitmq import RabbitPublisher
 from pillarbox.publish.registry import make_publisher, open_publisher

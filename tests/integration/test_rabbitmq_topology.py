@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
-from pillarbox.event.destination import Destination, Exchange, Topic
+from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox.ports import Confirmed, Rejected, Unavailable
 from pillarbox.publish.rabbitmq import DestinationFacts, inspect
 from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import (
     Confirmed,
     Outcome,

@@ -5,7 +5,7 @@ import os
 from collections import Counter
 from pathlib import Path
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed
 from tests.property.broker import Arrival
 from tests.property.writers import MADE

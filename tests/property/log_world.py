@@ -8,8 +8,8 @@ from random import Random
 
 from sqlalchemy import Connection
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert.insert import OverCore, row_of
 from pillarbox.store.insert.writer import Writer

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, Protocol
 
 from sqlalchemy import Connection, Engine, create_engine
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.ports import OrderingKey, Store
 from pillarbox.store.connections.engines import relay_engine

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from random import Random
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from tests.property.worlds import AGGREGATES, UNORDERED, World, new_id
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Delivery, WorkKey
 
 MESSAGE = Message(

@@ -9,7 +9,7 @@ from pillarbox.cdc.checks import Status, problems
 from pillarbox.cdc.connect import State
 from pillarbox.cdc.settings import RECORDS
 from pillarbox.errors import CannotDecode
-from pillarbox.event.message import ID, PACKED, from_wire, to_headers
+from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox.store.log.capture import LogKept, position_of
 from pillarbox_lab.conformance.consumer_world import a_message
 

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from pillarbox.consume.dead_letters import DeadMessage
 from pillarbox.errors import BadUrl, CannotDecode
-from pillarbox.event.cloudevents import NAMES, to_binary, to_plain
-from pillarbox.event.destination import Topic
-from pillarbox.event.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
+from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
+from pillarbox.events.destination import Topic
+from pillarbox.events.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
 from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox_lab.conformance.publisher_world import message
 

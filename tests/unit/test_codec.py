@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.errors import CannotDecode, NotSerialisable
-from pillarbox.event.codec import decode, decode_plain, encode
+from pillarbox.events.codec import decode, decode_plain, encode
 
 NAMED = {"event_type": "order.created"}
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.publisher_world import Arrived, messages
 

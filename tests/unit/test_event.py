@@ -19,10 +19,10 @@ from pillarbox.errors import (
     PayloadTooLarge,
     PillarboxError,
 )
-from pillarbox.event.destination import Destination, Exchange, Topic, destinations
-from pillarbox.event.event import Event, to_message
-from pillarbox.event.message import Message, from_wire, to_headers
-from pillarbox.event.types import EventType, declared_type, event_type
+from pillarbox.events.destination import Destination, Exchange, Topic, destinations
+from pillarbox.events.event import Event, to_message
+from pillarbox.events.message import Message, from_wire, to_headers
+from pillarbox.events.types import EventType, declared_type, event_type
 
 ID = UUID("0191f0a0-0000-7000-8000-000000000001")
 NOW = datetime(2026, 1, 31, 12, 0, 0, 1, UTC)

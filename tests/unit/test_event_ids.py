@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from pillarbox.event import ids
-from pillarbox.event.ids import EventIds
+from pillarbox.events import ids
+from pillarbox.events.ids import EventIds
 
 
 def test_ids_are_version_7_of_the_rfc_variant_and_carry_the_time() -> None:

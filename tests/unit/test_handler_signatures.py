@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from pillarbox.consume import Consumer, Received
 from pillarbox.consume.brokers import make_source
 from pillarbox.errors import BadConsumer, BadHandler, BadUrl, EventTypeTwice, NotAnEventType
-from pillarbox.event.types import event_type
+from pillarbox.events.types import event_type
 
 if TYPE_CHECKING:
     from nowhere import OnlyForTypeCheckers

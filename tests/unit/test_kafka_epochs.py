@@ -7,7 +7,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unknown, Withheld
 from pillarbox.publish.kafka.client import Kind
 from pillarbox.publish.kafka.publisher import KafkaPublisher

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, UnderWay, Unknown, Withheld
 from pillarbox.publish.kafka.publisher import KafkaPublisher
 from pillarbox.publish.kafka.url import parse_kafka_url

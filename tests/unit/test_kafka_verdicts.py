@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from pillarbox.event.destination import Topic
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Topic
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.publish.kafka.client import Client, Kind
 from pillarbox.publish.kafka.publisher import KafkaPublisher

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import pytest
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Store
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.insert import insert

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pillarbox.errors import LogLost
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Delivery, Sent, WorkKey
 from pillarbox.ports.columns import AllSent, ids_of
 from pillarbox.store.log import feed

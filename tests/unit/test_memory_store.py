@@ -6,8 +6,8 @@ from typing import Literal
 import pytest
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of
 from pillarbox.ports import (
     EVERY_KEY,

@@ -11,7 +11,7 @@ from pillarbox.consume.brokers import may_reach
 from pillarbox.consume.nats.own_streams import dead_subject, durable_of, fitting, retry_subject
 from pillarbox.consume.nats.unfinished import NatsDelivery, Unfinished
 from pillarbox.errors import BadUrl
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.nats.headers import parse, read, size_of, written
 from pillarbox.publish.nats.queue import NatsBatch, QueuedMessage, SendQueue

@@ -17,10 +17,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.errors import ForeignEngine, InvalidEvent, NoDestination, NotAnEventType
-from pillarbox.event.destination import Exchange
-from pillarbox.event.event import Event, to_message
-from pillarbox.event.ids import EventIds
-from pillarbox.event.types import event_type
+from pillarbox.events.destination import Exchange
+from pillarbox.events.event import Event, to_message
+from pillarbox.events.ids import EventIds
+from pillarbox.events.types import event_type
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.policy.partitions import hash_of
 from pillarbox.store.connections.engines import sqlite_engine
@@ -165,7 +165,7 @@ def test_a_crash_before_the_commit_leaves_nothing_and_one_after_it_leaves_both(t
     for point, written in (("outbox.before-commit", 0), ("outbox.after-commit", 1)):
         code = (
             "import os, sys; from pillarbox import faultpoints; from pillarbox.outbox import Outbox\n"
-            "from pillarbox.event.event import Event; from pillarbox.store.connections.engines import sqlite_engine\n"
+            "from pillarbox.events.event import Event; from pillarbox.store.connections.engines import sqlite_engine\n"
             "faultpoints.attach(lambda name: os._exit(9) if name == sys.argv[2] else None)\n"
             "engine = sqlite_engine(sys.argv[1])\n"
             "with engine.begin() as connection:\n"

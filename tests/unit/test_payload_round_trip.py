@@ -24,7 +24,7 @@ from sqlalchemy.orm import registry
 from pillarbox import Event, Topic
 from pillarbox.consume.received import decode_payload
 from pillarbox.errors import InvalidEvent, NotSerialisable
-from pillarbox.event.event import to_message
+from pillarbox.events.event import to_message
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 

@@ -9,7 +9,7 @@ import pytest
 from pillarbox import Received, event_type, upcaster
 from pillarbox.consume.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
 from pillarbox.errors import CannotDecode
-from pillarbox.event import message as wire
+from pillarbox.events import message as wire
 from pillarbox.ports import Incoming
 
 HEADERS: Mapping[str, str] = {wire.ID: "e-1", wire.TYPE: "lifted", wire.OCCURRED_AT: "2026-01-01T00:00:00Z"}

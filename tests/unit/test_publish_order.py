@@ -2,8 +2,8 @@
 
 from collections import Counter
 
-from pillarbox.event.destination import Topic
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Topic
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.batch import BlockedKeys, MessageBatch
 from pillarbox.publish.kafka.priming import PRIMED_FOR, Primed

@@ -15,9 +15,9 @@ from pika.adapters.utils.connection_workflow import (
 )
 from pika.exceptions import AMQPConnectionError, ShortStringTooLong
 
-from pillarbox.event.amqp import PROPERTIES, AmqpProperties
-from pillarbox.event.destination import Topic
-from pillarbox.event.message import KEY, from_wire, to_headers
+from pillarbox.events.amqp import PROPERTIES, AmqpProperties
+from pillarbox.events.destination import Topic
+from pillarbox.events.message import KEY, from_wire, to_headers
 from pillarbox.ports import Confirmed, Unknown
 from pillarbox.publish.rabbitmq.batch import DeliveryTags, RabbitBatch
 from pillarbox.publish.rabbitmq.connection import CorkedConnection

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Rejected

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox.errors import BadUrl, DatabaseUnavailable, SchemaMismatch
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Rejected, Unavailable

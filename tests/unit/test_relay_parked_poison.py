@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 import pytest
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Rejected
 from pillarbox.publish.memory import MemoryPublisher

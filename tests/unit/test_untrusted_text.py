@@ -18,8 +18,8 @@ from pillarbox.cli.logs import JsonLines
 from pillarbox.cli.output import print_lines, table
 from pillarbox.consume.decisions import MAX_REASON, reason_of
 from pillarbox.errors import CannotDecode
-from pillarbox.event.codec import decode
-from pillarbox.event.message import RESERVED_HEADERS, from_wire
+from pillarbox.events.codec import decode
+from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id

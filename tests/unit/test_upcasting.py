@@ -12,8 +12,8 @@ import pytest
 from pillarbox import event_type, upcaster
 from pillarbox.consume.received import decode_payload
 from pillarbox.errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
-from pillarbox.event.message import Message
-from pillarbox.event.types import declared_type
+from pillarbox.events.message import Message
+from pillarbox.events.types import declared_type
 
 
 def of_version(

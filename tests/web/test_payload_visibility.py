@@ -14,7 +14,7 @@ import pytest
 from pillarbox.consume.decisions import reason_of
 from pillarbox.effects import Effects
 from pillarbox.errors import CannotDecode
-from pillarbox.event.codec import decode
+from pillarbox.events.codec import decode
 
 from .office import Office, Seen
 

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 from contextlib import closing
 
 from pillarbox import relay_for
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import UnderWay
 from pillarbox.publish.kafka.publisher import KafkaPublisher
 

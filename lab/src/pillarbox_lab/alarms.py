@@ -27,8 +27,8 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import DefaultClause
 
-from pillarbox.event.event import Event
-from pillarbox.event.types import event_type
+from pillarbox.events.event import Event
+from pillarbox.events.types import event_type
 from pillarbox.store.connections.tls import enforce_tls
 
 ALARM_RAISED: Final = "lab.alarm-raised"

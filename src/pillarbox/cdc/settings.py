@@ -13,7 +13,7 @@ from sqlalchemy import URL
 from pillarbox.cdc import plugin
 from pillarbox.cdc.tls import database_tls_settings, history_tls_settings
 from pillarbox.errors import BadUrl, ConfigError
-from pillarbox.event import message
+from pillarbox.events import message
 from pillarbox.masking import MASK, mask_whole_url
 from pillarbox.store.log.capture import HEARTBEAT, CapturedTable
 

@@ -11,8 +11,8 @@ from celery import Celery
 
 from pillarbox.celery.recording import QUEUE
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.event.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
-from pillarbox.event.message import Message
+from pillarbox.events.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
+from pillarbox.events.message import Message
 from pillarbox.ports import (
     BrokerIdentity,
     Confirmed,

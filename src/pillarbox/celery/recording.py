@@ -15,10 +15,10 @@ from kombu import Queue, compression, serialization
 from kombu.exceptions import EncodeError
 
 from pillarbox.errors import ConfigError, NotSerialisable
-from pillarbox.event.amqp import CORRELATION_ID, AmqpProperties
-from pillarbox.event.destination import Exchange
-from pillarbox.event.event import Event
-from pillarbox.event.ids import EventIds
+from pillarbox.events.amqp import CORRELATION_ID, AmqpProperties
+from pillarbox.events.destination import Exchange
+from pillarbox.events.event import Event
+from pillarbox.events.ids import EventIds
 from pillarbox.outbox.outgoing import Outgoing
 
 QUEUE: Final = "celeryQueue"

@@ -17,7 +17,7 @@ from celery.exceptions import Ignore, Retry
 from pillarbox.celery.sending import setup_of
 from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
-from pillarbox.event.identity import storable_id
+from pillarbox.events.identity import storable_id
 from pillarbox.inbox import Inbox
 from pillarbox.store.connections.failures import Fault, fault_of
 

@@ -33,7 +33,7 @@ from pillarbox.consume.settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettin
 from pillarbox.consume.stats import ConsumerStats
 from pillarbox.consume.workers import PollingThreadWorker, ThreadWorkers, Workers
 from pillarbox.errors import BadConsumer, BadHandler, PillarboxError
-from pillarbox.event.limits import check_name
+from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
 from pillarbox.policy.health import Health
 from pillarbox.policy.retry import RetryPolicy

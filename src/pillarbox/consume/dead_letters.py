@@ -12,10 +12,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from pillarbox import faultpoints
 from pillarbox.consume import retries
-from pillarbox.event.cloudevents import to_plain
-from pillarbox.event.codec import as_utc_text
-from pillarbox.event.identity import read_event_id
-from pillarbox.event.message import ID, RESERVED_HEADERS, TYPE
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.codec import as_utc_text
+from pillarbox.events.identity import read_event_id
+from pillarbox.events.message import ID, RESERVED_HEADERS, TYPE
 from pillarbox.logs import get_logger
 from pillarbox.ports import Incoming
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from pillarbox.consume.settings import Verdict
 from pillarbox.errors import EffectInDoubt, EffectPending, EffectRefused
-from pillarbox.event.error_text import error_text
+from pillarbox.events.error_text import error_text
 from pillarbox.masking import mask_url
 from pillarbox.policy.retry import RetryPolicy
 

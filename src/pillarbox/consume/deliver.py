@@ -11,7 +11,7 @@ from pillarbox.consume.handlers import Unhandled, prepare
 from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, apply_event
 from pillarbox.consume.stats import ConsumerStats
-from pillarbox.event.message import Message, to_headers
+from pillarbox.events.message import Message, to_headers
 from pillarbox.ports import Incoming
 
 

@@ -26,8 +26,8 @@ from pillarbox.consume.retries import (
 )
 from pillarbox.embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, Record, parse_embedded_url
 from pillarbox.errors import BrokerUnavailable, PillarboxError, SourceMissing
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import ID
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import ID
 from pillarbox.logs import get_logger
 from pillarbox.ports import Incoming
 from pillarbox.ports.browsing import Stored

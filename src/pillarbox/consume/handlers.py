@@ -11,10 +11,10 @@ from pillarbox.consume.handler_signature import HandlerKind, Signature, read_sig
 from pillarbox.consume.received import Received, receive
 from pillarbox.consume.settings import Policy
 from pillarbox.errors import BadHandler, CannotDecode, EventTypeTwice, NotAnEventType
-from pillarbox.event.codec import cannot_be_decoded, is_json
-from pillarbox.event.limits import check_name
-from pillarbox.event.message import Message, from_wire
-from pillarbox.event.types import EventType, declared_type
+from pillarbox.events.codec import cannot_be_decoded, is_json
+from pillarbox.events.limits import check_name
+from pillarbox.events.message import Message, from_wire
+from pillarbox.events.types import EventType, declared_type
 from pillarbox.logs import get_logger
 from pillarbox.ports import Incoming
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from pillarbox.event.cloudevents import to_plain
-from pillarbox.event.message import OCCURRED_AT
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import OCCURRED_AT
 from pillarbox.policy.health import Health
 from pillarbox.ports import Incoming
 

@@ -22,7 +22,7 @@ from pillarbox.consume.dead_letters import (
 )
 from pillarbox.consume.retries import read_retry_headers, retry_headers, retry_name, without_retry_headers
 from pillarbox.errors import BrokerUnavailable, SourceMissing
-from pillarbox.event.message import Message, to_headers
+from pillarbox.events.message import Message, to_headers
 from pillarbox.ports import Incoming
 
 

@@ -9,9 +9,9 @@ from datetime import datetime
 from typing import Any, Generic, TypeVar
 
 from pillarbox.errors import CannotDecode, NotSerialisable
-from pillarbox.event.codec import decode, decode_plain, encode, is_json
-from pillarbox.event.message import Message
-from pillarbox.event.upcasting import lift, needs_lift
+from pillarbox.events.codec import decode, decode_plain, encode, is_json
+from pillarbox.events.message import Message
+from pillarbox.events.upcasting import lift, needs_lift
 
 T = TypeVar("T")
 

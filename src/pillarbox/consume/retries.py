@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from itertools import count
 from typing import Final, NamedTuple
 
-from pillarbox.event.codec import as_utc_text
+from pillarbox.events.codec import as_utc_text
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Incoming
 

@@ -14,7 +14,7 @@ from django.db.models import Model
 
 from pillarbox.clock import SystemClock
 from pillarbox.errors import ConfigError
-from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.outbox.drafts import Drafter
 from pillarbox.outbox.guards import Limits
 from pillarbox.outbox.outbox import MAX_BYTES, MAX_EVENTS

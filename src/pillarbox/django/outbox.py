@@ -24,8 +24,8 @@ from pillarbox.errors import (
     TablesMissing,
     TransactionTooLarge,
 )
-from pillarbox.event.destination import To
-from pillarbox.event.event import Event, utc_moment
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event, utc_moment
 from pillarbox.outbox import Queued, guards
 from pillarbox.store.connections.endings import ends_transaction, undid_transaction
 from pillarbox.store.insert.insert import Row, said

@@ -12,7 +12,7 @@ from pillarbox.doctor.database import Database
 from pillarbox.doctor.options import Options
 from pillarbox.doctor.patience import Patience
 from pillarbox.errors import AccessRefused, BrokerUnavailable
-from pillarbox.event.destination import Destination, Topic
+from pillarbox.events.destination import Destination, Topic
 from pillarbox.publish.clients import known_scheme, load
 from pillarbox.publish.registry import PUBLISHERS
 from pillarbox.store.doctor import activity, rows

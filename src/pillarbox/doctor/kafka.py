@@ -16,8 +16,8 @@ from pillarbox.consume.kafka.records import readable_headers
 from pillarbox.doctor.check import NotVisible
 from pillarbox.doctor.patience import ANSWER_SECONDS
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import ID
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import ID
 from pillarbox.publish.kafka.client import Client
 from pillarbox.publish.kafka.replication import MIN_IN_SYNC, TopicReplication, replication_of
 from pillarbox.publish.kafka.url import parse_kafka_url

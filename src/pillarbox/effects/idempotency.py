@@ -7,7 +7,7 @@ from typing import Final, Protocol
 from uuid import UUID, uuid5
 
 from pillarbox.errors import InvalidEvent
-from pillarbox.event.limits import check_name
+from pillarbox.events.limits import check_name
 from pillarbox.store.consumer.effects import EffectKey
 
 MAX_STEP: Final = 90

@@ -17,9 +17,9 @@ from pillarbox.effects.in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_
 from pillarbox.errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, PillarboxError
 from pillarbox.errors import EffectNotDone as NotDone
 from pillarbox.errors import EffectRefused as Refused
-from pillarbox.event.codec import encode
-from pillarbox.event.error_text import error_text
-from pillarbox.event.limits import check_name
+from pillarbox.events.codec import encode
+from pillarbox.events.error_text import error_text
+from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
 from pillarbox.signatures import signature_of
 from pillarbox.store.connections.engines import relay_engine

@@ -11,11 +11,11 @@ from typing import Any, Final, TypedDict, Unpack, overload
 from uuid import uuid4
 
 from pillarbox.errors import NotAnEventType
-from pillarbox.event.amqp import CORRELATION_ID
-from pillarbox.event.codec import JSON
-from pillarbox.event.destination import Destination, Exchange, To
-from pillarbox.event.event import Event
-from pillarbox.event.types import declared_type
+from pillarbox.events.amqp import CORRELATION_ID
+from pillarbox.events.codec import JSON
+from pillarbox.events.destination import Destination, Exchange, To
+from pillarbox.events.event import Event
+from pillarbox.events.types import declared_type
 from pillarbox.outbox import Outbox, Queued
 from pillarbox.outbox.outgoing import in_colour
 from pillarbox.store.connections.application import AsyncTarget, Target

@@ -18,9 +18,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox.consume.once import SESSION, Function, OnceHandler, Sessions, check_function
 from pillarbox.errors import BadConsumer, BadHandler, CannotDecode
-from pillarbox.event.cloudevents import SOURCE, to_plain
-from pillarbox.event.identity import decode_header, read_event_id
-from pillarbox.event.message import ID
+from pillarbox.events.cloudevents import SOURCE, to_plain
+from pillarbox.events.identity import decode_header, read_event_id
+from pillarbox.events.message import ID
 from pillarbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 

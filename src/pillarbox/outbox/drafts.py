@@ -11,11 +11,11 @@ from uuid import UUID
 from pillarbox import tracing
 from pillarbox.clock import Clock
 from pillarbox.errors import InvalidEvent, NoDestination
-from pillarbox.event.destination import Destination, To, destinations
-from pillarbox.event.event import Event, to_message, type_of
-from pillarbox.event.ids import EventIds
-from pillarbox.event.message import Message
-from pillarbox.event.types import declared_type
+from pillarbox.events.destination import Destination, To, destinations
+from pillarbox.events.event import Event, to_message, type_of
+from pillarbox.events.ids import EventIds
+from pillarbox.events.message import Message
+from pillarbox.events.types import declared_type
 from pillarbox.store.insert.insert import Row, row_of
 
 Routes = Mapping[str | type, To]

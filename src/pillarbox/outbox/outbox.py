@@ -16,9 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.errors import PillarboxWarning
-from pillarbox.event.destination import To
-from pillarbox.event.event import Event, utc_moment
-from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event, utc_moment
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.outbox import guards
 from pillarbox.outbox.drafts import Drafter, Routes
 from pillarbox.outbox.transaction_notes import check_process, ledger_of

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
-from pillarbox.event.destination import To
-from pillarbox.event.event import Event
+from pillarbox.events.destination import To
+from pillarbox.events.event import Event
 from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side
 from pillarbox.store.connections.pending import Pending, waiting_on
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple, Protocol
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 
 
 class Stored(NamedTuple):

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, TypeVar
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports.outcomes import Outcome
 from pillarbox.ports.store import Delivery, Sent, WorkKey
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from pillarbox.event.cloudevents import to_plain
-from pillarbox.event.identity import read_event_id
-from pillarbox.event.message import TYPE
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.identity import read_event_id
+from pillarbox.events.message import TYPE
 
 
 class Incoming(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports.outcomes import Outcome
 
 

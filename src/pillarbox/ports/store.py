@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Protocol
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 
 EVERY_KEY: Final = -1
 """The key hash of a hold on a whole destination."""

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Outcome, Unknown, Withheld
 
 DestinationKey = tuple[str, str]

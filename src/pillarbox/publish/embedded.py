@@ -9,7 +9,7 @@ from typing import Final
 from pillarbox.embedded import DEFAULT_PARTITIONS, EmbeddedLog, NewRecord, parse_embedded_url
 from pillarbox.embedded.file import CommitUnknown
 from pillarbox.errors import PillarboxError, UsedAfterFork
-from pillarbox.event.message import Message, to_headers
+from pillarbox.events.message import Message, to_headers
 from pillarbox.ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown
 from pillarbox.publish.batch import BlockedKeys, MessageBatch
 

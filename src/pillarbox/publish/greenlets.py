@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, TypeVar
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.ports import IdentifiesBroker, Outcome, PipelinesBatches, Publisher, UnderWay
 

@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, PublisherCapabilities, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.publish.batch import BlockedKeys, MessageBatch
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Unavailable, Unknown
 from pillarbox.publish.batch import NO_TIME, BlockedKeys, MessageBatch
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 
 MOST: Final = 1_000
 """Bytes of a subject. The server's line has 4,096 for it, the reply subject and the sizes."""

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 
 SHORTEST: Final = 1.0
 LONGEST: Final = 15.0

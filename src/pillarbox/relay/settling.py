@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.ports import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
 from pillarbox.ports.columns import ids_of

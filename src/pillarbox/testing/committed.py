@@ -10,8 +10,8 @@ from typing import Any, Generic, NamedTuple, TypeVar, overload
 from uuid import UUID
 
 from pillarbox.consume.received import decode_payload
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 
 P = TypeVar("P")
 

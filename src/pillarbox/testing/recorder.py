@@ -18,7 +18,7 @@ from pillarbox.commit_hook import LAST_WORD, outer_connections
 from pillarbox.consume import Consumer, ConsumerStats
 from pillarbox.consume.deliver import deliver
 from pillarbox.consume.handlers import event_type_name
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.outbox.transaction_notes import find
 from pillarbox.store.connections import pending
 from pillarbox.store.tables.schema import outbox_event

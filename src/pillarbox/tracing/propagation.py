@@ -10,8 +10,8 @@ from opentelemetry.context import Context
 from opentelemetry.trace import SpanContext, get_current_span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from pillarbox.event.limits import MAX_HEADERS_BYTES
-from pillarbox.event.message import Message
+from pillarbox.events.limits import MAX_HEADERS_BYTES
+from pillarbox.events.message import Message
 
 # Not the process's propagator: that would store baggage, too, which may tell of people and has no bound.
 _W3C: Final = TraceContextTextMapPropagator()

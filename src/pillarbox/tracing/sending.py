@@ -16,7 +16,7 @@ from typing import Final
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, SpanKind
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.ports import Confirmed, Outcome, Withheld
 from pillarbox.tracing.conventions import MOST_LINKS, Attributes, described, mark_failed, tracer

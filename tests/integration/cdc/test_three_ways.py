@@ -14,7 +14,7 @@ from sqlalchemy import Engine
 
 from pillarbox import relay_for
 from pillarbox.cdc.settings import NO_LOCK, Choices
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.insert.insert import insert, row_of
 from pillarbox.store.log.state import mode_of

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 
 from pillarbox import RelaySettings, faultpoints, relay_for
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import crash_loop

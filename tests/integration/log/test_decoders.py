@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pillarbox.errors import LogLost
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.store.insert.insert import Row, insert, row_of
 from pillarbox.store.log import state
 from pillarbox.store.log.mysql.stream import Packets

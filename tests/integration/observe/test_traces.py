@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox import AsyncOutbox, Consumer, Event, Outbox, Received, RetryPolicy, Topic, relay_for, sqlite_engine
 from pillarbox.consume.dead_letters import dead_name
 from pillarbox.consume.retries import retry_name
-from pillarbox.event.limits import MAX_HEADERS_BYTES
+from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox.ports import Confirmed, Rejected, Withheld
 from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
 from pillarbox_lab.conformance.publisher_world import message

@@ -14,8 +14,8 @@ from sqlalchemy import Connection, Engine, create_engine, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.errors import InvalidEvent
-from pillarbox.event.codec import encode
-from pillarbox.event.event import Event
+from pillarbox.events.codec import encode
+from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.store.tables.schema import outbox_event
 from tests.integration.outbox.shop import through

@@ -31,7 +31,7 @@ from pillarbox.errors import (
     TransactionTooLarge,
     WrongColour,
 )
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.outbox.shop import SYNC, Base, Order, events, insert_order, installed, new_name, orders, through
 from tests.integration.outbox.shop import event as order_created

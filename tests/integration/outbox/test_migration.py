@@ -14,7 +14,7 @@ from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.errors import InitBusy, SchemaMismatch, TablesMissing
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.publish.memory import MemoryPublisher

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import InvalidEvent
-from pillarbox.event.destination import Destination, Exchange
+from pillarbox.events.destination import Destination, Exchange
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.store.connections.clock import aware

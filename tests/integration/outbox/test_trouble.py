@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import AccessRefused, AddFailed, DatabaseUnavailable, ImplicitCommit, InvalidEvent
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.outbox.shop import (
     ASYNC,

@@ -7,8 +7,8 @@ from typing import Any
 
 from sqlalchemy import Engine, text
 
-from pillarbox.event.destination import Exchange
-from pillarbox.event.event import Event
+from pillarbox.events.destination import Exchange
+from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.ports import Settlement
 from pillarbox.store.connections.engines import relay_engine

@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass, field
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_world import event
 from tests.sql_outbox import EARLIER, SqlOutbox

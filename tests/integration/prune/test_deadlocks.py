@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Engine, create_engine
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.ops.prune import Pruner, PruneRules
 from pillarbox.policy.retention import Keep
 from pillarbox.publish.memory import MemoryPublisher

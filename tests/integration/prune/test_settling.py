@@ -5,7 +5,7 @@ import threading
 import pytest
 from sqlalchemy import Connection
 
-from pillarbox.event.destination import Topic
+from pillarbox.events.destination import Topic
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.connections.engines import relay_engine

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.publish.memory import MemoryPublisher
 from tests.crash.relay_lab import Lab, wait_until

@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Rejected
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 
 from sqlalchemy import make_url
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Outcome
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.testing.faults.proxy import FaultProxy

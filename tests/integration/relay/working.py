@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Publisher
 from pillarbox.publish.memory import MemoryPublisher

@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.errors import ConfigError, DeadLetterNotFound
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.ops.prune import Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
 from pillarbox.ports import Delivery, Settlement

@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.ports import Settled
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import overview

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import install
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.ops import dead_letters, held, replay, requeue, windows
 from pillarbox.ops.dead_letters import DeadFilter
 from pillarbox.ops.find import Query, find

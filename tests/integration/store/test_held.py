@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox.errors import ConfigError
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.ops import held as ops
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.ports import EVERY_KEY, OrderingKey

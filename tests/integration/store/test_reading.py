@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import event as sqlalchemy_event
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.ports import Span
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner, event

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, Protocol
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 
 
 class ClientSender(Protocol):

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pillarbox.embedded import EmbeddedLog, NewRecord, parse_embedded_url
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.testing.faults import reach
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
 from pillarbox.consume.kafka.client import Fetching, make_client
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox.testing.faults import reach
 

@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.consume import Broker, Consumer, Received
-from pillarbox.event.codec import JSON
-from pillarbox.event.message import Message
+from pillarbox.events.codec import JSON
+from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.store.tables.schema import inbox_event
 

@@ -13,8 +13,8 @@ import time
 
 import pytest
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import to_headers
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import to_headers
 from pillarbox.ports import Confirmed, Outcome, PublisherCapabilities, Rejected
 from pillarbox_lab.conformance.publisher_order import PublisherOrderConformance
 from pillarbox_lab.conformance.publisher_world import (

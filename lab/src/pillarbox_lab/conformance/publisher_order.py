@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 
 import pytest
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome, PipelinesBatches, Publisher, Rejected, UnderWay, Withheld
 from pillarbox_lab.conformance.publisher_world import (
     Arrived,

@@ -10,7 +10,7 @@ from typing import Any
 from uuid import uuid4
 
 from pillarbox.consume.brokers import make_source
-from pillarbox.event.message import ID, Message
+from pillarbox.events.message import ID, Message
 from pillarbox.ports import Incoming, Source
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, a_message
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.ports import EVERY_KEY, Span
 from pillarbox_lab.conformance.store_world import StoreWorld, event, hold_on, needs, ordering_key_of, park

@@ -11,9 +11,9 @@ from uuid import uuid4
 
 import pytest
 
-from pillarbox.event.codec import JSON
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.codec import JSON
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of
 from pillarbox.ports import (
     Delivery,

@@ -9,8 +9,8 @@ from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from pillarbox.consume import Received
-from pillarbox.event.destination import Destination
-from pillarbox.event.event import Event
+from pillarbox.events.destination import Destination
+from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine

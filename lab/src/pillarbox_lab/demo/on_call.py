@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.consume import Consumer, Received
 from pillarbox.effects import Effects
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.logs import get_logger
 from pillarbox.observe.server import ListenAddress
 from pillarbox.ops.status import acknowledge

@@ -20,7 +20,7 @@ from sqlalchemy import Engine, create_engine
 
 from pillarbox.embedded import EmbeddedLog
 from pillarbox.errors import BrokerUnavailable, DemoFailed
-from pillarbox.event.destination import Destination, Topic
+from pillarbox.events.destination import Destination, Topic
 from pillarbox.store.connections.engines import sqlite_engine
 from pillarbox.store.connections.tls import enforce_tls
 from pillarbox_lab.demo.options import DemoOptions

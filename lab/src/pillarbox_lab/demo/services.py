@@ -25,10 +25,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from pillarbox import faultpoints
 from pillarbox.consume import Consumer, Received
 from pillarbox.consume.brokers import make_source
-from pillarbox.event.destination import Destination
-from pillarbox.event.event import Event, to_message
-from pillarbox.event.ids import EventIds
-from pillarbox.event.types import event_type
+from pillarbox.events.destination import Destination
+from pillarbox.events.event import Event, to_message
+from pillarbox.events.ids import EventIds
+from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
 from pillarbox.ports import Confirmed, Publisher
 from pillarbox.publish.registry import open_publisher

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any, Final
 
 from pillarbox import __version__
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.outbox import Outbox
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Publisher, Reading, Unknown

@@ -15,8 +15,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.event.destination import Destination
-from pillarbox.event.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
 from pillarbox.ports import EVERY_KEY, OrderingKey, WorkKey
 

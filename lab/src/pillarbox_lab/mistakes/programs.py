@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.consume import Received
 from pillarbox.errors import TransactionTooLarge
-from pillarbox.event.event import Event
+from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
 from pillarbox_lab.clients import open_sender

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from pillarbox.embedded import EmbeddedLog
-from pillarbox.event.destination import Destination, Topic
+from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import own_folder

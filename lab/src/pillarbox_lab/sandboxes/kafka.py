@@ -26,7 +26,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 from pillarbox.consume.kafka.client import Fetching, make_client
 from pillarbox.consume.kafka.records import text_headers
 from pillarbox.errors import BrokerUnavailable, LabError
-from pillarbox.event.destination import Destination, Topic
+from pillarbox.events.destination import Destination, Topic
 from pillarbox.publish.kafka.replication import MIN_IN_SYNC, observe_topics
 from pillarbox.publish.kafka.url import KafkaUrl
 from pillarbox.testing.faults.proxy import Address

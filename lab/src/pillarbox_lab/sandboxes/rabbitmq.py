@@ -14,7 +14,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pillarbox.consume.dead_letters import dead_name
 from pillarbox.consume.retries import retry_name
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.event.destination import Destination, Exchange
+from pillarbox.events.destination import Destination, Exchange
 from pillarbox.publish.broker_url import PARTS
 from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.testing.faults.proxy import Address

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
-from pillarbox.event.destination import Destination, Topic
+from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import Claim

@@ -8,7 +8,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator.inspect import dead_letters

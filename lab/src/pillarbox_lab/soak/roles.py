@@ -15,10 +15,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox.consume import Consumer, Received
 from pillarbox.errors import PillarboxError
-from pillarbox.event.destination import Destination
-from pillarbox.event.event import Event
-from pillarbox.event.ids import EventIds
-from pillarbox.event.types import event_type
+from pillarbox.events.destination import Destination
+from pillarbox.events.event import Event
+from pillarbox.events.ids import EventIds
+from pillarbox.events.types import event_type
 from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
 from pillarbox.policy.retry import RetryPolicy

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from sqlalchemy import Engine
 
-from pillarbox.event.destination import Destination
-from pillarbox.event.event import to_message
-from pillarbox.event.message import to_headers
+from pillarbox.events.destination import Destination
+from pillarbox.events.event import to_message
+from pillarbox.events.message import to_headers
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import Alarm
 from pillarbox_lab.clients import ClientSender

@@ -31,7 +31,7 @@ def list_letters(
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
     from pillarbox.consume.brokers import open_dead_letters
     from pillarbox.consume.dead_letters import Choice, chosen
-    from pillarbox.event.identity import escape_invalid_bytes
+    from pillarbox.events.identity import escape_invalid_bytes
     from pillarbox.wiring import broker_to_read, broker_url
 
     choice = Choice(event_type=type_, reason=error, limit=limit)

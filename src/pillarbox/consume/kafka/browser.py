@@ -14,8 +14,8 @@ from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 from pillarbox.consume.kafka.client import Fetching, make_client, read_url, topics_there
 from pillarbox.consume.kafka.records import text_headers
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.event.destination import Destination
-from pillarbox.event.identity import read_event_id
+from pillarbox.events.destination import Destination
+from pillarbox.events.identity import read_event_id
 from pillarbox.ports.browsing import Stored
 from pillarbox.publish.kafka.client import Client as ProducerClient
 

@@ -9,8 +9,8 @@ from typing import NamedTuple, cast
 from confluent_kafka import Message
 
 from pillarbox.consume.kafka.offsets import RecordPosition
-from pillarbox.event.identity import decode_header
-from pillarbox.event.message import KEY, PACKED, unpacked
+from pillarbox.events.identity import decode_header
+from pillarbox.events.message import KEY, PACKED, unpacked
 
 Headers = list[tuple[str, str | bytes | None]]
 

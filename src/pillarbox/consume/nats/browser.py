@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from pillarbox.consume.nats.requests import Requests
 from pillarbox.errors import SourceMissing
-from pillarbox.event.destination import Destination
-from pillarbox.event.identity import read_event_id
+from pillarbox.events.destination import Destination
+from pillarbox.events.identity import read_event_id
 from pillarbox.ports.browsing import Stored
 from pillarbox.publish.nats.headers import parse, read
 

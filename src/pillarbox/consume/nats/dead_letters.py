@@ -9,7 +9,7 @@ from pillarbox.consume.dead_letters import DeadMessage, ReplayRequest, headers_a
 from pillarbox.consume.nats.own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
 from pillarbox.consume.nats.requests import Requests
 from pillarbox.errors import SourceMissing
-from pillarbox.event.message import KEY
+from pillarbox.events.message import KEY
 from pillarbox.publish.nats.headers import parse, read, read_losslessly
 
 

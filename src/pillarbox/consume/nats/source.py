@@ -20,7 +20,7 @@ from pillarbox.consume.nats.unfinished import NatsDelivery, Unfinished
 from pillarbox.consume.retries import read_retry_headers, retry_headers, without_retry_headers
 from pillarbox.consume.threaded_source import ThreadedSource
 from pillarbox.errors import BadConsumer, BrokerUnavailable, PillarboxError
-from pillarbox.event.message import KEY
+from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
 from pillarbox.ports import Incoming
 from pillarbox.publish.nats.connection import FAILURES, Connection, connect, reason_of

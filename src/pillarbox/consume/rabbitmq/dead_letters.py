@@ -15,7 +15,7 @@ from pillarbox.consume.rabbitmq.messages import FRAME_OVERHEAD, copy_properties,
 from pillarbox.consume.rabbitmq.wire import LosslessHeaders
 from pillarbox.consume.retries import retry_name
 from pillarbox.errors import BrokerUnavailable, SourceMissing
-from pillarbox.event.message import KEY
+from pillarbox.events.message import KEY
 from pillarbox.publish.loop_thread import LoopThread
 from pillarbox.publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of
 from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url

@@ -11,7 +11,7 @@ from pika import BasicProperties
 from pillarbox.consume.dead_letters import fitting_headers
 from pillarbox.consume.rabbitmq.wire import Encoded, LosslessProperties
 from pillarbox.consume.retries import HEADERS
-from pillarbox.event.identity import decode_header
+from pillarbox.events.identity import decode_header
 
 _PERSISTENT = 2
 

@@ -26,7 +26,7 @@ from pillarbox.consume.rabbitmq.own_queues import DELAY_ARGUMENTS, SAFE_ARGUMENT
 from pillarbox.consume.retries import read_retry_headers, retry_headers, retry_name
 from pillarbox.consume.threaded_source import ThreadedSource
 from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable, PillarboxError, SourceMissing
-from pillarbox.event.message import KEY
+from pillarbox.events.message import KEY
 from pillarbox.memory_limit import within_memory
 from pillarbox.ports import Incoming
 from pillarbox.publish.rabbitmq.refusals import NOT_FOUND, explain, reason_of

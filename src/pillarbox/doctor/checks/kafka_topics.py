@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.wording import age
 
 if TYPE_CHECKING:

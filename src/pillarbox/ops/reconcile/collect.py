@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.ops.find import When
 from pillarbox.ops.places import InboxPlace
 from pillarbox.ops.reconcile.judge import Topic

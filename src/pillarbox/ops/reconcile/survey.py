@@ -10,7 +10,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.errors import SourceMissing
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.ops.places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
 from pillarbox.ops.reconcile.collect import Collector, Scope
 from pillarbox.ops.reconcile.judge import Known, Reader, Topic

@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError
 from confluent_kafka import Message as Report
 from confluent_kafka.cimpl import Producer
 
-from pillarbox.event.message import Message, to_headers
+from pillarbox.events.message import Message, to_headers
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.publish.batch import BlockedKeys, MessageBatch
 from pillarbox.publish.kafka.topics import TopicState

@@ -12,8 +12,8 @@ from typing import Any
 from confluent_kafka import KafkaException
 
 from pillarbox.errors import UsedAfterFork
-from pillarbox.event.cloudevents import to_binary
-from pillarbox.event.message import Message, to_headers
+from pillarbox.events.cloudevents import to_binary
+from pillarbox.events.message import Message, to_headers
 from pillarbox.ports import BrokerIdentity, Outcome, PublisherCapabilities, Rejected, Unavailable, UnderWay, Unknown
 from pillarbox.publish.kafka.batch import Failure, HeadersOf, KafkaBatch
 from pillarbox.publish.kafka.client import Client

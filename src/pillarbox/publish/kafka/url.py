@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from pillarbox.errors import BadUrl
-from pillarbox.event.cloudevents import is_source
+from pillarbox.events.cloudevents import is_source
 from pillarbox.publish.broker_url import PASSWORD_FILE, parse_broker_url, password_of
 from pillarbox.publish.renewed import Renewed, Stamp, stamp_of
 

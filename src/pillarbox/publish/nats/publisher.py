@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from pillarbox.errors import BrokerUnavailable, UsedAfterFork
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import BrokerIdentity, Outcome, PublisherCapabilities, UnderWay
 from pillarbox.publish.broker_url import format_addresses
 from pillarbox.publish.loop_thread import LoopThread

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Outcome
 from pillarbox.publish.batch import NO_TIME, AwaitedBatch, BlockedKeys, DestinationKey, withheld
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 from urllib.parse import quote
 
-from pillarbox.event.message import KEY, Message, to_headers
+from pillarbox.events.message import KEY, Message, to_headers
 from pillarbox.publish.nats.headers import written
 from pillarbox.publish.nats.url import NatsUrl
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
 from pillarbox.errors import AccessRefused, BrokerUnavailable
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.publish.https import open_url
 from pillarbox.publish.rabbitmq.delivery_limit import delivery_limit
 from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url

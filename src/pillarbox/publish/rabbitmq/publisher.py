@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from pillarbox.errors import BrokerUnavailable, UsedAfterFork
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import BrokerIdentity, Outcome, PublisherCapabilities
 from pillarbox.publish.rabbitmq.batch import RabbitBatch
 from pillarbox.publish.rabbitmq.refusals import explain

@@ -14,7 +14,7 @@ from pika.exceptions import (
 )
 
 from pillarbox.errors import AccessRefused, BrokerUnavailable, PillarboxError
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Rejected
 
 NOT_FOUND: Final = 404

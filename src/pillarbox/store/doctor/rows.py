@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.store.connections import clock
 
 SAMPLE: Final = 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.store.insert import scheduled
 from pillarbox.store.insert.rows import (
     COLUMNS,

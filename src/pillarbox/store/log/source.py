@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 
 COLUMNS: Final = (
     *("id", "event_id", "event_type", "schema_version", "aggregate_type", "aggregate_id", "event_key", "destination"),

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import UNORDERED, hash_of
 from pillarbox.store.operator.indexes import one_of, using
 from pillarbox.store.tables.catalog import has_table

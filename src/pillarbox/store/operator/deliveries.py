@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, func, literal_column, null, select, type_coerce, union_all
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import PARTITIONS
 from pillarbox.store.connections import clock
 from pillarbox.store.connections.raw import fetch, in_parts

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Select, Table, func, or_, select, union_all
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.store.connections import clock
 from pillarbox.store.connections.raw import in_parts
 from pillarbox.store.operator.dead import destination_of

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select, text
 
 from pillarbox.errors import DeadLetterNotFound
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import DeadLetter, Overview
 from pillarbox.store.connections import clock
 from pillarbox.store.operator.backlog import oldest_age

@@ -7,7 +7,7 @@ from typing import Final
 
 from sqlalchemy import Connection, bindparam, insert, select, text
 
-from pillarbox.event.destination import Destination
+from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.store.connections import clock
 from pillarbox.store.operator.dead import destination_of

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, select
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.store.connections import clock
 from pillarbox.store.connections.raw import in_parts
 from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import WorkKey
 from pillarbox.store.connections.raw import fetch
 

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from sqlalchemy import Connection
 
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.ports import Delivery, OrphanWork, WorkKey
 from pillarbox.store.connections.raw import fetch
 from pillarbox.store.relay import events

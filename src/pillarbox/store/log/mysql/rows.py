@@ -10,7 +10,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from pillarbox.errors import LogLost
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.store.log.short_text import Names, short_text
 from pillarbox.store.log.source import COLUMNS, Logged
 

@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any, Final
 
 from pillarbox.errors import LogLost
-from pillarbox.event.message import Message
+from pillarbox.events.message import Message
 from pillarbox.store.log.short_text import LONGEST, Names, short_text
 from pillarbox.store.log.source import COLUMNS, Logged
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import Final
 
-from pillarbox.event.cloudevents import NAMES, OUTBOX_SOURCE, SOURCE, is_cloudevent
+from pillarbox.events.cloudevents import NAMES, OUTBOX_SOURCE, SOURCE, is_cloudevent
 
 MAX_EVENT_ID: Final = 100
 """The width of the inbox's ID column, in characters."""

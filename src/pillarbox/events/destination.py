@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from pillarbox.errors import NoDestination
-from pillarbox.event.limits import MAX_NAME, check_name
+from pillarbox.events.limits import MAX_NAME, check_name
 
 
 class Destination(NamedTuple):

@@ -16,9 +16,9 @@ from typing import Any, Final, TypeVar, get_type_hints
 import msgspec
 
 from pillarbox.errors import CannotDecode, InvalidEvent, NotSerialisable
-from pillarbox.event.error_text import error_text
-from pillarbox.event.fields import children, field_names, find_difference, format_path, walk
-from pillarbox.event.types import has_event_type
+from pillarbox.events.error_text import error_text
+from pillarbox.events.fields import children, field_names, find_difference, format_path, walk
+from pillarbox.events.types import has_event_type
 
 JSON = "application/json"
 

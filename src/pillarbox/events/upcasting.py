@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from pillarbox.errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
-from pillarbox.event.error_text import error_text
-from pillarbox.event.types import EventType, accepts_newer, check_version, declared_type
+from pillarbox.events.error_text import error_text
+from pillarbox.events.types import EventType, accepts_newer, check_version, declared_type
 
 _ATTRIBUTE: Final = "__pillarbox_upcasters__"
 

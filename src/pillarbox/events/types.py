@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
 from pillarbox.errors import InvalidEvent, NotAnEventType
-from pillarbox.event.limits import check_name
+from pillarbox.events.limits import check_name
 
 C = TypeVar("C", bound=type)
 _ATTRIBUTE = "__pillarbox_event_type__"

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from pillarbox.errors import CannotDecode
-from pillarbox.event.cloudevents import SOURCE, to_plain
-from pillarbox.event.codec import JSON, as_utc_text
-from pillarbox.event.identity import escape_invalid_bytes, read_event_id
+from pillarbox.events.cloudevents import SOURCE, to_plain
+from pillarbox.events.codec import JSON, as_utc_text
+from pillarbox.events.identity import escape_invalid_bytes, read_event_id
 
 ID: Final = "id"
 TYPE: Final = "eventType"

@@ -10,11 +10,11 @@ from typing import Generic, TypeVar
 from uuid import UUID
 
 from pillarbox.errors import AggregateIdMissing, InvalidEvent, PayloadTooLarge
-from pillarbox.event.codec import JSON, check_raw, encode_payload
-from pillarbox.event.destination import Destination
-from pillarbox.event.limits import DEFAULT_MAX_PAYLOAD_BYTES, MAX_HEADERS_BYTES, check_name
-from pillarbox.event.message import RESERVED_HEADERS, Message
-from pillarbox.event.types import EventType, check_version, declared_type
+from pillarbox.events.codec import JSON, check_raw, encode_payload
+from pillarbox.events.destination import Destination
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES, MAX_HEADERS_BYTES, check_name
+from pillarbox.events.message import RESERVED_HEADERS, Message
+from pillarbox.events.types import EventType, check_version, declared_type
 
 P = TypeVar("P")
 AggregateId = str | int | UUID
