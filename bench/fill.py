@@ -9,9 +9,9 @@ from typing import Any
 
 from sqlalchemy import Connection, Table, insert, text
 
+from pillarbox.db.schema import outbox_event, outbox_metadata, outbox_ready
 from pillarbox.events.ids import EventIds
 from pillarbox.policy.partitions import key_hash_of, partition_of
-from pillarbox.store.tables.schema import outbox_event, outbox_metadata, outbox_ready
 
 AGGREGATES = 1000
 ROWS_PER_STATEMENT = 2000

@@ -15,8 +15,8 @@ from bench.topic_rate import WARM_UP_TYPE
 from pillarbox.cdc.capture import Capture
 from pillarbox.cdc.connect import Connect
 from pillarbox.cdc.settings import NO_LOCK, Choices
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.tables.schema import outbox_event
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.schema import outbox_event
 from tests.kafka_connect import delete_topics_of
 
 WARM_UP_EVENTS: Final = 2

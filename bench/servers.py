@@ -17,10 +17,10 @@ from confluent_kafka.admin import AdminClient
 from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.embedded import EmbeddedLog
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.switching import use_log
-from pillarbox.store.migrations.install import install
 from tests import servers
 
 DATABASES = ("sqlite", *servers.DATABASES)

@@ -7,14 +7,14 @@ from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import Connection, Engine, text
 
+from pillarbox.db.clock import after
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import install
+from pillarbox.db.server import detect
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.ports import Delivery, OrderingKey, WorkKey
-from pillarbox.store.connections.clock import after
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.server import detect
 from pillarbox.store.insert import insert
-from pillarbox.store.migrations.install import install
 from pillarbox.store.relay import ownership
 from pillarbox.store.relay.ownership import Wanted
 from pillarbox.store.relay.store import DatabaseStore

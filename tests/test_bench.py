@@ -24,10 +24,10 @@ from bench.raw.loop import all_or_nothing
 from bench.runs import RUNS
 from bench.servers import Broker, fresh_database, installed, wait_for_arrival
 from pillarbox import Event, Outbox
+from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import outbox_event, outbox_lane, outbox_ready, outbox_receipt
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import UNORDERED, hash_of, partition_of
-from pillarbox.store.migrations.install import install
-from pillarbox.store.tables.schema import outbox_event, outbox_lane, outbox_ready, outbox_receipt
 
 SAME_IN_BOTH = (
     outbox_event.c.event_type,

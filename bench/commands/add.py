@@ -21,11 +21,11 @@ from sqlalchemy import Connection, Engine, create_engine, make_url, text
 
 from bench import machine
 from bench.servers import DATABASES, fresh_database, server_of
+from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.store.connections.engines import sqlite_engine
-from pillarbox.store.migrations.install import install
 
 TABLE = "CREATE TABLE shop_order (id INTEGER PRIMARY KEY, total VARCHAR(20) NOT NULL)"
 BUSINESS = text("INSERT INTO shop_order (id, total) VALUES (:id, '19.90')")

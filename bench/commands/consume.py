@@ -23,8 +23,8 @@ from bench.raw import consumer as raw_consumer
 from bench.servers import DATABASES, fresh_database, server_of
 from pillarbox.consume import Consumer, Received
 from pillarbox.consume.engine import consumer_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.ports import Incoming
-from pillarbox.store.migrations.install import install
 
 SINGLE, BATCH = "one by one", "in batches"
 EFFECT = Table(

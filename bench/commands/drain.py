@@ -29,7 +29,7 @@ from bench.servers import (
     tell,
     wait_for_arrival,
 )
-from pillarbox.store.tables.schema import outbox_parked, outbox_ready, outbox_receipt
+from pillarbox.db.schema import outbox_parked, outbox_ready, outbox_receipt
 
 WARM_UP_EVENTS = 2000
 PARTS = ("take", "publish", "settle")

@@ -23,9 +23,9 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, Table, 
 
 from bench import machine
 from bench.servers import DATABASES, fresh_database, server_of
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.inbox import Inbox
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations.install import install
 
 EFFECTS = Table("bench_effect", MetaData(), Column("id", BigInteger, primary_key=True, autoincrement=False))
 PEER = Path(__file__).with_name("peer_faststream_outbox.py")

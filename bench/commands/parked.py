@@ -15,9 +15,9 @@ from bench.bulk import Bulk, bulk, hold, show
 from bench.commands.relays import until_confirmed, until_empty, until_shared
 from bench.processes.child import started
 from bench.servers import BROKERS, DATABASES, fresh_broker, fresh_database, installed, servers_of, tell
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.transactions import Transactions
 from pillarbox.ops import replay
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator.dead import DeadFilter
 
 

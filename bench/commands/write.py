@@ -31,10 +31,10 @@ from sqlalchemy import (
 
 from bench import machine
 from bench.servers import DATABASES, fresh_database, installed, server_of
+from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.raw import styled
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
-from pillarbox.store.connections.engines import sqlite_engine
-from pillarbox.store.connections.raw import styled
 from pillarbox.store.insert.rows import COLUMNS, MARKS
 
 CUSTOMERS = 1000

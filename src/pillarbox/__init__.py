@@ -14,6 +14,10 @@ if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
     from pillarbox.commit_hook import after_commit
     from pillarbox.consume import Consumer, Received
+    from pillarbox.db.engines import sqlite_engine, use_explicit_begin
+    from pillarbox.db.migrations.ddl import include_object
+    from pillarbox.db.migrations.install import install
+    from pillarbox.db.migrations.metadata import tables
     from pillarbox.errors import PillarboxError, PillarboxWarning
     from pillarbox.events.destination import Destination, Exchange, Topic
     from pillarbox.events.event import Event
@@ -23,10 +27,6 @@ if TYPE_CHECKING:
     from pillarbox.outbox import AsyncOutbox, Outbox, Queued
     from pillarbox.policy.retry import RetryPolicy
     from pillarbox.relay import Relay, RelaySettings
-    from pillarbox.store.connections.engines import sqlite_engine, use_explicit_begin
-    from pillarbox.store.migrations.ddl import include_object
-    from pillarbox.store.migrations.install import install
-    from pillarbox.store.migrations.metadata import tables
     from pillarbox.wiring import relay_for
 
 __version__ = "0.1.0"
@@ -51,13 +51,13 @@ _WHERE = {
     "Topic": "pillarbox.events.destination",
     "after_commit": "pillarbox.commit_hook",
     "event_type": "pillarbox.events.types",
-    "include_object": "pillarbox.store.migrations.ddl",
-    "install": "pillarbox.store.migrations.install",
+    "include_object": "pillarbox.db.migrations.ddl",
+    "install": "pillarbox.db.migrations.install",
     "relay_for": "pillarbox.wiring",
-    "sqlite_engine": "pillarbox.store.connections.engines",
-    "tables": "pillarbox.store.migrations.metadata",
+    "sqlite_engine": "pillarbox.db.engines",
+    "tables": "pillarbox.db.migrations.metadata",
     "upcaster": "pillarbox.events.upcasting",
-    "use_explicit_begin": "pillarbox.store.connections.engines",
+    "use_explicit_begin": "pillarbox.db.engines",
 }
 
 __all__ = [

@@ -18,6 +18,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from pillarbox.consume import Consumer
 from pillarbox.consume.engine import is_async_url
 from pillarbox.consume.hints import ConsumerOptions
+from pillarbox.db.application import AsyncTarget, Target
+from pillarbox.db.failures import shown
+from pillarbox.db.logins import Database, url_of
 from pillarbox.errors import BadConsumer, ConfigError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
@@ -26,9 +29,6 @@ from pillarbox.outbox import AsyncOutbox, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.ports import Publisher
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.connections.application import AsyncTarget, Target
-from pillarbox.store.connections.failures import shown
-from pillarbox.store.connections.logins import Database, url_of
 from pillarbox.wiring import publisher_for, relay_for
 
 log = get_logger("pillarbox.application")
@@ -167,13 +167,13 @@ class Pillarbox:
 
     def install(self) -> list[str]:
         """Create or migrate the tables, as :func:`.install`."""
-        from pillarbox.store.migrations.install import install
+        from pillarbox.db.migrations.install import install
 
         return install(self._given(), table_prefix=self._prefix)
 
     def tables(self, metadata: MetaData) -> None:
         """Put the tables into your metadata, for your Alembic and ``create_all``, as :func:`.tables`."""
-        from pillarbox.store.migrations.metadata import tables
+        from pillarbox.db.migrations.metadata import tables
 
         tables(metadata, table_prefix=self._prefix)
 

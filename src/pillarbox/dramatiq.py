@@ -12,6 +12,7 @@ from typing import Any, Final, overload
 from uuid import UUID
 
 from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import BadConsumer, InvalidEvent, NotSerialisable
 from pillarbox.events.amqp import AmqpProperties
 from pillarbox.events.codec import JSON
@@ -25,7 +26,6 @@ from pillarbox.outbox.outgoing import Outgoing, in_colour
 from pillarbox.ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
 from pillarbox.publish.clients import importing
 from pillarbox.publish.one_by_one import one_by_one
-from pillarbox.store.connections.application import AsyncTarget, Target
 
 with importing("dramatiq"):
     import dramatiq

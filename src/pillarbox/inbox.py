@@ -9,13 +9,13 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from pillarbox.db.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
+from pillarbox.db.drivers import begins_by_itself, is_autocommit
+from pillarbox.db.pending import Pending, waiting_on
+from pillarbox.db.session_parts import follow_sessions
 from pillarbox.errors import InvalidEvent, NoTransaction, SavepointTrap
 from pillarbox.events.identity import MAX_EVENT_ID
 from pillarbox.events.limits import check_name
-from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
-from pillarbox.store.connections.drivers import begins_by_itself, is_autocommit
-from pillarbox.store.connections.pending import Pending, waiting_on
-from pillarbox.store.connections.session_parts import follow_sessions
 from pillarbox.store.consumer.inbox import mark, mark_many
 
 MAX_CONSUMER: Final = 100
@@ -34,8 +34,8 @@ class Inbox:
     """What the consumer called ``consumer`` has applied. Its name is its identity: another name applies all again.
 
     >>> from sqlalchemy.orm import Session
-    >>> from pillarbox.store.connections.engines import sqlite_engine
-    >>> from pillarbox.store.migrations.install import install
+    >>> from pillarbox.db.engines import sqlite_engine
+    >>> from pillarbox.db.migrations.install import install
     >>> engine = sqlite_engine("sqlite://")
     >>> done = install(engine, ["inbox"])
     >>> inbox = Inbox("stock")
@@ -73,8 +73,8 @@ class Inbox:
         An id that is given twice is new once. If another transaction holds one of the marks, it waits for its outcome.
         Raises like :meth:`once`.
 
-        >>> from pillarbox.store.connections.engines import sqlite_engine
-        >>> from pillarbox.store.migrations.install import install
+        >>> from pillarbox.db.engines import sqlite_engine
+        >>> from pillarbox.db.migrations.install import install
         >>> engine = sqlite_engine("sqlite://")
         >>> done = install(engine, ["inbox"])
         >>> with engine.begin() as connection:

@@ -10,12 +10,12 @@ from functools import partial
 
 from pillarbox.config import Config
 from pillarbox.consume.brokers import browser_class, open_dead_letters
+from pillarbox.db.engines import Timeouts
+from pillarbox.db.failures import shown
+from pillarbox.db.logins import Database
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
-from pillarbox.store.connections.engines import Timeouts
-from pillarbox.store.connections.failures import shown
-from pillarbox.store.connections.logins import Database
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.wiring import broker_to_read, config_for, open_engine, refuse_missing_file
 
 

@@ -13,14 +13,14 @@ from sqlalchemy import URL, Engine, event, make_url
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox import __version__
+from pillarbox.db.engines import Timeouts, check_schema, connect_error, relay_engine
+from pillarbox.db.failures import parse_url
+from pillarbox.db.logins import Database, url_of
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
 from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import within_memory
 from pillarbox.signatures import signature_of
-from pillarbox.store.connections.engines import Timeouts, check_schema, connect_error, relay_engine
-from pillarbox.store.connections.failures import parse_url
-from pillarbox.store.connections.logins import Database, url_of
-from pillarbox.store.connections.transactions import Transactions
 
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
     from pillarbox.config import Config, RelayConfig

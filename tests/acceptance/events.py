@@ -10,7 +10,7 @@ from datetime import datetime
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, park
 

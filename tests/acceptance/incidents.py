@@ -21,7 +21,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 from pillarbox.testing.faults.proxy import FaultProxy
 from services.place import Place
 from services.postgres import BINARIES

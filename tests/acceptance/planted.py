@@ -11,9 +11,9 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox.db import clock
 from pillarbox.effects import Effects
 from pillarbox.events.ids import EventIds
-from pillarbox.store.connections import clock
 from pillarbox.store.insert import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.nats_server import Streams

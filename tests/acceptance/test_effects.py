@@ -2,8 +2,8 @@
 
 import pytest
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.effects import Effects, idempotency_key
-from pillarbox.store.connections.engines import relay_engine
 
 from .events import Shop
 from .processes import Inline

@@ -7,8 +7,8 @@ from typing import NamedTuple
 import pytest
 
 from pillarbox import Event, Outbox
+from pillarbox.db.engines import relay_engine
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.store.connections.engines import relay_engine
 
 from .events import Shop
 from .processes import Inline

@@ -1,6 +1,6 @@
 """`pillarbox inbox prune` as a user meets it."""
 
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 from pillarbox.store.consumer.inbox import mark_many
 
 from .events import Shop

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sqlalchemy import inspect
 
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 
 from .processes import Cli, Inline
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.tables.schema import SCHEMA_VERSION
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.schema import SCHEMA_VERSION
 
 from .events import Shop
 from .processes import Cli, Inline

@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, Topic
+from pillarbox.db.engines import relay_engine
 from pillarbox.embedded import EmbeddedLog
-from pillarbox.store.connections.engines import relay_engine
 
 from .events import Shop
 from .processes import Cli

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox import Event, Outbox
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 
 from .events import Shop
 from .processes import Cli

@@ -2,7 +2,7 @@
 
 import json
 
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 
 from .events import Shop
 from .processes import Cli, Inline

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.store.migrations.install import install
+from pillarbox.db.migrations.install import install
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 

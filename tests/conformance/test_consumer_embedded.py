@@ -8,10 +8,10 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox.consume.engine import consumer_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.embedded import EmbeddedLog, NewRecord
 from pillarbox.events.message import Message
 from pillarbox.publish.registry import open_publisher
-from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 

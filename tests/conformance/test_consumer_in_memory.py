@@ -8,8 +8,8 @@ from sqlalchemy import Engine
 
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.memory import MemoryBroker
+from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer import (
     ConsumerCapabilities,
     DeadCopy,

@@ -12,8 +12,8 @@ from _pytest.mark import ParameterSet
 from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, relay_for
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import BadUrl
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.alarms import lab_alarm, lab_notification, plain_engine
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations.install import install
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.store import StoreConformance
 from tests.servers import fresh_database
 from tests.services_fixtures import _need

@@ -16,9 +16,9 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
+from pillarbox.db.engines import relay_engine
 from pillarbox.effects import ASK, SAME_KEY, EffectInDoubt, Effects, InDoubt, Lookup
 from pillarbox.inbox import Inbox
-from pillarbox.store.connections.engines import relay_engine
 from tests.payment_server import Bank
 
 SET_ASIDE = 3

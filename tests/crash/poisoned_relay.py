@@ -12,13 +12,13 @@ import sys
 import threading
 from collections.abc import Collection, Sequence
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Rejected, Withheld
 from pillarbox.publish.embedded import EmbeddedPublisher
 from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay, RelaySettings, crash_loop
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
 
 

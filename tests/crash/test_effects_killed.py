@@ -22,10 +22,10 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, text
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.effects import idempotency_key
 from pillarbox.ops.effects import Decision, in_doubt, resolve
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations.install import install
 from tests.crash.paying import SET_ASIDE, Delivery
 from tests.payment_server import Bank, payment_server
 from tests.servers import fresh_database

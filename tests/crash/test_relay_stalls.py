@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox.db.engines import SILENT_FOR_MORE, Timeouts
 from pillarbox.policy.partitions import PARTITIONS, hash_of, partition_of
-from pillarbox.store.connections.engines import SILENT_FOR_MORE, Timeouts
 from tests.acceptance.processes import Started
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic, wrong

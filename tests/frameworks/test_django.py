@@ -18,8 +18,8 @@ import psycopg
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.store.connections.wakeup import CHANNEL
-from pillarbox.store.migrations.ddl import PARTS, scripts
+from pillarbox.db.migrations.ddl import PARTS, scripts
+from pillarbox.db.wakeup import CHANNEL
 from tests.servers import PREFIX, read_settings
 
 from .serving import count, listening, process, until

@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, sqlite_engine
 from pillarbox.consume.rabbitmq import RabbitSource
-from pillarbox.store.migrations.install import install
-from pillarbox.store.tables.schema import inbox_event
+from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import inbox_event
 from tests.integration.consume.test_killed_process import wait_until
 
 MIB = 1 << 20

@@ -11,9 +11,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Event, Inbox, Outbox, Received, install, relay_for
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.wakeup import Listener
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.wakeup import Listener
 from pillarbox.store.prune.lock import turn
 from tests.crash.relay_lab import wait_until
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url

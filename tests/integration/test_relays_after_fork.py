@@ -17,10 +17,10 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install, relay_for
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.transactions import Transactions
+from pillarbox.db.wakeup import Listener
 from pillarbox.errors import UsedAfterFork
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.transactions import Transactions
-from pillarbox.store.connections.wakeup import Listener
 from pillarbox.store.operator.backlog import backlog
 from tests.docs.test_documentation import ROOT, blocks
 

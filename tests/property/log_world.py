@@ -8,14 +8,14 @@ from random import Random
 
 from sqlalchemy import Connection
 
+from pillarbox.db import modes
+from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert.insert import OverCore, row_of
 from pillarbox.store.insert.writer import Writer
 from pillarbox.store.log.store import LogStore
 from pillarbox.store.log.switching import use_log, use_polling
-from pillarbox.store.tables import modes
 from tests.property.worlds import UNORDERED, Receipt, Rows, SqlWorld, Writing, _SqlWriting
 
 _steps = threading.local()

@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.handlers import HandlerRegistry
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import BadConsumer, BrokerUnavailable, MissingDriver
-from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox.db.schema import inbox_metadata, outbox_lane, outbox_metadata, outbox_partition
 from pillarbox.ops.status import WHY
-from pillarbox.store.tables.schema import inbox_metadata, outbox_lane, outbox_metadata, outbox_partition
 
 TEXT = (Path(__file__).parents[2] / "docs" / "tables.md").read_text(encoding="utf-8")
 TABLES = {*outbox_metadata.tables, *inbox_metadata.tables}

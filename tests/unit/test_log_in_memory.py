@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.errors import LogLost
 from pillarbox.events.message import Message
 from pillarbox.ports import Confirmed, Delivery, Sent, WorkKey
@@ -18,7 +19,6 @@ from pillarbox.store.log import feed
 from pillarbox.store.log.buffer import Buffer, Mark
 from pillarbox.store.log.source import Logged, Piece
 from pillarbox.store.prune.ranges import Range, joined
-from pillarbox.store.tables.limits import LONGEST_RANGE
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 START = Mark("0", 0)

@@ -3,14 +3,14 @@
 import pytest
 from sqlalchemy import Table, UniqueConstraint
 
+from pillarbox.db.archive_schema import archive_metadata
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.ddl import VERSION_TABLES, ddl
+from pillarbox.db.naming import LONGEST, NAMES, PLAIN, Naming, naming_of, prefixed
+from pillarbox.db.schema import outbox_metadata
+from pillarbox.db.status_view import VIEW
 from pillarbox.errors import BadTablePrefix
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.insert.insert import said
-from pillarbox.store.migrations.ddl import VERSION_TABLES, ddl
-from pillarbox.store.tables.archive import archive_metadata
-from pillarbox.store.tables.naming import LONGEST, NAMES, PLAIN, Naming, naming_of, prefixed
-from pillarbox.store.tables.schema import outbox_metadata
-from pillarbox.store.tables.view import VIEW
 
 SHOP = Naming("shop_")
 

@@ -16,6 +16,8 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
+from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import ForeignEngine, InvalidEvent, NoDestination, NotAnEventType
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event, to_message
@@ -23,9 +25,7 @@ from pillarbox.events.ids import EventIds
 from pillarbox.events.types import event_type
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.policy.partitions import hash_of
-from pillarbox.store.connections.engines import sqlite_engine
 from pillarbox.store.insert.insert import Row, insert_with, row_of
-from pillarbox.store.migrations.install import install
 
 
 @event_type("order.created")
@@ -165,7 +165,7 @@ def test_a_crash_before_the_commit_leaves_nothing_and_one_after_it_leaves_both(t
     for point, written in (("outbox.before-commit", 0), ("outbox.after-commit", 1)):
         code = (
             "import os, sys; from pillarbox import faultpoints; from pillarbox.outbox import Outbox\n"
-            "from pillarbox.events.event import Event; from pillarbox.store.connections.engines import sqlite_engine\n"
+            "from pillarbox.events.event import Event; from pillarbox.db.engines import sqlite_engine\n"
             "faultpoints.attach(lambda name: os._exit(9) if name == sys.argv[2] else None)\n"
             "engine = sqlite_engine(sys.argv[1])\n"
             "with engine.begin() as connection:\n"
@@ -255,7 +255,7 @@ def test_the_wheel_brings_the_migrations(tmp_path: Path) -> None:
 
 def test_importing_the_outbox_brings_no_broker_client_and_no_driver() -> None:
     code = (
-        "import sys, pillarbox.outbox, pillarbox.inbox, pillarbox.store.migrations.install\n"
+        "import sys, pillarbox.outbox, pillarbox.inbox, pillarbox.db.migrations.install\n"
         "print({'pika', 'confluent_kafka', 'pymysql', 'psycopg', 'pydantic', 'typer'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

@@ -25,8 +25,8 @@ from pillarbox import (
     install,
     sqlite_engine,
 )
+from pillarbox.db.engines import use_explicit_begin
 from pillarbox.errors import CannotDecode, TablesMissing
-from pillarbox.store.connections.engines import use_explicit_begin
 from pillarbox.testing.recorder import OutboxRecorder
 
 tables = MetaData()

@@ -4,9 +4,9 @@ import pymysql
 import pytest
 from sqlalchemy import create_engine
 
+from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.store.connections.failures import Fault, fault_of
-from pillarbox.store.connections.transactions import Transactions
 
 
 def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_once_more() -> None:

@@ -8,10 +8,10 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import DeadFilter
 from pillarbox.ops.replay import BATCH, count, replay
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, park
 

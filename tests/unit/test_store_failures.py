@@ -7,6 +7,7 @@ import pymysql
 import pytest
 from sqlalchemy import exc
 
+from pillarbox.db.failures import Fault, connect_error, fault_of, shown
 from pillarbox.errors import (
     AccessRefused,
     BadUrl,
@@ -17,7 +18,6 @@ from pillarbox.errors import (
     SchemaMismatch,
     TablesMissing,
 )
-from pillarbox.store.connections.failures import Fault, connect_error, fault_of, shown
 
 URL = "mysql+pymysql://app:s3cret@db.example:3306/shop"
 

@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
+from pillarbox.db.engines import relay_engine, sqlite_engine
+from pillarbox.db.server import of_version
 from pillarbox.errors import BadUrl, ConfigError
-from pillarbox.store.connections.engines import relay_engine, sqlite_engine
-from pillarbox.store.connections.server import of_version
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox.testing.clock import FakeClock
 

@@ -17,17 +17,17 @@ from hypothesis import strategies as st
 from pillarbox.cli.logs import JsonLines
 from pillarbox.cli.output import print_lines, table
 from pillarbox.consume.decisions import MAX_REASON, reason_of
+from pillarbox.db import session_parts
+from pillarbox.db.endings import ends_transaction
+from pillarbox.db.failures import fault_of
+from pillarbox.db.limits import MAX_ERROR, storable_error
 from pillarbox.errors import CannotDecode
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
-from pillarbox.store.connections import session_parts
-from pillarbox.store.connections.endings import ends_transaction
-from pillarbox.store.connections.failures import fault_of
 from pillarbox.store.doctor.grants import _like
-from pillarbox.store.tables.limits import MAX_ERROR, storable_error
 from pillarbox.web import language
 from pillarbox.web.payloads import masked
 from pillarbox_lab.report.chinese import said_in_chinese

@@ -15,8 +15,8 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Outbox, Received, Relay, RetryPolicy, relay_for
+from pillarbox.db.engines import relay_engine
 from pillarbox.effects import Effects
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.web import Page, PageOptions, User
 from tests.acceptance.events import Shop
 

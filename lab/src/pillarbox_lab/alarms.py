@@ -27,9 +27,9 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import DefaultClause
 
+from pillarbox.db.tls import enforce_tls
 from pillarbox.events.event import Event
 from pillarbox.events.types import event_type
-from pillarbox.store.connections.tls import enforce_tls
 
 ALARM_RAISED: Final = "lab.alarm-raised"
 

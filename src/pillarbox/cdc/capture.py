@@ -14,13 +14,13 @@ from pillarbox.cdc.checks import OVERDUE, SYNCHRONOUS_STANDBY, Problem, Status, 
 from pillarbox.cdc.connect import Connect, Connector
 from pillarbox.cdc.receipts import missing_from_kafka, write_receipts
 from pillarbox.cdc.settings import Choices, connector_name, connector_settings, essential
+from pillarbox.db import modes
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
 from pillarbox.ports.browsing import Browser
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.log import capture, state
 from pillarbox.store.log.sources import source_of
 from pillarbox.store.log.switching import use_connector, use_polling
-from pillarbox.store.tables import modes
 
 
 def identify(connection: Connection, name: str | None) -> tuple[capture.CapturedTable, str]:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from pillarbox.cdc.connect import State
+from pillarbox.db import modes
 from pillarbox.store.log.capture import LogKept, Offset, Skipped
-from pillarbox.store.tables import modes
 from pillarbox.wording import counted
 
 FAR_BEHIND: Final = 2**30

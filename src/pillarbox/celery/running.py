@@ -16,10 +16,10 @@ from celery.exceptions import Ignore, Retry
 
 from pillarbox.celery.sending import setup_of
 from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.db.failures import Fault, fault_of
 from pillarbox.errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
 from pillarbox.events.identity import storable_id
 from pillarbox.inbox import Inbox
-from pillarbox.store.connections.failures import Fault, fault_of
 
 AGAIN_IN: Final = 3
 """Seconds after which a task comes again whose mark or commit the database did not take."""

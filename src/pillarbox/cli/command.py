@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from pillarbox.config import Config, Loaded
     from pillarbox.consume import Consumer
-    from pillarbox.store.connections.transactions import Transactions
+    from pillarbox.db.transactions import Transactions
 
 P = ParamSpec("P")
 
@@ -137,8 +137,8 @@ class Given:
 
         ``lock``: seconds that it waits for a lock. TablesMissing (PB-006) when there is no inbox.
         """
-        from pillarbox.store.connections.engines import Timeouts, check_schema
-        from pillarbox.store.connections.transactions import Transactions
+        from pillarbox.db.engines import Timeouts, check_schema
+        from pillarbox.db.transactions import Transactions
         from pillarbox.wiring import open_engine
 
         with open_engine(self.settings(), pool_size=2, timeouts=Timeouts(lock=lock)) as engine:

@@ -32,13 +32,13 @@ from pillarbox.consume.received import Received
 from pillarbox.consume.settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
 from pillarbox.consume.stats import ConsumerStats
 from pillarbox.consume.workers import PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.db.logins import Database
+from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import BadConsumer, BadHandler, PillarboxError
 from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
 from pillarbox.policy.health import Health
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.policy.waiting import Waiting, may_pass
-from pillarbox.store.connections.logins import Database
 
 _log = get_logger("pillarbox.consume")
 

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from typing import Final
 
 from pillarbox.consume.consumer import Consumer
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, PillarboxError
 from pillarbox.observe.consumers import ConsumerPages
 from pillarbox.observe.server import ListenAddress, serving_pages
 from pillarbox.policy.health import Health
-from pillarbox.store.connections.engines import Timeouts, relay_engine
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.consumer.effects import IN_DOUBT
 from pillarbox.store.operator.effects import in_doubt
 

@@ -10,10 +10,10 @@ from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from pillarbox.store.connections.engines import sqlite_engine, use_explicit_begin
-from pillarbox.store.connections.failures import connect_error, parse_url
-from pillarbox.store.connections.pooler import bear_poolers
-from pillarbox.store.connections.tls import enforce_tls
+from pillarbox.db.engines import sqlite_engine, use_explicit_begin
+from pillarbox.db.failures import connect_error, parse_url
+from pillarbox.db.pooler import bear_poolers
+from pillarbox.db.tls import enforce_tls
 
 E = TypeVar("E", Engine, AsyncEngine)
 

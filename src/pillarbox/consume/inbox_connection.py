@@ -15,13 +15,13 @@ from sqlalchemy.orm import Session
 from pillarbox.consume.handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
 from pillarbox.consume.handlers import Handler
 from pillarbox.consume.received import Received
+from pillarbox.db.drivers import driver_of
+from pillarbox.db.endings import ends_transaction
+from pillarbox.db.engines import BEGIN_OPTION, check_schema
+from pillarbox.db.failures import connect_error, takes_no_writes
+from pillarbox.db.pooler import prepare_nothing
 from pillarbox.errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
 from pillarbox.logs import get_logger
-from pillarbox.store.connections.drivers import driver_of
-from pillarbox.store.connections.endings import ends_transaction
-from pillarbox.store.connections.engines import BEGIN_OPTION, check_schema
-from pillarbox.store.connections.failures import connect_error, takes_no_writes
-from pillarbox.store.connections.pooler import prepare_nothing
 
 T = TypeVar("T")
 

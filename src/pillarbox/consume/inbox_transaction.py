@@ -12,9 +12,9 @@ from pillarbox import faultpoints
 from pillarbox.consume.handlers import Handler, Prepared
 from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.received import Received
+from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.lock_holders import silent_holder
 from pillarbox.errors import HandlerEndedTransaction, HandlerTimedOut
-from pillarbox.store.connections.failures import Fault, fault_of
-from pillarbox.store.connections.lock_holders import silent_holder
 from pillarbox.store.consumer.at_once import mark_at_once
 from pillarbox.store.consumer.inbox import is_marked, unmark
 

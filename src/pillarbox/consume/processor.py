@@ -31,9 +31,9 @@ from pillarbox.consume.instruments import Instruments
 from pillarbox.consume.scheduler import Job
 from pillarbox.consume.settings import ConsumerSettings, Policy
 from pillarbox.consume.work_queue import Settled
+from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
 from pillarbox.logs import get_logger
-from pillarbox.policy.waiting import Waiting
 from pillarbox.ports import Incoming
 
 Todo = tuple[Job, Prepared]

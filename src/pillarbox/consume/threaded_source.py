@@ -16,9 +16,9 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Any, ClassVar, Final, TypeVar
 
 from pillarbox.consume import retries
+from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import BrokerUnavailable, PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.policy.waiting import Waiting
 from pillarbox.ports import Incoming
 from pillarbox.publish.loop_thread import LoopThread
 

@@ -17,9 +17,9 @@ from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.processor import Process
 from pillarbox.consume.settings import ConsumerSettings
 from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.db.application import same_engine
 from pillarbox.errors import BadConsumer
 from pillarbox.logs import get_logger
-from pillarbox.store.connections.application import same_engine
 
 _log = get_logger("pillarbox.consume")
 

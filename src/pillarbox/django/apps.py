@@ -36,7 +36,7 @@ class PillarboxConfig(AppConfig):
 
 def install_tables(alias: str) -> None:
     """Create or migrate outbox and inbox. Databases of other kinds are left alone; the checks name those in use."""
-    from pillarbox.store.migrations.install import install
+    from pillarbox.db.migrations.install import install
 
     if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
         # MySQL commits DDL by itself, and would take the savepoints of an atomic block along.

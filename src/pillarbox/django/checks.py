@@ -11,6 +11,7 @@ from django import VERSION
 from django.core import checks
 from django.db import Error, connections
 
+from pillarbox.db.engines import check_schema
 from pillarbox.django import conf, engines
 from pillarbox.django.consumer import Consumer, discover
 from pillarbox.django.shared_connection import joined
@@ -24,7 +25,6 @@ from pillarbox.errors import (
     SchemaMismatch,
     TablesMissing,
 )
-from pillarbox.store.connections.engines import check_schema
 from pillarbox.wiring import broker_of, publisher_for, relay_settings
 
 

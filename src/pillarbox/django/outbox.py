@@ -12,6 +12,9 @@ from django.db import DatabaseError, transaction
 from django.dispatch import Signal
 
 from pillarbox import faultpoints
+from pillarbox.db import modes
+from pillarbox.db.endings import ends_transaction, undid_transaction
+from pillarbox.db.naming import PLAIN
 from pillarbox.django import conf, relays
 from pillarbox.django.shared_connection import joined
 from pillarbox.django.transactions import BrokenTransaction, in_atomic, is_atomic
@@ -27,10 +30,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, utc_moment
 from pillarbox.outbox import Queued, guards
-from pillarbox.store.connections.endings import ends_transaction, undid_transaction
 from pillarbox.store.insert.insert import Row, said
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.naming import PLAIN
 
 written: Final = Signal()
 """Sent with ``rows`` by the alias that they were written to; they are not committed yet."""

@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 from django.db import Error, connections
 
 from pillarbox.application import under_tests, wants_relay
+from pillarbox.db.wakeup import CHANNEL, listening
 from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.relay import Relay
-from pillarbox.store.connections.wakeup import CHANNEL, listening
 from pillarbox.wiring import build_relay
 
 log = get_logger("pillarbox.django")

@@ -8,14 +8,14 @@ from typing import Literal, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine, exc
 
+from pillarbox.db.engines import BEGIN_OPTION, check_schema
+from pillarbox.db.failures import connect_error
+from pillarbox.db.naming import naming_of
+from pillarbox.db.server import Capabilities, detect
 from pillarbox.doctor.check import DoesNotApply, NotVisible
 from pillarbox.doctor.patience import Patience
 from pillarbox.errors import AccessRefused, DatabaseUnavailable, TablesMissing
-from pillarbox.store.connections.engines import BEGIN_OPTION, check_schema
-from pillarbox.store.connections.failures import connect_error
-from pillarbox.store.connections.server import Capabilities, detect
 from pillarbox.store.doctor import activity, grants
-from pillarbox.store.tables.naming import naming_of
 from pillarbox.wiring import refuse_missing_file
 
 T = TypeVar("T")

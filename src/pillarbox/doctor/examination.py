@@ -8,6 +8,8 @@ from contextlib import ExitStack
 from typing import Final
 
 from pillarbox.config import Config
+from pillarbox.db.engines import Timeouts
+from pillarbox.db.failures import shown
 from pillarbox.doctor.check import Check
 from pillarbox.doctor.checks import CHECKS
 from pillarbox.doctor.database import Database
@@ -17,8 +19,6 @@ from pillarbox.doctor.patience import ANSWER_SECONDS, Patience
 from pillarbox.doctor.report import Report, Result, Skipped
 from pillarbox.errors import ConfigError
 from pillarbox.masking import mask_whole_url
-from pillarbox.store.connections.engines import Timeouts
-from pillarbox.store.connections.failures import shown
 from pillarbox.wiring import open_engine
 
 _TIMEOUTS: Final = Timeouts(connect=ANSWER_SECONDS, statement=ANSWER_SECONDS, lock=1)

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Final, TypeVar
 
 from pillarbox.config import Config
+from pillarbox.db import modes
 from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, hidden
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.options import Options
@@ -16,7 +17,6 @@ from pillarbox.events.destination import Destination, Topic
 from pillarbox.publish.clients import known_scheme, load
 from pillarbox.publish.registry import PUBLISHERS
 from pillarbox.store.doctor import activity, rows
-from pillarbox.store.tables import modes
 from pillarbox.wiring import broker_to_read
 
 T = TypeVar("T")

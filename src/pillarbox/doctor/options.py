@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from pillarbox.db.logins import Database
 from pillarbox.errors import ConfigError
-from pillarbox.store.connections.logins import Database
 from pillarbox.store.doctor.grants import NEEDS
 
 

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
+from pillarbox.db.logins import Database
 from pillarbox.effects.idempotency import OURS, AnyEvent, effect_of
 from pillarbox.effects.in_doubt import ASK, InDoubt, Lookup
 from pillarbox.effects.recorded_calls import RecordedCalls
 from pillarbox.errors import EffectNotDone as NotDone
 from pillarbox.errors import EffectRefused as Refused
 from pillarbox.logs import get_logger
-from pillarbox.store.connections.logins import Database
 
 log = get_logger("pillarbox.effects")
 

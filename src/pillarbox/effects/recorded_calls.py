@@ -12,6 +12,9 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.logins import Database
+from pillarbox.db.transactions import Transactions
 from pillarbox.effects.idempotency import MAX_NAME
 from pillarbox.effects.in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed
 from pillarbox.errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, PillarboxError
@@ -22,9 +25,6 @@ from pillarbox.events.error_text import error_text
 from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
 from pillarbox.signatures import signature_of
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.logins import Database
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.consumer import effects as table
 from pillarbox.store.consumer.effects import EffectKey, EffectRecord
 

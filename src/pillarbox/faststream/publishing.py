@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any, Final, TypedDict, Unpack, overload
 from uuid import uuid4
 
+from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import NotAnEventType
 from pillarbox.events.amqp import CORRELATION_ID
 from pillarbox.events.codec import JSON
@@ -18,7 +19,6 @@ from pillarbox.events.event import Event
 from pillarbox.events.types import declared_type
 from pillarbox.outbox import Outbox, Queued
 from pillarbox.outbox.outgoing import in_colour
-from pillarbox.store.connections.application import AsyncTarget, Target
 
 _TRACE: Final = ("traceparent", "tracestate", "baggage")
 

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.reconnect import LONGEST, Waiting
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.policy.waiting import LONGEST, Waiting
 from pillarbox.ports.facts import Backlog, Finding
 
 log = get_logger("pillarbox.observe")

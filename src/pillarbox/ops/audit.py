@@ -18,8 +18,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.transactions import Transactions
 from pillarbox.ports.facts import Note
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import audit, notes
 from pillarbox.store.operator.replay import BURIED, REQUEUED
 

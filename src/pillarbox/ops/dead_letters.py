@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db.clock import aware
+from pillarbox.db.raw import in_parts
+from pillarbox.db.transactions import Transactions
 from pillarbox.ops.replay import BATCH
 from pillarbox.ports import DeadLetter
-from pillarbox.store.connections.clock import aware
-from pillarbox.store.connections.raw import in_parts
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import events, inspect
 from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
 from pillarbox.store.operator.deliveries import deliveries_of

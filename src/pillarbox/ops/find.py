@@ -9,10 +9,10 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
+from pillarbox.db import clock
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BadEventId, ConfigError, DatabaseUnavailable
 from pillarbox.ops.windows import newest_first
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import events
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
 from pillarbox.store.operator.events import EventRow, Query

@@ -10,10 +10,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.replay import Counted, count_rows
 from pillarbox.ops.windows import oldest_first
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import events, holds, one_event, waiting
 from pillarbox.store.operator.dead import DeadFilter, DeadRow, dead_rows
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of

@@ -16,11 +16,11 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.server import detect
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailed, DatabaseBusy
 from pillarbox.logs import get_logger
 from pillarbox.policy.retention import Keep, Pace, within_bytes
-from pillarbox.store.connections.server import detect
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.prune.archive import (
     ArchivedDelivery,
     ArchivedEvent,

@@ -9,15 +9,15 @@ from typing import Final
 from sqlalchemy import Connection, Engine
 
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.catalog import has_table
+from pillarbox.db.schema import inbox_effect
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusy
 from pillarbox.logs import get_logger
 from pillarbox.ops.prune import Step
 from pillarbox.policy.retention import Pace
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator.effects import count_done, remove_done
 from pillarbox.store.prune.inbox import MAX_BATCH, marks_after, next_consumer, remove
-from pillarbox.store.tables.catalog import has_table
-from pillarbox.store.tables.schema import inbox_effect
 
 log = get_logger("pillarbox.inbox")
 

@@ -7,10 +7,10 @@ from functools import partial
 
 from sqlalchemy import Engine
 
+from pillarbox.db.server import detect
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PartitionsUnfit, PrunerElsewhere
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections.server import detect
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.prune.bounds import Bounds, bounds
 from pillarbox.store.prune.dialect import PruneDialect, dialect_of
 from pillarbox.store.prune.lock import turn

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db import clock
+from pillarbox.db.raw import fetch
+from pillarbox.db.server import detect
+from pillarbox.db.transactions import Transactions
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch
-from pillarbox.store.connections.server import detect
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import inspect
 from pillarbox.store.prune.bounds import Bounds, bounds
 from pillarbox.store.prune.dead import ended_after, removable_ended

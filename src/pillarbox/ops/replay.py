@@ -14,8 +14,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.store.connections.clock import aware
-from pillarbox.store.connections.transactions import Transactions
+from pillarbox.db.clock import aware
+from pillarbox.db.transactions import Transactions
 from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows, may_have_arrived, numbered_rows
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
 from pillarbox.store.operator.events import numbered

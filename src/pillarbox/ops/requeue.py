@@ -10,10 +10,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.raw import in_parts
+from pillarbox.db.transactions import Transactions
 from pillarbox.ops.discrepancies import Discrepancy
 from pillarbox.ops.windows import oldest_first
-from pillarbox.store.connections.raw import in_parts
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import events
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
 from pillarbox.store.operator.replay import check_name

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.transactions import Transactions
+from pillarbox.db.transactions import Transactions
 from pillarbox.store.operator.events import first_from, newest_below
 
 T = TypeVar("T")

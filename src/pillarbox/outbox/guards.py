@@ -9,6 +9,12 @@ from typing import NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from pillarbox.db import modes
+from pillarbox.db.drivers import Driver, begins_by_itself, driver_of, is_autocommit
+from pillarbox.db.engines import check_schema
+from pillarbox.db.failures import Fault, connect_error, fault_of, server_message
+from pillarbox.db.id_allocation import check_id_allocation
+from pillarbox.db.naming import Naming
 from pillarbox.errors import (
     AddFailed,
     InvalidEvent,
@@ -22,14 +28,8 @@ from pillarbox.errors import (
 )
 from pillarbox.outbox.transaction_notes import TENANT, Ledger, ledger_of
 from pillarbox.policy.partitions import HASH_NAME
-from pillarbox.store.connections.drivers import Driver, begins_by_itself, driver_of, is_autocommit
-from pillarbox.store.connections.engines import check_schema
-from pillarbox.store.connections.failures import Fault, connect_error, fault_of, server_message
-from pillarbox.store.connections.id_allocation import check_id_allocation
 from pillarbox.store.insert.insert import Executor, OverCore, Row, is_past
 from pillarbox.store.insert.writer import Writer
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.naming import Naming
 
 _PACKET_TOO_LARGE = 1153
 _TENANTS = 10_000

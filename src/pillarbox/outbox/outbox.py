@@ -15,6 +15,12 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
+from pillarbox.db.drivers import DRIVERS
+from pillarbox.db.naming import Naming
+from pillarbox.db.pending import Pending, waiting_on
+from pillarbox.db.session_parts import follow_sessions
+from pillarbox.db.wakeup import channel
 from pillarbox.errors import PillarboxWarning
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, utc_moment
@@ -23,12 +29,6 @@ from pillarbox.outbox import guards
 from pillarbox.outbox.drafts import Drafter, Routes
 from pillarbox.outbox.transaction_notes import check_process, ledger_of
 from pillarbox.outbox.watch import watch
-from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
-from pillarbox.store.connections.drivers import DRIVERS
-from pillarbox.store.connections.pending import Pending, waiting_on
-from pillarbox.store.connections.session_parts import follow_sessions
-from pillarbox.store.connections.wakeup import channel
-from pillarbox.store.tables.naming import Naming
 
 MAX_EVENTS: Final = 1_000
 MAX_BYTES: Final = 16 * 1024 * 1024
@@ -56,14 +56,14 @@ class Outbox:
     ``bind`` is the engine of the sessions that add; another one is refused. ``routes`` gives destinations by event type
     (its name or its class) where ``to`` is left out. ``max_payload_bytes`` limits one payload; ``max_events`` and
     ``max_bytes`` (payloads and headers) limit one transaction. ``notify`` makes PostgreSQL wake relays that listen, at
-    the price of one lock at each commit (:mod:`pillarbox.store.connections.wakeup`). ``table_prefix`` goes before the
+    the price of one lock at each commit (:mod:`pillarbox.db.wakeup`). ``table_prefix`` goes before the
     names of the tables: one schema can hold several outboxes, and one transaction may add to more than one. ``schema``
     says where they are, whatever the search_path of the session is (on MySQL and MariaDB: another database of the
     server). One Outbox serves any number of threads. Raises BadTablePrefix (PB-033).
 
     >>> from sqlalchemy.orm import Session
-    >>> from pillarbox.store.connections.engines import sqlite_engine
-    >>> from pillarbox.store.migrations.install import install
+    >>> from pillarbox.db.engines import sqlite_engine
+    >>> from pillarbox.db.migrations.install import install
     >>> engine = sqlite_engine("sqlite://")
     >>> done = install(engine)
     >>> outbox = Outbox(bind=engine)

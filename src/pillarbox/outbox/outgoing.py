@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
+from pillarbox.db.application import AsyncTarget, Face, Target, async_side
+from pillarbox.db.pending import Pending, waiting_on
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
-from pillarbox.store.connections.application import AsyncTarget, Face, Target, async_side
-from pillarbox.store.connections.pending import Pending, waiting_on
 
 
 class Outgoing(NamedTuple):

@@ -9,10 +9,10 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db import modes
+from pillarbox.db.naming import PLAIN, Naming
 from pillarbox.errors import AddFailed, ImplicitCommit, PillarboxError, UsedAfterFork
 from pillarbox.store.insert.insert import OverCore, standing
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.naming import PLAIN, Naming
 
 _LEDGER: Final = "pillarbox.ledger"
 _PROCESS: Final = "pillarbox.process"

@@ -15,14 +15,14 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import faultpoints
+from pillarbox.db import pending
+from pillarbox.db.drivers import DRIVERS, driver_of
+from pillarbox.db.endings import undid_transaction
+from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.wakeup import notify
 from pillarbox.errors import AddFailed, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.outbox.transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
-from pillarbox.store.connections import pending
-from pillarbox.store.connections.drivers import DRIVERS, driver_of
-from pillarbox.store.connections.endings import undid_transaction
-from pillarbox.store.connections.failures import Fault, fault_of
-from pillarbox.store.connections.wakeup import notify
 
 log = get_logger("pillarbox.outbox")
 

@@ -10,8 +10,8 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.policy.waiting import Waiting
 from pillarbox.ports import Lease, Ownership
 from pillarbox.relay.stats import RelayStats
 

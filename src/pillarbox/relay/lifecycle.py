@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, Self
 
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import (
     AccessRefused,
     BrokerUnavailable,
@@ -25,7 +26,6 @@ from pillarbox.errors import (
 from pillarbox.logs import get_logger
 from pillarbox.policy.breaker import Breaker
 from pillarbox.policy.health import DEAD, SLOW
-from pillarbox.policy.waiting import Waiting, may_pass
 from pillarbox.ports import Publisher
 from pillarbox.relay.health import Pulse
 from pillarbox.relay.settings import RelaySettings

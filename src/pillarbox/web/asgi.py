@@ -12,8 +12,8 @@ from starlette import requests, responses
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Receive, Scope, Send
 
+from pillarbox.db.logins import Database
 from pillarbox.errors import LoginMissing
-from pillarbox.store.connections.logins import Database
 from pillarbox.web.messages import MOST_BYTES, Request, Response, User, redirect
 from pillarbox.web.options import PageOptions
 from pillarbox.web.site import Site

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
+from pillarbox.db.logins import Database
 from pillarbox.errors import ConfigError
-from pillarbox.store.connections.logins import Database
 
 Payloads = Literal["nobody", "operators", "everybody"]
 

@@ -12,8 +12,8 @@ from sqlalchemy import Engine
 from pillarbox import Event, Outbox
 from pillarbox.cdc.capture import Capture
 from pillarbox.cdc.connect import Connect, Connector
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations.install import install
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import install
 from tests.acceptance.processes import Finished, Inline
 from tests.kafka_connect import delete_topics_of
 from tests.servers import bootstrap_of

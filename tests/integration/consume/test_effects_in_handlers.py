@@ -11,9 +11,9 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.memory import MemoryBroker
+from pillarbox.db.migrations.install import install
 from pillarbox.effects import EffectInDoubt, EffectPending, Effects, Lookup, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, resolve
-from pillarbox.store.migrations.install import install
 
 WAIT = 30.0
 HEADERS = {"id": "e-1", "eventType": "order.placed", "occurredAt": "2026-01-01T00:00:00Z"}

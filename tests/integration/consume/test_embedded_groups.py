@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Received
 from pillarbox.consume.embedded import EmbeddedSource
 from pillarbox.consume.engine import consumer_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
-from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_embedded import Embedded
 

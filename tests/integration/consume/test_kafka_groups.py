@@ -16,8 +16,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.kafka import KafkaSource
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import BadConsumer, BadUrl, BrokerUnavailable
-from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.servers import bootstrap_of

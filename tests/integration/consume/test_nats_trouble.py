@@ -18,9 +18,9 @@ from pillarbox.consume.brokers import make_source, open_dead_letters
 from pillarbox.consume.dead_letters import Choice, chosen, replay
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.nats.own_streams import durable_of
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
 from pillarbox.ports import Source
-from pillarbox.store.migrations.install import install
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
 from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, Thing, a_message, write_effect
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.rabbitmq import RabbitSource
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
-from pillarbox.store.migrations.install import install
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_rabbitmq import Rabbit

@@ -16,8 +16,8 @@ from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, 
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.memory import MemoryBroker
 from pillarbox.consume.settings import Policy
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersion
-from pillarbox.store.connections.engines import relay_engine
 from tests.services_fixtures import MakeTopic
 
 WAIT = 60.0

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.store.migrations.install import install
+from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.integration.consume.test_database_trouble import (  # noqa: F401 - fixtures
     BehindProxy,

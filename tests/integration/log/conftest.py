@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from pillarbox.db import modes
 from pillarbox.relay import rebalancing
 from pillarbox.store.insert import writer
 from pillarbox.store.log import reader, recovery
-from pillarbox.store.tables import modes
 from tests.integration.log.world import World, world_at
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres

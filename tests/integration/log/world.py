@@ -10,13 +10,13 @@ from typing import Any
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, RelaySettings, relay_for
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
-from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.log.switching import use_log
-from pillarbox.store.migrations.install import install
 
 QUICK: dict[str, Any] = {
     "poll_max": 0.05,

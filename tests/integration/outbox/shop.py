@@ -13,9 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.pool import NullPool
 
+from pillarbox.db.engines import sqlite_engine, use_explicit_begin
+from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
-from pillarbox.store.connections.engines import sqlite_engine, use_explicit_begin
-from pillarbox.store.migrations.install import install
 
 
 class Base(DeclarativeBase):

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from sqlalchemy import Connection, Engine, create_engine, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from pillarbox.db.schema import outbox_event
 from pillarbox.errors import InvalidEvent
 from pillarbox.events.codec import encode
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
-from pillarbox.store.tables.schema import outbox_event
 from tests.integration.outbox.shop import through
 
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 from sqlalchemy import Engine, inspect, text
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.effects import Effects
 from pillarbox.errors import InitBusy
 from pillarbox.inbox import Inbox
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations.install import downgrade, install
 
 EFFECTS = {"inbox_effect", "inbox_resolution"}
 

@@ -16,11 +16,11 @@ from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
 from sqlalchemy.event import listens_for
 
+from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.migrations.install import ddl, include_object, install
+from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.errors import BadUrl, ConfigError, InitBusy, SchemaMismatch
 from pillarbox.outbox import Outbox
-from pillarbox.store.connections.engines import sqlite_engine
-from pillarbox.store.migrations.install import ddl, include_object, install
-from pillarbox.store.tables.schema import inbox_metadata, outbox_metadata
 from tests.integration.outbox.shop import Base, event, events, new_name, open_engine
 
 TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "outbox_alembic", "inbox_alembic"}

@@ -13,20 +13,20 @@ from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.db import engines
+from pillarbox.db import status_view as view
+from pillarbox.db.engines import check_schema, relay_engine
+from pillarbox.db.migrations.ddl import VERSION_TABLES, Part, ddl, scripts
+from pillarbox.db.migrations.install import downgrade, install
+from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import InitBusy, SchemaMismatch, TablesMissing
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
-from pillarbox.store.connections import engines
-from pillarbox.store.connections.engines import check_schema, relay_engine
-from pillarbox.store.migrations.ddl import VERSION_TABLES, Part, ddl, scripts
-from pillarbox.store.migrations.install import downgrade, install
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.store.tables import view
-from pillarbox.store.tables.schema import outbox_metadata
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from tests.integration.outbox.test_install import on, run_script
 

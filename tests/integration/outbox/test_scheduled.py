@@ -12,11 +12,11 @@ from sqlalchemy.event import listens_for
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from pillarbox.db.clock import aware
 from pillarbox.errors import InvalidEvent
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.store.connections.clock import aware
 from pillarbox.testing.clock import FakeClock
 from tests.integration.outbox.shop import event, events, insert_order, installed, new_name, orders, through
 

@@ -12,11 +12,11 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.exc import IntegrityError
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations import bytewise
+from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.errors import InitBusy, SchemaMismatch
 from pillarbox.inbox import Inbox
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.migrations import bytewise
-from pillarbox.store.migrations.install import downgrade, install
 from pillarbox.store.relay.store import DatabaseStore
 from tests.integration.outbox.test_migration import old_schema, one, put, run, sent, states
 

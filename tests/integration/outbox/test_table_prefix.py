@@ -15,18 +15,18 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.migrations.alone import Place, alone
+from pillarbox.db.migrations.ddl import ddl, include_object
+from pillarbox.db.migrations.install import downgrade
+from pillarbox.db.naming import NAMES, prefixed
+from pillarbox.db.wakeup import listening
 from pillarbox.errors import AddFailed, ImplicitCommit, InitBusy, InvalidEvent, TablesMissing
 from pillarbox.ops.prune import TO_TABLE, Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.wakeup import listening
-from pillarbox.store.migrations.alone import Place, alone
-from pillarbox.store.migrations.ddl import ddl, include_object
-from pillarbox.store.migrations.install import downgrade
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.prune.lock import turn
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.store.tables.naming import NAMES, prefixed
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.test_install import run_script
 from tests.servers import DATABASES, fresh_database

@@ -7,11 +7,11 @@ from typing import Any
 
 from sqlalchemy import Engine, text
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.ports import Settlement
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner

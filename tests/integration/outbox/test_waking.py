@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Outbox
+from pillarbox.db.wakeup import CHANNEL, Listener, listening
 from pillarbox.errors import ConfigError
-from pillarbox.store.connections.wakeup import CHANNEL, Listener, listening
 from tests.integration.outbox.shop import event, events, insert_order, new_name, open_engine, through
 
 

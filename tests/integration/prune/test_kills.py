@@ -15,7 +15,7 @@ import sys, threading
 from pillarbox import faultpoints
 from pillarbox.ops.prune import Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections.engines import Timeouts, relay_engine
+from pillarbox.db.engines import Timeouts, relay_engine
 
 url, point, times = sys.argv[1], sys.argv[2], int(sys.argv[3])
 

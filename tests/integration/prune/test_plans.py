@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event
 
+from pillarbox.db.server import detect
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections.server import detect
 from pillarbox.store.prune.bounds import Bounds, bounds
 from pillarbox.store.prune.dead import ended_after, removable_ended
 from pillarbox.store.prune.dialect import dialect_of

@@ -8,13 +8,13 @@ from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox import faultpoints
 from pillarbox.clock import SystemClock
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.server import detect
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailed
 from pillarbox.ops.prune import TO_TABLE, ArchivedEvent, Pruner, PruneRules, run
 from pillarbox.ops.prune_preview import preview
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections.engines import Timeouts, relay_engine
-from pillarbox.store.connections.server import detect
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.prune.bounds import bounds
 from pillarbox.store.prune.dialect import dialect_of
 from tests.integration.prune.mixture import DAY, Planned, event_ids, everything, mixture, put, receipt_ids

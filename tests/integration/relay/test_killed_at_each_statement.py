@@ -13,11 +13,11 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.ports import Rejected
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import running, settings, wrong

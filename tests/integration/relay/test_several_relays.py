@@ -5,11 +5,11 @@ import time
 
 import pytest
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import RelayIdTaken
 from pillarbox.policy.partitions import PARTITIONS
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner
 from tests.crash.relay_lab import Lab, wait_until

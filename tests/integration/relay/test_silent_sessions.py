@@ -6,10 +6,10 @@ import logging
 import pytest
 from sqlalchemy import create_engine
 
+from pillarbox.db import engines
+from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.publish.memory import MemoryPublisher
-from pillarbox.store.connections import engines
-from pillarbox.store.connections.engines import Timeouts, relay_engine
 from pillarbox.store.insert import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import KEYS, Lab, wait_until

@@ -4,8 +4,8 @@ import time
 from random import Random
 from unittest.mock import patch
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.ports import Span
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner
 

@@ -8,14 +8,14 @@ from contextlib import suppress
 import pytest
 from sqlalchemy import NullPool, create_engine, exc
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.server import detect
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailable
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
 from pillarbox.ports import WorkKey
 from pillarbox.ports.facts import OTHER, Finding
 from pillarbox.ports.journal import Attempt, RelayState
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.server import detect
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import backlog, history, locks, notes, orphan_watch
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.removal import remove_events

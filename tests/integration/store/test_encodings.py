@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import create_engine, make_url
 
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.store.connections.engines import relay_engine
+from pillarbox.db.engines import relay_engine
 
 
 @pytest.mark.parametrize("encoding", ["SQL_ASCII", "LATIN1"])

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, OperationalError
 
+from pillarbox.db.engines import Timeouts, check_schema, connect_error, relay_engine, sqlite_engine, use_explicit_begin
 from pillarbox.errors import (
     AccessRefused,
     ConfigError,
@@ -17,14 +18,6 @@ from pillarbox.errors import (
     SchemaMismatch,
     TablesMissing,
     UsedAfterFork,
-)
-from pillarbox.store.connections.engines import (
-    Timeouts,
-    check_schema,
-    connect_error,
-    relay_engine,
-    sqlite_engine,
-    use_explicit_begin,
 )
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event, park

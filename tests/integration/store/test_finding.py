@@ -8,6 +8,8 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import install
+from pillarbox.db import clock
+from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
 from pillarbox.ops import dead_letters, held, replay, requeue, windows
 from pillarbox.ops.dead_letters import DeadFilter
@@ -15,8 +17,6 @@ from pillarbox.ops.find import Query, find
 from pillarbox.ops.places import InboxPlace, OutboxPlace, Places
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.trace import trace
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator import events, marks
 from pillarbox.store.operator.dead import dead_rows
 from pillarbox.store.operator.deliveries import deliveries_of

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, Engine
 
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, DatabaseUnavailable
 from pillarbox.ports import Settled
-from pillarbox.store.connections.engines import Timeouts, relay_engine
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox_lab.conformance.store_world import event, park
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

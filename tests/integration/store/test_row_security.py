@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import Engine, make_url, text
 
 from pillarbox import Event, Outbox, install
+from pillarbox.db.engines import check_schema, relay_engine
 from pillarbox.errors import AccessRefused
-from pillarbox.store.connections.engines import check_schema, relay_engine
 from pillarbox.store.relay.ownership import add_missing_partitions
 
 

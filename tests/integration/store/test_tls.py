@@ -16,8 +16,8 @@ from pillarbox import install, relay_for
 from pillarbox.cdc.capture import identify
 from pillarbox.cdc.settings import Choices, connector_settings
 from pillarbox.consume.engine import consumer_async_engine, consumer_engine
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import ConfigError
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.mysql.login import by_pymysql
 from pillarbox.store.log.switching import use_log
 from services.place import user_for

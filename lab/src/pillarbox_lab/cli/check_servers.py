@@ -7,7 +7,7 @@ def checked_database(url: str) -> str:
     """The URL with its driver, once a connection was made. Raises what is wrong with it."""
     from sqlalchemy.exc import SQLAlchemyError
 
-    from pillarbox.store.connections.engines import connect_error, relay_engine
+    from pillarbox.db.engines import connect_error, relay_engine
 
     engine = relay_engine(url)
     try:

@@ -17,10 +17,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.consume import Broker, Consumer, Received
+from pillarbox.db.schema import inbox_event
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.store.tables.schema import inbox_event
 
 
 class ConsumerCapabilities(NamedTuple):

@@ -15,6 +15,7 @@ from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox.consume import Consumer, Received
+from pillarbox.db.migrations.install import install
 from pillarbox.effects import Effects
 from pillarbox.events.event import Event
 from pillarbox.logs import get_logger
@@ -23,7 +24,6 @@ from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.drafts import Routes
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.store.migrations.install import install
 from pillarbox.web import PageOptions, User
 from pillarbox.web.standalone import serving
 from pillarbox.wiring import config_for

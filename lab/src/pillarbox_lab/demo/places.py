@@ -18,11 +18,11 @@ from typing import Any
 
 from sqlalchemy import Engine, create_engine
 
+from pillarbox.db.engines import sqlite_engine
+from pillarbox.db.tls import enforce_tls
 from pillarbox.embedded import EmbeddedLog
 from pillarbox.errors import BrokerUnavailable, DemoFailed
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.store.connections.engines import sqlite_engine
-from pillarbox.store.connections.tls import enforce_tls
 from pillarbox_lab.demo.options import DemoOptions
 
 PREFIX = "pillarbox_demo_"

@@ -17,9 +17,9 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, func, select
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.db.engines import BEGIN_OPTION
+from pillarbox.db.migrations.install import install
 from pillarbox.errors import DemoFailed
-from pillarbox.store.connections.engines import BEGIN_OPTION
-from pillarbox.store.migrations.install import install
 from pillarbox.store.operator.inspect import overview
 from pillarbox_lab.demo.options import DemoOptions, Way
 from pillarbox_lab.demo.places import World, engine_for, new_world

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LogUnfit, PillarboxError
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox.store.log.switching import use_log
 from pillarbox_lab.clients import sender_settings
 from pillarbox_lab.consumers import WAY

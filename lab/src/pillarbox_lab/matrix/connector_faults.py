@@ -21,9 +21,9 @@ from pillarbox.cdc.connect import Connect, Connector
 from pillarbox.cdc.receipts import write_receipts
 from pillarbox.cdc.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
 from pillarbox.consume.brokers import browser_class
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import LabError
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.log.state import highest_id
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.links import Link

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from pillarbox import __version__
+from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox import Outbox
@@ -18,7 +19,6 @@ from pillarbox.policy.retry import RetryPolicy
 from pillarbox.ports import Outcome, Publisher, Reading, Unknown
 from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.connections.engines import relay_engine, sqlite_engine
 from pillarbox.store.log.store import LogStore
 from pillarbox.testing.faults import reach
 from pillarbox.wiring import new_relay_id

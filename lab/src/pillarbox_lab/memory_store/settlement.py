@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
+from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
 from pillarbox.ports import Hold, OrderingKey, Parked, Sent, SentParked, Settled, Settlement, WorkKey
-from pillarbox.store.tables.limits import MAX_ATTEMPTS, storable_error
 from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
 
 

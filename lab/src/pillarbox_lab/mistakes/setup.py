@@ -12,10 +12,10 @@ from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox.consume import Consumer, Received
+from pillarbox.db.engines import sqlite_engine
 from pillarbox.errors import LabError
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import RelaySettings
-from pillarbox.store.connections.engines import sqlite_engine
 from pillarbox.wiring import relay_for
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification, plain_engine
 from pillarbox_lab.model import Value

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import IO, Any
 
 from pillarbox.consume.brokers import SOURCES
+from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LabError
 from pillarbox.publish.registry import PUBLISHERS
-from pillarbox.store.connections.engines import relay_engine
 from pillarbox_lab.processes.child import Task
 from pillarbox_lab.processes.process import Process
 from pillarbox_lab.sandboxes.claims import own_folder

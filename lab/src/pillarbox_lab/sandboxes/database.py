@@ -13,12 +13,12 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection, Engine, exc, func, make_url, select
 from sqlalchemy.engine import URL
 
+from pillarbox.db.drivers import is_autocommit
+from pillarbox.db.engines import BEGIN_OPTION, relay_engine
+from pillarbox.db.failures import Fault, connect_error, fault_of, parse_url
+from pillarbox.db.migrations.install import install
+from pillarbox.db.server import detect
 from pillarbox.errors import BadUrl
-from pillarbox.store.connections.drivers import is_autocommit
-from pillarbox.store.connections.engines import BEGIN_OPTION, relay_engine
-from pillarbox.store.connections.failures import Fault, connect_error, fault_of, parse_url
-from pillarbox.store.connections.server import detect
-from pillarbox.store.migrations.install import install
 from pillarbox.store.operator.inspect import overview
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for

@@ -8,9 +8,9 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.operator.inspect import dead_letters
 from pillarbox.store.operator.replay import replay
 from pillarbox_lab.soak.members import Members

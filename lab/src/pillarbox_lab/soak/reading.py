@@ -14,9 +14,9 @@ from typing import Any
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.store.connections.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
+from pillarbox.db.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
+from pillarbox.db.status_view import of_range
 from pillarbox.store.operator.in_log import in_log
-from pillarbox.store.tables.view import of_range
 from pillarbox_lab.model import Record, Value
 from pillarbox_lab.soak.balance import KeyRecord, ServerRows
 from pillarbox_lab.soak.roles import KEY_HEADER, NUMBER_HEADER

@@ -14,6 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox.consume import Consumer, Received
+from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
@@ -23,7 +24,6 @@ from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import RelaySettings
-from pillarbox.store.connections.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.wiring import relay_for
 from pillarbox_lab.alarms import lab_alarm, lab_notification
 from pillarbox_lab.processes.child import LabConnection, Role, Task

@@ -137,7 +137,7 @@ def remove(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
 def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Capture]:
     from pillarbox.cdc.capture import Capture
     from pillarbox.cdc.connect import Connect
-    from pillarbox.store.connections.engines import Timeouts
+    from pillarbox.db.engines import Timeouts
     from pillarbox.wiring import open_checked_engine
 
     connect = Connect(url)

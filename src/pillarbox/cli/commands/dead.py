@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from rich.console import Group
     from rich.table import Table
 
+    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.dead_letters import DeadLetter, DeadLetterDetails, DeadLetterPage, DeadReasons
     from pillarbox.ops.replay import Counted
-    from pillarbox.store.connections.transactions import Transactions
 
 app = group("Dead letters: events that were given up, with their reason.")
 

@@ -29,8 +29,8 @@ def list_effects(
     limit: Limit = 50,
 ) -> Result:
     """List calls whose outcome is not known, the oldest first, without answers and error texts."""
+    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.effects import in_doubt
-    from pillarbox.store.connections.transactions import Transactions
 
     with given.inbox_engine() as engine:
         found = Transactions(engine).read(lambda c: in_doubt(c, consumer=consumer, older_than=older_than, limit=limit))
@@ -44,8 +44,8 @@ def list_effects(
 @command("database")
 def show_effect(given: Given, effect_id: EffectId) -> Result:
     """Show one call outside: its last error, its answer, and what people decided about it."""
+    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.effects import details
-    from pillarbox.store.connections.transactions import Transactions
 
     with given.inbox_engine() as engine:
         found = Transactions(engine).read(lambda c: details(c, effect_id))
@@ -75,8 +75,8 @@ def resolve_effect(
     """Say what became of a call in doubt, for the record; then let its event come again."""
     if (done is not None) + not_done + refused != 1:
         raise typer.BadParameter("say one of --done JSON, --not-done, --refused")
+    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.effects import Decision, resolve
-    from pillarbox.store.connections.transactions import Transactions
 
     decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)
     with given.inbox_engine() as engine:

@@ -54,12 +54,12 @@ def init(
     ] = None,
 ) -> Result:
     """Create the tables or migrate them to this release; running it again changes nothing."""
+    from pillarbox.db.engines import Timeouts
+    from pillarbox.db.migrations import install as tables
+    from pillarbox.db.migrations.install import PARTS, ddl
+    from pillarbox.db.migrations.target import LONG
     from pillarbox.masking import mask_whole_url
-    from pillarbox.store.connections.engines import Timeouts
     from pillarbox.store.log.switching import use_log, use_polling
-    from pillarbox.store.migrations import install as tables
-    from pillarbox.store.migrations.install import PARTS, ddl
-    from pillarbox.store.migrations.target import LONG
     from pillarbox.wiring import database_of, database_url, dialect_name, open_engine
 
     if since is not None and not sql:

@@ -103,8 +103,8 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
 
 
 def _preview(config: Config) -> Result:
+    from pillarbox.db.transactions import Transactions
     from pillarbox.ops.prune_preview import preview
-    from pillarbox.store.connections.transactions import Transactions
     from pillarbox.wiring import open_pruning_engine, prune_rules
 
     rules = prune_rules(config)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from pillarbox.config import Config, of_outbox
+from pillarbox.db.naming import check_prefix
 from pillarbox.errors import ConfigError
-from pillarbox.store.tables.naming import check_prefix
 from pillarbox.wiring import broker_url, database_of, database_url, dialect_name, new_relay_id
 
 DEFAULT: Final = "default"

@@ -12,6 +12,7 @@ from typing import Any
 from pillarbox.cli.relays.plan import PlannedRelay
 from pillarbox.cli.relays.pruning import PrunedCount, pruning
 from pillarbox.cli.relays.restarts import Restarts
+from pillarbox.db.wakeup import listening
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
@@ -20,7 +21,6 @@ from pillarbox.observe.backlog import BacklogCache
 from pillarbox.observe.metrics import NO_COUNTERS
 from pillarbox.observe.snapshot import Snapshot, not_running
 from pillarbox.ports import Backlog
-from pillarbox.store.connections.wakeup import listening
 from pillarbox.store.operator.backlog import backlog
 from pillarbox.wiring import broker_url, build_relay, database_of, database_url, look_at, open_tables
 

@@ -6,10 +6,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.id_allocation import check_id_allocation
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.errors import UnorderedIds
-from pillarbox.store.connections.id_allocation import check_id_allocation
 from pillarbox.store.doctor import settings
 
 _STEP: Final = "auto_increment_increment"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from pillarbox.db import modes
 from pillarbox.doctor.check import Seen, check, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.prometheus import LATE, alert_on
 from pillarbox.store.doctor import rows
 from pillarbox.store.operator.backlog import oldest_age
-from pillarbox.store.tables import modes
 from pillarbox.wording import age
 
 

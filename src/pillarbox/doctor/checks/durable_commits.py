@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.check import Seen, check, failed, passed
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
 from pillarbox.store.doctor import definitions, settings
-from pillarbox.store.tables.schema import inbox_metadata, outbox_metadata
 
 
 @check(

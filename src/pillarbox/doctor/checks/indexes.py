@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from pillarbox.db import catalog
+from pillarbox.db.schema import outbox_parked, outbox_ready
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.store.doctor import definitions, settings
-from pillarbox.store.tables import catalog
-from pillarbox.store.tables.schema import outbox_parked, outbox_ready
 from pillarbox.wording import counted
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from pillarbox.db.id_allocation import read_sequence
+from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.check import NotVisible, Seen, check, failed, hidden, passed, warned
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.connections.id_allocation import read_sequence
 from pillarbox.store.doctor import grants, rows
-from pillarbox.store.tables.schema import inbox_metadata, outbox_metadata
 from pillarbox.wording import counted
 
 _NAME_THEM: Final = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from pillarbox.db import modes
 from pillarbox.doctor.check import Seen, check, hidden, passed, warned
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
 from pillarbox.store.doctor import rows, settings
-from pillarbox.store.tables import modes
 
 
 @check(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from pillarbox.db.id_allocation import read_sequence
 from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, check, failed, passed
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.connections.id_allocation import read_sequence
 
 
 @check(

@@ -12,6 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
+from pillarbox.db import clock
+from pillarbox.db.engines import check_schema
 from pillarbox.errors import BadFile, ConfigError
 from pillarbox.ops.discrepancies import Discrepancy, Kind
 from pillarbox.ops.find import moment_of
@@ -19,8 +21,6 @@ from pillarbox.ops.places import Gap, Places, asking
 from pillarbox.ops.reconcile.collect import Collector, Scope
 from pillarbox.ops.reconcile.judge import Excuse, Judged, Known, judge, judge_stranger
 from pillarbox.ops.reconcile.survey import Survey
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.engines import check_schema
 from pillarbox.store.operator import events
 from pillarbox.store.operator.ledger import Ledger, Sighting, open_ledger
 

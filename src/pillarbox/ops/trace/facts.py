@@ -9,17 +9,16 @@ from typing import Final, Literal
 
 from sqlalchemy import Connection
 
+from pillarbox.db import clock, modes
+from pillarbox.db.engines import check_schema
 from pillarbox.errors import SourceMissing
 from pillarbox.ops.places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
 from pillarbox.ports.browsing import Browser
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.engines import check_schema
 from pillarbox.store.log.state import mode_of
 from pillarbox.store.operator import events, marks, one_event
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
 from pillarbox.store.operator.events import EventRow, Query
 from pillarbox.store.operator.inspect import ReplayRecord
-from pillarbox.store.tables import modes
 
 NEAR: Final = 20_000
 """Neighbours are looked for among so many rows before the event, and so many behind it."""

@@ -16,7 +16,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.raw import fetch, in_parts, styled
+from pillarbox.db.raw import fetch, in_parts, styled
 from pillarbox.store.consumer import inbox
 
 # Each setting holds until the transaction ends, and gives way to what the session has already. Nobody else says

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, delete, insert, select, text
 
-from pillarbox.store.connections import clock
+from pillarbox.db import clock
+from pillarbox.db.schema import inbox_effect
 from pillarbox.store.consumer.effects import EffectKey
-from pillarbox.store.tables.schema import inbox_effect
 
 
 class Note(NamedTuple):

@@ -14,9 +14,9 @@ from typing import Any, Final, Literal, NamedTuple
 from sqlalchemy import Connection, insert, select, text, update
 from sqlalchemy.exc import IntegrityError
 
+from pillarbox.db import clock
+from pillarbox.db.schema import inbox_effect
 from pillarbox.masking import mask_url
-from pillarbox.store.connections import clock
-from pillarbox.store.tables.schema import inbox_effect
 
 State = Literal["started", "done", "unknown", "not_done"]
 

@@ -23,9 +23,9 @@ from typing import Final
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.raw import styled
 from pillarbox.errors import InvalidEvent
-from pillarbox.store.connections.failures import Fault, fault_of
-from pillarbox.store.connections.raw import styled
 
 _INSERT: Final = "INSERT INTO inbox_event (consumer, event_id, applied_at) VALUES (?, ?, {now})"
 # A violation would abort the whole transaction on PostgreSQL, so the conflict is declared instead.

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from sqlalchemy import BindParameter, Connection, bindparam, inspect, text
 
+from pillarbox.db.naming import naming_of
 from pillarbox.ports import Span
 from pillarbox.store.relay.mysql import MysqlStatements
 from pillarbox.store.relay.postgres import PostgresStatements
 from pillarbox.store.relay.sqlite import SqliteStatements
-from pillarbox.store.tables.naming import naming_of
 
 
 def primary_key(connection: Connection, table: str) -> tuple[str, ...]:

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from pillarbox.store.tables.naming import naming_of
-from pillarbox.store.tables.schema import outbox_metadata
+from pillarbox.db.naming import naming_of
+from pillarbox.db.schema import outbox_metadata
 
 READ: Final = frozenset({"SELECT"})
 ADD: Final = READ | {"INSERT"}

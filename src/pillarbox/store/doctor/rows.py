@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db import clock
 from pillarbox.events.destination import Destination
-from pillarbox.store.connections import clock
 
 SAMPLE: Final = 1_000
 """Rows that one question looks at, at most."""

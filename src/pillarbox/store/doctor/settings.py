@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, DateTime, bindparam, column, text
 
-from pillarbox.store.connections import clock
+from pillarbox.db import clock
 
 
 def variables(connection: Connection, *names: str) -> dict[str, str]:

@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from pillarbox.db import modes
 from pillarbox.errors import NotForDebezium
 from pillarbox.store.insert.alone import make_ready, write_alone
 from pillarbox.store.insert.insert import Executor, Row, insert_with
-from pillarbox.store.tables import modes
 
 ASK_EVERY: Final = 60.0
 """Seconds between two looks at the mode while it is polling."""

@@ -13,8 +13,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.logs import get_logger
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.log.source import Logged, Source
 from pillarbox.store.log.state import Fence, highest_id
 from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect

@@ -10,7 +10,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.raw import fetch
+from pillarbox.db.raw import fetch
 from pillarbox.store.log.source import Source
 from pillarbox.store.log.state import highest_id
 from pillarbox.store.prune.dialect import PruneDialect

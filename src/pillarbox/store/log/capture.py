@@ -13,19 +13,18 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db import clock, modes
+from pillarbox.db.naming import naming_of, translated
+from pillarbox.db.raw import fetch
+from pillarbox.db.server import detect
+from pillarbox.db.standbys import can_be_synchronous
+from pillarbox.db.status_view import of_range
+from pillarbox.db.tls import Tls, tls_in_use
 from pillarbox.errors import BadUrl, WrongSource
 from pillarbox.ports.browsing import Stored
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch
-from pillarbox.store.connections.server import detect
-from pillarbox.store.connections.standbys import can_be_synchronous
-from pillarbox.store.connections.tls import Tls, tls_in_use
 from pillarbox.store.log import state
 from pillarbox.store.log.mysql.position import as_number
 from pillarbox.store.operator import notes
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.naming import naming_of, translated
-from pillarbox.store.tables.view import of_range
 
 HEARTBEAT: Final = "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.db.failures import missing_driver, shown
 from pillarbox.errors import ConfigError
-from pillarbox.store.connections.failures import missing_driver, shown
 from pillarbox.store.log import state
 from pillarbox.store.log.source import Retained, Source
 

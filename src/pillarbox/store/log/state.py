@@ -8,15 +8,14 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db import clock, modes
+from pillarbox.db.limits import storable_error
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.ports import Lease
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.log.buffer import Mark
 from pillarbox.store.log.source import Logged
 from pillarbox.store.prune.events import destinations
 from pillarbox.store.prune.ranges import Range, unless_there
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.limits import storable_error
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
 

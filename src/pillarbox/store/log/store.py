@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailable, WrongSource
 from pillarbox.ports import HasWork, Lease, Members, Partition, Progress, Reading, Settled, Settlement, Span, WorkKey
 from pillarbox.ports.columns import ids_of
@@ -28,7 +29,6 @@ from pillarbox.store.relay import ownership
 from pillarbox.store.relay.ownership import Wanted
 from pillarbox.store.relay.statements import Renewal
 from pillarbox.store.relay.store import DatabaseStore
-from pillarbox.store.tables import modes
 
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}
@@ -46,7 +46,7 @@ class LogStore(DatabaseStore):
     While the log is the source, one relay owns all partitions and the others stand by. Calls may then raise LogUnfit
     (PB-101) and LogLost (PB-102) as well.
 
-    >>> from pillarbox.store.connections.engines import relay_engine
+    >>> from pillarbox.db.engines import relay_engine
     >>> LogStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0).is_read()
     False
     """

@@ -16,12 +16,14 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.db import clock, modes
+from pillarbox.db.catalog import columns
+from pillarbox.db.naming import naming_of
+from pillarbox.db.raw import fetch
+from pillarbox.db.server import look_at
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
 from pillarbox.logs import get_logger
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch
-from pillarbox.store.connections.server import look_at
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.log import state
 from pillarbox.store.log.buffer import Mark
 from pillarbox.store.log.capture import forget_skipped
@@ -30,9 +32,6 @@ from pillarbox.store.operator import notes
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.ranges import drop_stale, waiting
 from pillarbox.store.relay.connection import KeptConnection
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.catalog import columns
-from pillarbox.store.tables.naming import naming_of
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, func, select
 from sqlalchemy.exc import IntegrityError
 
+from pillarbox.db import clock
+from pillarbox.db.catalog import has_table
+from pillarbox.db.limits import storable
+from pillarbox.db.schema import inbox_resolution, outbox_note, outbox_replay
 from pillarbox.ports.facts import Note
-from pillarbox.store.connections import clock
-from pillarbox.store.tables.catalog import has_table
-from pillarbox.store.tables.limits import storable
-from pillarbox.store.tables.schema import inbox_resolution, outbox_note, outbox_replay
 
 ACTION: Final = "action"
 """The kind of note by which an action is claimed, and recorded."""

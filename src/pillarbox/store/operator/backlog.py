@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db import clock
 from pillarbox.ports.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
-from pillarbox.store.connections import clock
 from pillarbox.store.operator.dead import destination_of
 from pillarbox.store.operator.in_log import in_log
 

@@ -12,15 +12,15 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, func, literal_column, null, select, type_coerce, union_all
 
+from pillarbox.db import clock
+from pillarbox.db.catalog import has_table
+from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
+from pillarbox.db.status_view import WITHOUT_ROWS, of_range
 from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import PARTITIONS
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.operator.events import PARKED, EventRow, first_from
 from pillarbox.store.operator.indexes import using
-from pillarbox.store.tables.catalog import has_table
-from pillarbox.store.tables.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
-from pillarbox.store.tables.view import WITHOUT_ROWS, of_range
 
 _LISTED: Final = 200  # 16 partitions times so many ids: below the size at which MySQL scans
 _DENSE: Final = 8

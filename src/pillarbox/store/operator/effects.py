@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, delete, func, insert, select, text, update
 
-from pillarbox.store.connections import clock
-from pillarbox.store.tables.schema import inbox_effect, inbox_resolution
+from pillarbox.db import clock
+from pillarbox.db.schema import inbox_effect, inbox_resolution
 
 _OVER = ("dead", "done")
 

@@ -13,13 +13,13 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, Select, Table, func, or_, select, union_all
 
+from pillarbox.db import clock
+from pillarbox.db.catalog import has_table
+from pillarbox.db.raw import in_parts
+from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import in_parts
 from pillarbox.store.operator.dead import destination_of
 from pillarbox.store.operator.indexes import using, within
-from pillarbox.store.tables.catalog import has_table
-from pillarbox.store.tables.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 
 PARKED: Final = ("RETRY", "SCHEDULED", "HELD", "DEAD", "BURIED")
 """All states of parked rows: named, they let the index (state, id) find an id."""

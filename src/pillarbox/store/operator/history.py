@@ -9,9 +9,9 @@ from typing import Any, Final
 from sqlalchemy import Connection, delete, func, select
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
+from pillarbox.db import clock
+from pillarbox.db.schema import outbox_minute
 from pillarbox.ports.facts import DestinationFacts, Minute
-from pillarbox.store.connections import clock
-from pillarbox.store.tables.schema import outbox_minute
 
 KEPT: Final = timedelta(days=14)
 _MOST: Final = 10_000

@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text, update
 
+from pillarbox.db import clock
+from pillarbox.db.schema import outbox_event, outbox_lane, outbox_meta, outbox_parked
 from pillarbox.policy.partitions import UNORDERED, hash_of, is_ordered, partition_of
 from pillarbox.ports import EVERY_KEY, OrderingKey
-from pillarbox.store.connections import clock
-from pillarbox.store.tables.schema import outbox_event, outbox_lane, outbox_meta, outbox_parked
 
 Heads = Mapping[OrderingKey, int]
 """Holds, and the row id of the event at the head of each."""

@@ -9,14 +9,14 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, select, text
 
+from pillarbox.db import clock
+from pillarbox.db.schema import outbox_event, outbox_replay
 from pillarbox.errors import DeadLetterNotFound
 from pillarbox.events.message import Message
 from pillarbox.ports import DeadLetter, Overview
-from pillarbox.store.connections import clock
 from pillarbox.store.operator.backlog import oldest_age
 from pillarbox.store.operator.dead import DeadFilter, DeadRow, dead_rows, ended_rows, row_number
 from pillarbox.store.operator.in_log import in_log, sent_in_ranges
-from pillarbox.store.tables.schema import outbox_event, outbox_replay
 
 COUNTED: Final = 1_000_000
 """Receipts are counted up to here; beyond, the count is the server's own estimate."""

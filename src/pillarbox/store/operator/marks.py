@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, func, or_, select
 
-from pillarbox.store.connections.clock import aware
-from pillarbox.store.connections.engines import check_schema
+from pillarbox.db.catalog import has_table
+from pillarbox.db.clock import aware
+from pillarbox.db.engines import check_schema
+from pillarbox.db.schema import inbox_effect, inbox_event
 from pillarbox.store.operator.indexes import using
 from pillarbox.store.prune.inbox import next_consumer
-from pillarbox.store.tables.catalog import has_table
-from pillarbox.store.tables.schema import inbox_effect, inbox_event
 
 STRETCH: Final = 10_000
 IN_DOUBT: Final = ("started", "unknown")

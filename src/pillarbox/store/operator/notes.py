@@ -7,10 +7,10 @@ from uuid import uuid4
 
 from sqlalchemy import Connection, delete, insert, select, text, update
 
+from pillarbox.db import clock
+from pillarbox.db.limits import storable
+from pillarbox.db.schema import outbox_note
 from pillarbox.ports.facts import Note
-from pillarbox.store.connections import clock
-from pillarbox.store.tables.limits import storable
-from pillarbox.store.tables.schema import outbox_note
 
 WENT_BACK: Final = "went-back"
 """Row ids that the database has lost; the subject is the moment from which to reconcile."""

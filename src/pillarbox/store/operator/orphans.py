@@ -7,11 +7,11 @@ from typing import Final
 
 from sqlalchemy import Connection, bindparam, insert, select, text
 
+from pillarbox.db import clock
+from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked
 from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
-from pillarbox.store.connections import clock
 from pillarbox.store.operator.dead import destination_of
-from pillarbox.store.tables.schema import outbox_event, outbox_meta, outbox_parked
 
 ERROR: Final = "orphan: its work row is missing (deleted by hand?)"
 

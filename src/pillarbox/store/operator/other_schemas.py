@@ -9,8 +9,8 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
-from pillarbox.store.tables import modes
-from pillarbox.store.tables.naming import naming_of
+from pillarbox.db import modes
+from pillarbox.db.naming import naming_of
 
 MAX_SCHEMAS: Final = 20
 """The number of schemas whose tables are read in one call."""

@@ -10,8 +10,8 @@ from uuid import UUID
 
 from sqlalchemy import Connection, DateTime, bindparam, exc, text
 
+from pillarbox.db.failures import Fault, fault_of
 from pillarbox.errors import BadQuery
-from pillarbox.store.connections.failures import Fault, fault_of
 
 _BATCH: Final = 5_000
 _PLANS: Final = ("seqscan", "bitmapscan", "hashjoin", "mergejoin", "sort")

@@ -12,16 +12,16 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, and_, bindparam, insert, select, text, update
 
+from pillarbox.db import clock
+from pillarbox.db.limits import storable
+from pillarbox.db.schema import outbox_parked, outbox_replay
 from pillarbox.errors import ConfigError
 from pillarbox.policy.partitions import hash_of
 from pillarbox.ports import OrderingKey
-from pillarbox.store.connections import clock
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
 from pillarbox.store.operator.indexes import one_of, using
 from pillarbox.store.operator.orphans import take_in
-from pillarbox.store.tables.limits import storable
-from pillarbox.store.tables.schema import outbox_parked, outbox_replay
 
 DEFAULT_LIMIT: Final = 1_000
 BURIED: Final = "buried: "

@@ -9,10 +9,12 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text
 
+from pillarbox.db import clock
+from pillarbox.db.limits import LONGEST_RANGE, storable
+from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.policy.retention import stretches
 from pillarbox.ports import OrderingKey
-from pillarbox.store.connections import clock
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
 from pillarbox.store.operator.events import numbered
@@ -20,8 +22,6 @@ from pillarbox.store.operator.indexes import using, within
 from pillarbox.store.operator.orphans import ERROR
 from pillarbox.store.operator.replay import REQUEUED
 from pillarbox.store.prune import ranges
-from pillarbox.store.tables.limits import LONGEST_RANGE, storable
-from pillarbox.store.tables.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 
 
 def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from sqlalchemy import Connection, or_, select, text, update
 
+from pillarbox.db import clock
+from pillarbox.db.limits import storable
+from pillarbox.db.schema import outbox_parked, outbox_replay
 from pillarbox.ports import OrderingKey
-from pillarbox.store.connections import clock
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.replay import BURIED, check_name
-from pillarbox.store.tables.limits import storable
-from pillarbox.store.tables.schema import outbox_parked, outbox_replay
 
 
 def skip(connection: Connection, ordering_keys: Sequence[OrderingKey], *, by: str, reason: str) -> int:

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from sqlalchemy import Connection, literal_column, select
 
-from pillarbox.store.connections.raw import fetch
-from pillarbox.store.tables.schema import outbox_parked, outbox_partition, outbox_ready, outbox_receipt
-from pillarbox.store.tables.view import WITHOUT_ROWS
+from pillarbox.db.raw import fetch
+from pillarbox.db.schema import outbox_parked, outbox_partition, outbox_ready, outbox_receipt
+from pillarbox.db.status_view import WITHOUT_ROWS
 
 
 def states_of(connection: Connection, ids: Sequence[int]) -> dict[int, list[str]]:

@@ -7,9 +7,9 @@ from itertools import groupby
 
 from sqlalchemy import Connection, select
 
+from pillarbox.db.schema import outbox_parked
 from pillarbox.ports import OrderingKey
 from pillarbox.store.operator.indexes import using
-from pillarbox.store.tables.schema import outbox_parked
 
 _p = outbox_parked.c
 

@@ -13,14 +13,14 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, select
 
+from pillarbox.db import clock
+from pillarbox.db.archive_schema import archive_metadata, outbox_archive
+from pillarbox.db.catalog import has_table
+from pillarbox.db.raw import in_parts
+from pillarbox.db.schema import outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import in_parts
 from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
 from pillarbox.store.prune.unsent import ENDED, quoted
-from pillarbox.store.tables.archive import archive_metadata, outbox_archive
-from pillarbox.store.tables.catalog import has_table
-from pillarbox.store.tables.schema import outbox_event, outbox_parked, outbox_receipt
 
 _EVENT_COLUMNS: Final = ", ".join(column.name for column in outbox_event.c if column.name in outbox_archive.c)
 _DELIVERY_COLUMNS: Final = "event_id, dest, state, ended_at, relay, token, broker_partition, broker_offset, error"

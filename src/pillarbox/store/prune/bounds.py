@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db.catalog import has_table
+from pillarbox.db.raw import fetch
 from pillarbox.policy.retention import Keep
-from pillarbox.store.connections.raw import fetch
 from pillarbox.store.prune.dialect import PruneDialect
-from pillarbox.store.tables.catalog import has_table
 
 
 class Bounds(NamedTuple):

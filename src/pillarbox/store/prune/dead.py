@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.raw import fetch, in_parts
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.store.prune.bounds import Bounds
 from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
 from pillarbox.store.prune.events import EventRow, events, existing

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.store.connections.server import Capabilities
+from pillarbox.db.server import Capabilities
 
 IDS_PER_STATEMENT: Final = 1_000
 """Longer lists than about this make MySQL scan (range_optimizer_max_mem_size), and take long to parse."""

@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text, update
 
+from pillarbox.db import clock
+from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.schema import outbox_lane
 from pillarbox.ports import EVERY_KEY
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.prune.dialect import PruneDialect
 from pillarbox.store.prune.lookups import LookUp
 from pillarbox.store.prune.unsent import UNFINISHED, quoted
-from pillarbox.store.tables.schema import outbox_lane
 
 _KEYS_PER_STATEMENT: Final = 250
 _BACKLOG: Final = 500

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import styled
+from pillarbox.db import clock
+from pillarbox.db.raw import styled
 
 MAX_BATCH: Final = 1_000
 """Marks of one statement."""

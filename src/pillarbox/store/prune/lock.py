@@ -11,10 +11,10 @@ from typing import Final, Protocol
 
 from sqlalchemy import Connection, Engine, exc
 
+from pillarbox.db.naming import naming_of
+from pillarbox.db.pooler import settings_of
+from pillarbox.db.raw import fetch
 from pillarbox.logs import get_logger
-from pillarbox.store.connections.pooler import settings_of
-from pillarbox.store.connections.raw import fetch
-from pillarbox.store.tables.naming import naming_of
 
 log = get_logger("pillarbox.prune")
 

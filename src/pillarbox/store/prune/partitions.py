@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.raw import fetch
+from pillarbox.db.raw import fetch
+from pillarbox.db.status_view import of_range
 from pillarbox.store.prune.bounds import Bounds
 from pillarbox.store.prune.dialect import PruneDialect
 from pillarbox.store.prune.events import destinations
 from pillarbox.store.prune.unsent import any_work
-from pillarbox.store.tables.view import of_range
 
 _PAGE: Final = 5_000
 _RANGE: Final = re.compile(r"^FOR VALUES FROM \('?(\d+|MINVALUE)'?\) TO \('?(\d+)'?\)$")

@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.db.limits import LONGEST_RANGE
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.policy.retention import stretches
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.prune.bounds import Bounds
 from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
 from pillarbox.store.prune.unsent import with_work
-from pillarbox.store.tables.limits import LONGEST_RANGE
 
 _VALID: Final = "(SELECT e.event_id FROM outbox_event e WHERE e.id = g.last_id) = g.event_id"
 _OWN: Final = f"COALESCE({_VALID}, s.recorded_at <= g.sent_at)"

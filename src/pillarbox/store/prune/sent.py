@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.raw import fetch
+from pillarbox.db.raw import fetch
 from pillarbox.store.prune.bounds import Bounds
 from pillarbox.store.prune.dialect import PruneDialect
 from pillarbox.store.prune.events import EventRow, events, existing

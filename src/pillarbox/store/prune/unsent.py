@@ -10,8 +10,8 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.policy.retention import stretches
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.prune.dialect import PruneDialect
 
 UNFINISHED: Final = ("RETRY", "SCHEDULED", "HELD")

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 from sqlalchemy import Connection
 
-from pillarbox.store.connections.raw import fetch
-from pillarbox.store.connections.server import detect
+from pillarbox.db.raw import fetch
+from pillarbox.db.server import detect
 from pillarbox.store.prune.dialect import PruneDialect, dialect_of
 from pillarbox.store.prune.events import events
 from pillarbox.store.prune.removal import remove_events, remove_receipts

@@ -9,10 +9,10 @@ from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
+from pillarbox.db.failures import Fault, connect_error, fault_of
+from pillarbox.db.pooler import settings_of
+from pillarbox.db.transactions import Transactions
 from pillarbox.logs import get_logger
-from pillarbox.store.connections.failures import Fault, connect_error, fault_of
-from pillarbox.store.connections.pooler import settings_of
-from pillarbox.store.connections.transactions import Transactions
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

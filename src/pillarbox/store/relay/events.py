@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
 from pillarbox.ports import WorkKey
-from pillarbox.store.connections.raw import fetch
 
 _COLUMNS: Final = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, {moment}, headers, content_type,"
@@ -86,7 +86,7 @@ def binary(connection: Connection) -> AbstractContextManager[None]:
     """psycopg gets rows in binary inside; other drivers know one format only."""
     if connection.dialect.driver != "psycopg":
         return nullcontext()
-    from pillarbox.store.connections.psycopg_connection import binary_rows  # the driver is optional
+    from pillarbox.db.psycopg_connection import binary_rows  # the driver is optional
 
     return binary_rows(connection)
 

@@ -7,9 +7,9 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db.clock import now
+from pillarbox.db.raw import fetch
 from pillarbox.ports import HasWork, Span
-from pillarbox.store.connections.clock import now
-from pillarbox.store.connections.raw import fetch
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 

@@ -10,9 +10,9 @@ from typing import Final
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db.clock import age, now
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.ports import EVERY_KEY, Hold, OrderingKey
-from pillarbox.store.connections.clock import age, now
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.relay.statements import HOLDS, Statements
 
 

@@ -9,19 +9,19 @@ from typing import Final
 
 from sqlalchemy import Connection, exc, insert, text
 
+from pillarbox.db import clock
+from pillarbox.db.failures import connect_error
+from pillarbox.db.limits import storable_error
+from pillarbox.db.reconnect import Waiting
+from pillarbox.db.schema import outbox_attempt
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.policy.waiting import Waiting
 from pillarbox.ports.journal import Attempt, RelayState
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.failures import connect_error
 from pillarbox.store.operator import history, orphan_watch
 from pillarbox.store.operator.backlog import by_destination
 from pillarbox.store.relay import lost_commits
 from pillarbox.store.relay.connection import Database
 from pillarbox.store.relay.lost_commits import Landmark, NewestRead
-from pillarbox.store.tables.limits import storable_error
-from pillarbox.store.tables.schema import outbox_attempt
 
 log = get_logger("pillarbox.store")
 

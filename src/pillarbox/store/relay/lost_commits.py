@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, select
 
+from pillarbox.db import clock
+from pillarbox.db.raw import fetch
+from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
 from pillarbox.ports import Reading, WorkKey
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch
 from pillarbox.store.operator import notes
 from pillarbox.store.relay import ownership
 from pillarbox.store.relay.connection import Run
-from pillarbox.store.tables.schema import outbox_event, outbox_receipt
 
 log = get_logger("pillarbox.store")
 

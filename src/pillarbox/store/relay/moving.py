@@ -7,10 +7,10 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, text
 
+from pillarbox.db.limits import MAX_ATTEMPTS
 from pillarbox.ports import Lease, WorkKey
 from pillarbox.store.relay.has_work import due_rows
 from pillarbox.store.relay.statements import PARKED, Statements
-from pillarbox.store.tables.limits import MAX_ATTEMPTS
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 _LOCK: Final = {"postgresql": " FOR UPDATE", "sqlite": ""}

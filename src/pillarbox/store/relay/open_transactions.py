@@ -16,8 +16,8 @@ from typing import Final
 
 from sqlalchemy import Connection, exc
 
-from pillarbox.store.connections.failures import Fault, fault_of
-from pillarbox.store.connections.raw import fetch
+from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.raw import fetch
 from pillarbox.store.relay.connection import Database
 
 # INSERT locks the table before it draws an id, and the lock lasts as long as the transaction, also a prepared one.

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import OperationalError
 
+from pillarbox.db.clock import after, age, now
+from pillarbox.db.engines import check_schema
 from pillarbox.ports import SUSPICIOUS, Lease, Members, Partition, PartitionState, Progress
-from pillarbox.store.connections.clock import after, age, now
-from pillarbox.store.connections.engines import check_schema
 from pillarbox.store.relay import holds
 
 FORGOTTEN_AFTER: Final = 86_400.0  # seconds after its end that a registration is deleted

@@ -10,9 +10,9 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from sqlalchemy import Connection
 
+from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
 from pillarbox.ports import Delivery, OrphanWork, WorkKey
-from pillarbox.store.connections.raw import fetch
 from pillarbox.store.relay import events
 from pillarbox.store.relay.events import SEPARATOR, packed, part_count, unpacked_message
 

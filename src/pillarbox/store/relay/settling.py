@@ -14,13 +14,13 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection
 from sqlalchemy.exc import DataError, IntegrityError
 
+from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.ports import Hold, Lease, OrderingKey, Parked, Progress, Sent, SentParked, Settled, Settlement, WorkKey
-from pillarbox.store.connections.raw import fetch, in_parts
 from pillarbox.store.prune.with_settlement import AtOnce
 from pillarbox.store.relay import holds
 from pillarbox.store.relay.connection import Database
 from pillarbox.store.relay.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
-from pillarbox.store.tables.limits import MAX_ATTEMPTS, storable_error
 
 T = TypeVar("T")
 _IDS_PER_STATEMENT: Final = 1_000

@@ -8,6 +8,11 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine, text
 
+from pillarbox.db.failures import shown
+from pillarbox.db.id_allocation import check_id_allocation
+from pillarbox.db.lock_holders import silent_holder
+from pillarbox.db.server import Capabilities, look_at
+from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BadUrl, ConfigError, DatabaseUnavailable
 from pillarbox.logs import get_logger
 from pillarbox.ports import (
@@ -25,11 +30,6 @@ from pillarbox.ports import (
     WorkKey,
 )
 from pillarbox.ports.journal import RelayState
-from pillarbox.store.connections.failures import shown
-from pillarbox.store.connections.id_allocation import check_id_allocation
-from pillarbox.store.connections.lock_holders import silent_holder
-from pillarbox.store.connections.server import Capabilities, look_at
-from pillarbox.store.connections.transactions import Transactions
 from pillarbox.store.prune.with_settlement import AtOnce
 from pillarbox.store.relay import has_work, holds, moving, ownership
 from pillarbox.store.relay.broker_registry import DatabaseBrokerRegistry
@@ -71,7 +71,7 @@ class DatabaseStore:
     which another thread may call, and one for all else. Every call may raise DatabaseUnavailable (PB-004),
     DatabaseBusy (PB-031) or AccessRefused (PB-008), and may then be repeated with the same arguments.
 
-    >>> from pillarbox.store.connections.engines import relay_engine
+    >>> from pillarbox.db.engines import relay_engine
     >>> store = DatabaseStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
     """
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from sqlalchemy import Connection
 
+from pillarbox.db import clock
+from pillarbox.db.raw import fetch
 from pillarbox.errors import LogUnfit
-from pillarbox.store.connections import clock
-from pillarbox.store.connections.raw import fetch
 from pillarbox.store.log.mysql.position import binlog_status
 
 

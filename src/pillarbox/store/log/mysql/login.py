@@ -8,10 +8,10 @@ from typing import Any, Final
 from sqlalchemy import Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.logins import login_beyond_url
+from pillarbox.db.tls import MYSQL_MODES, read_mysql_tls
 from pillarbox.errors import LogUnfit
-from pillarbox.store.connections.engines import relay_engine
-from pillarbox.store.connections.logins import login_beyond_url
-from pillarbox.store.connections.tls import MYSQL_MODES, read_mysql_tls
 
 _SAME: Final = ("host", "port", "unix_socket", "user", "password", "database")
 _FILES: Final = ("read_default_file", "read_default_group")

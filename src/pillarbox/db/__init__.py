@@ -1,0 +1,1 @@
+"""Database access that all features share: engines, the schema, migrations and dialects."""

@@ -1,0 +1,203 @@
+"""From what the caller hands over, a session or a connection, to the connection that its transaction runs on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+
+from sqlalchemy import URL, Connection, Engine, insert, make_url
+from sqlalchemy.exc import (
+    DBAPIError,
+    InvalidRequestError,
+    PendingRollbackError,
+    ResourceClosedError,
+    UnboundExecutionError,
+)
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
+from sqlalchemy.ext.horizontal_shard import ShardedSession
+from sqlalchemy.orm import Session, scoped_session
+
+from pillarbox.db.failures import Fault, connect_error, fault_of, shown
+from pillarbox.db.pooler import prepare_nothing
+from pillarbox.db.schema import outbox_event
+from pillarbox.db.session_parts import chooses_engine, engines_by_table, written_by
+from pillarbox.errors import DatabaseUnavailable, ForeignEngine, NoTransaction, SessionClosed, WrongColour
+
+Target = Session | scoped_session[Any] | Connection
+"""What the synchronous faces take."""
+
+AsyncTarget = AsyncSession | async_scoped_session[Any] | AsyncConnection
+"""What the asynchronous faces take."""
+
+R = TypeVar("R")
+
+_USED_BY_TWO: Final = "isce"
+"""SQLAlchemy's code for a session that two tasks or threads use at once: its own message says so."""
+
+
+class Face(NamedTuple):
+    """The public class that was called, and its twin of the other colour: for messages."""
+
+    name: str
+    twin: str
+
+    @property
+    def thing(self) -> str:
+        """``outbox`` or ``inbox``."""
+        return self.name.removeprefix("Async").lower()
+
+
+def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
+    """The engine of a ``bind`` argument."""
+    if bind is None or isinstance(bind, Engine):
+        return bind
+    if isinstance(bind, AsyncEngine):
+        return bind.sync_engine
+    raise ForeignEngine(
+        f"bind takes an Engine, got {type(bind).__name__}.", fix="Pass the engine that your sessions use."
+    )
+
+
+def connection_of(target: Target, bind: Engine | None, face: Face) -> Connection:
+    """The open connection of the caller's transaction, begun if it was not.
+
+    Raises WrongColour (PB-027), SessionClosed (PB-022), ForeignEngine (PB-021), NoTransaction (PB-020, for an Engine),
+    DatabaseUnavailable (PB-004) when the connection was lost earlier in the transaction.
+    """
+    if isinstance(target, scoped_session):
+        target = target()
+    if isinstance(target, Session):
+        connection = _of_session(target, bind, face)
+    elif isinstance(target, Connection):
+        connection = target
+    else:
+        _refuse(target, face, "a Session or Connection")
+    if connection.closed:
+        raise SessionClosed("The connection is closed.")
+    if connection.invalidated:
+        raise DatabaseUnavailable(
+            "The connection to the database was lost in this transaction; what it wrote is gone.",
+            fix="Roll back and run the transaction again.",
+        )
+    if bind is not None and not same_engine(connection.engine, bind):
+        raise _foreign(face, bind, [connection])
+    try:
+        prepare_nothing(connection)
+    except DBAPIError as error:
+        if fault_of(error) in (Fault.BUSY, Fault.UNKNOWN):
+            raise
+        raise connect_error(error, connection.engine.url) from error
+    return connection
+
+
+def same_engine(one: Engine, other: Engine) -> bool:
+    """``engine.execution_options(…)`` makes copies that share pool and dialect: these are the same."""
+    return one.dialect is other.dialect
+
+
+# Sessions ---------------------------------------------------------------------------------------------------------
+
+
+def _of_session(session: Session, bind: Engine | None, face: Face) -> Connection:
+    try:
+        return session.connection(bind_arguments=_bind_arguments(session, bind, face))
+    except (PendingRollbackError, UnboundExecutionError):
+        raise
+    except DBAPIError as error:
+        if fault_of(error) in (Fault.BUSY, Fault.UNKNOWN):
+            raise
+        raise connect_error(error, _url(session, bind)) from error
+    except (InvalidRequestError, ResourceClosedError) as error:
+        if error.code == _USED_BY_TWO:
+            raise
+        raise SessionClosed(f"The session takes no more statements: {error}.") from error
+
+
+def _bind_arguments(session: Session, bind: Engine | None, face: Face) -> dict[str, Any]:
+    """Which of the session's engines to write to: the one that has the transaction's rows, as far as there are any."""
+    written = written_by(session)
+    if bind is not None:
+        for candidate in (known := [*written, *_engines_of(session)]):
+            if same_engine(candidate.engine, bind):
+                return {"bind": candidate}
+        raise _foreign(face, bind, known)
+    own: Sequence[Engine | Connection] = written if len(written) == 1 else _engines_of(session)
+    if own and not all(same_engine(candidate.engine, own[0].engine) for candidate in own):
+        raise ForeignEngine(
+            f"The session has several engines ({_urls(own)}); the {_WHAT[face.thing]} must go where the business row "
+            "goes.",
+            fix=f"Say which: {face.name}({'consumer, ' if face.thing == 'inbox' else ''}bind=engine).",
+        )
+    return {"bind": own[0]} if own else {}
+
+
+_WHAT: Final = {"outbox": "event", "inbox": "mark"}
+
+
+def _foreign(face: Face, bind: Engine, used: Sequence[Engine | Connection]) -> ForeignEngine:
+    fix = f"Use a session of the engine given to {face.name}(bind=...): {_WHAT[face.thing]} and row commit together."
+    if any(one.engine.url == bind.url for one in used):
+        fix = "These are two engines for one address, a transaction each: bind the one that writes the rows, or none."
+    return ForeignEngine(f"The {face.thing} is bound to {shown(bind.url)}; what writes here is {_urls(used)}.", fix=fix)
+
+
+def _engines_of(session: Session) -> list[Engine | Connection]:
+    """Where the session writes: what its own ``get_bind`` says, or its bind and the values of ``binds``."""
+    if isinstance(session, ShardedSession):  # its get_bind needs a mapped object, and no public attribute lists shards
+        return list(vars(session)["_ShardedSession__shards"].values())
+    if chooses_engine(session):
+        return [_engine_of_a_flush(session)]
+    return [one for one in (session.bind, *engines_by_table(session)) if one is not None]
+
+
+def _engine_of_a_flush(session: Session) -> Engine | Connection:
+    """Sessions that route reads to a replica tell a write by ``_flushing``, as SQLAlchemy's own recipe does: there, an
+    INSERT outside of a flush goes to the replica."""
+    before, session._flushing = session._flushing, True
+    try:
+        return session.get_bind(clause=insert(outbox_event))
+    finally:
+        session._flushing = before
+
+
+def _url(session: Session, bind: Engine | None) -> URL:
+    found = bind or next(iter(_engines_of(session)), None)
+    return found.engine.url if found is not None else make_url("sqlite://")
+
+
+def _urls(engines: Sequence[Engine | Connection]) -> str:
+    return ", ".join(sorted({shown(one.engine.url) for one in engines})) or "none"
+
+
+# Colours ----------------------------------------------------------------------------------------------------------
+
+
+class AsyncSide(NamedTuple):
+    """An async session or connection, as its sync self and the way to run a function with it."""
+
+    sync: Session | Connection
+    run: Callable[[Callable[[Any], R]], Any]
+
+
+def async_side(target: AsyncTarget, face: Face) -> AsyncSide:
+    """Take an async session or connection apart. Raises WrongColour (PB-027) and SessionClosed (PB-022)."""
+    if isinstance(target, async_scoped_session):
+        target = target()
+    if isinstance(target, AsyncSession):
+        return AsyncSide(target.sync_session, target.run_sync)
+    if isinstance(target, AsyncConnection):
+        if target.sync_connection is None or target.closed:
+            raise SessionClosed("The connection is closed, or was not opened yet.")
+        return AsyncSide(target.sync_connection, target.run_sync)
+    return _refuse(target, face, "an AsyncSession or AsyncConnection")
+
+
+def _refuse(target: object, face: Face, wanted: str) -> NoReturn:
+    kind = type(target).__name__
+    if isinstance(target, (Engine, AsyncEngine)):
+        raise NoTransaction(
+            f"{face.name} got an {kind}, which has no transaction.", fix="Pass the session or connection."
+        )
+    if isinstance(target, (Session, scoped_session, Connection, AsyncSession, async_scoped_session, AsyncConnection)):
+        raise WrongColour(f"{face.name} takes {wanted}, got {kind}.", fix=f"Use {face.twin} with this {kind}.")
+    raise WrongColour(f"{face.name} takes {wanted} first, got {kind}.", fix="Pass the session, then the event.")

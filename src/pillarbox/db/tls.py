@@ -1,0 +1,248 @@
+"""TLS options of database connections: each one takes effect, or the connection is refused.
+
+The MySQL drivers spell the options differently and ignore several combinations. PyMySQL, for example, drops ``ssl_ca``
+next to ``ssl_verify_cert``, and aiomysql continues in plain text if the server has no TLS. So the options are read into
+one :class:`Tls` value, and the driver's arguments are built from that.
+"""
+
+from __future__ import annotations
+
+import configparser
+import os
+import ssl
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, event
+
+from pillarbox.db.logins import login_beyond_url
+from pillarbox.errors import ConfigError
+
+MYSQL_MODES: Final = {
+    "disable": "DISABLED",
+    "prefer": "PREFERRED",
+    "require": "REQUIRED",
+    "verify-ca": "VERIFY_CA",
+    "verify-full": "VERIFY_IDENTITY",
+}
+"""MySQL's ``ssl_mode`` for each ``sslmode`` of libpq, from the weakest to the strongest."""
+
+_OPTIONAL: Final = ("disable", "prefer")
+_VALUES: Final = ("ca", "capath", "cert", "key", "password", "cipher")
+_SYNONYMS: Final = {
+    "key_password": "password",
+    "verify_mode": "verify_cert",
+    "check_hostname": "verify_identity",
+    "verify_server_cert": "verify_identity",
+}
+_YES: Final = ("1", "true", "yes", "on", "required")
+_NO: Final = ("0", "false", "no", "off", "none")
+_CLIENT_SSL: Final = 0x800  # a capability flag of MySQL's protocol
+_SSL_CONNECTION_ERROR: Final = 2026  # MySQL's client error code
+_LIBPQ_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir")
+_LIBPQ_DEFAULTS: Final = {
+    "sslcompression": "0",
+    "sslsni": "1",
+    "sslcertmode": "allow",
+    "sslnegotiation": "postgres",
+    "ssl_min_protocol_version": "TLSv1.2",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Tls:
+    """``mode`` is an ``sslmode`` of libpq, also for MySQL. ``options`` has the other options by the driver's names."""
+
+    mode: str = "prefer"
+    options: Mapping[str, Any] = field(default_factory=dict, repr=False)
+
+
+def enforce_tls(engine: Engine) -> None:
+    """Make the TLS options of an engine take effect. Call this before adding a listener that opens connections.
+
+    Connecting then raises ConfigError (PB-001) for options that are unknown or contradict each other.
+    """
+    if engine.dialect.name == "postgresql":
+        event.listen(engine, "do_connect", _prepare_asyncpg if engine.driver == "asyncpg" else _prepare_libpq)
+        return
+    dialect, connect = engine.dialect, engine.dialect.connect
+    failure = dialect.loaded_dbapi.OperationalError
+
+    def connect_with_tls(*arguments: Any, **parameters: Any) -> Any:
+        tls = read_mysql_tls(parameters, dialect.driver)
+        parameters = {name: value for name, value in parameters.items() if not _is_tls_option(name)}
+        try:
+            if dialect.driver == "mysqldb":
+                parameters |= _mysqlclient_arguments(tls, dialect.loaded_dbapi.version_info[0])
+            elif tls.mode not in _OPTIONAL:
+                parameters["ssl"] = _context(tls)
+            elif tls.mode == "disable" and dialect.driver == "pymysql":
+                parameters["ssl_disabled"] = True
+        except OSError as error:
+            raise failure(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
+        connection = connect(*arguments, **parameters)
+        # asyncmy does not expose the flags. It fails by itself.
+        offered = getattr(dialect.get_driver_connection(connection), "server_capabilities", _CLIENT_SSL) & _CLIENT_SSL
+        if tls.mode not in _OPTIONAL and not offered:
+            connection.close()
+            raise failure(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
+        return connection
+
+    # Not a do_connect listener: this must see the arguments after all listeners, also those that are added later.
+    dialect.connect = connect_with_tls  # type: ignore[method-assign]
+
+
+def tls_in_use(connection: Connection) -> Tls | None:
+    """The TLS options that this connection was opened with; None if a function of the application opened it (MySQL)."""
+    engine = connection.engine
+    if engine.dialect.name == "postgresql":
+        driver: Any = connection.connection.driver_connection
+        given = driver.info.dsn_parameters if engine.driver == "psycopg2" else driver.info.get_parameters()
+        options = {
+            name: value
+            for name, value in given.items()
+            if (name.startswith("ssl") and value != _LIBPQ_DEFAULTS.get(name))
+            or (name, value) == ("channel_binding", "require")
+        }
+        return Tls(options.pop("sslmode", "prefer"), options)
+    login = login_beyond_url(engine, connection.connection._connection_record)
+    if isinstance(login, Mapping):
+        return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **login}, engine.driver)
+    with closing(login):
+        return None
+
+
+def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
+    """Read the TLS options among the arguments of a MySQL driver and in its option file. Raises ConfigError (PB-001).
+
+    >>> read_mysql_tls({"ssl": {"ca": "ca.pem"}, "ssl_verify_identity": "false"}, "pymysql").mode
+    'verify-ca'
+    """
+    given = _from_option_file(parameters) | {
+        name.removeprefix("ssl_"): value for name, value in parameters.items() if _is_tls_option(name)
+    }
+    nested = given.pop("ssl") if isinstance(given.get("ssl"), Mapping) else {}
+    given = {_SYNONYMS.get(name, name): value for name, value in [*given.items(), *nested.items()] if value is not None}
+    if isinstance(context := given.get("ssl"), ssl.SSLContext):
+        if len(given) > 1:
+            raise ConfigError("The database has an SSLContext and other TLS options.", fix="Give only one of the two.")
+        verifies = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
+        return Tls("verify-full" if context.check_hostname else verifies, {"context": context})
+    options = {name: value for name in _VALUES if (value := given.pop(name, None))}
+    enabled, disabled, verify_cert, verify_identity = (
+        _read_flag(name, given.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
+    )
+    chosen = "disable" if disabled or enabled is False else _read_mode(given.get("mode"))
+    if unknown := sorted(given.keys() - {"mode"}):
+        raise ConfigError(
+            f"The database's TLS option {unknown[0]!r} is not supported.",
+            fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _VALUES)}, or give an SSLContext as ssl.",
+        )
+    has_ca = "ca" in options or "capath" in options
+    if verify_identity:
+        needed = "verify-full"
+    elif has_ca and chosen is None and verify_cert is not False:
+        # A CA in the ssl dictionary implies a check of the host name in PyMySQL, but not in mysqlclient.
+        needed = "verify-full" if nested and verify_identity is None and driver != "mysqldb" else "verify-ca"
+    elif verify_cert:
+        needed = "verify-ca"
+    else:
+        needed = "require" if options or nested or enabled else "disable"
+    mode = max(needed, _read_mode(given.get("mode")) or "disable", key=list(MYSQL_MODES).index)
+    if chosen in _OPTIONAL and mode not in _OPTIONAL:
+        raise ConfigError(
+            f"The database's options set TLS to {MYSQL_MODES[chosen]}, but other options need TLS.",
+            fix="Remove ssl_disabled and set ssl_mode to REQUIRED, VERIFY_CA or VERIFY_IDENTITY, or remove the others.",
+        )
+    return Tls(chosen or "prefer") if mode in _OPTIONAL else Tls(mode, options)
+
+
+def _is_tls_option(name: str) -> bool:
+    return name.startswith(("ssl", "tls"))
+
+
+def _read_flag(name: str, value: object) -> bool | None:
+    """Values from a URL are strings, and the drivers take the string "false" for true."""
+    text = str(int(value) if isinstance(value, int) else value).lower()
+    if value is None or text in _NO:
+        return None if value is None else False
+    if text in _YES or value == ssl.CERT_REQUIRED:
+        return True
+    raise ConfigError(f"The database's TLS option {name!r} is neither true nor false.", fix="Write true or false.")
+
+
+def _read_mode(value: object) -> str | None:
+    modes = {name: mode for mode, name in MYSQL_MODES.items()}
+    if value is not None and str(value).upper() not in modes:
+        raise ConfigError(f"The database's ssl_mode is {value!r}.", fix=f"Use one of {', '.join(modes)}.")
+    return modes.get(str(value).upper())
+
+
+def _from_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """PyMySQL reads the certificates in ``read_default_file``, but not ``ssl-mode``."""
+    name = parameters.get("read_default_file")
+    if not name or not (path := Path(name).expanduser()).is_file():  # the drivers ignore a missing file, too
+        return {}
+    file = configparser.ConfigParser(allow_no_value=True, strict=False, interpolation=None, inline_comment_prefixes="#")
+    try:
+        file.read_file(line.strip() for line in path.read_text().splitlines() if not line.startswith("!"))
+    except configparser.Error:  # its message quotes the line, which may hold a password
+        raise ConfigError(f"{path} is not a valid MySQL option file.", fix="Correct read_default_file.") from None
+    return {
+        option.replace("-", "_").removeprefix("ssl_"): True if value is None else value.strip("'\"")
+        for group in ("client", parameters.get("read_default_group", "client"))
+        if group in file
+        for option, value in file.items(group)
+        if _is_tls_option(option)
+    }
+
+
+def _context(tls: Tls) -> ssl.SSLContext:
+    options = tls.options
+    if isinstance(given := options.get("context"), ssl.SSLContext):
+        return given
+    context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL generates
+    context.check_hostname = tls.mode == "verify-full"
+    if tls.mode == "require":
+        context.verify_mode = ssl.CERT_NONE
+    if "cert" in options:
+        context.load_cert_chain(options["cert"], options.get("key"), options.get("password", ""))
+    elif "key" in options:
+        raise ConfigError("The database's TLS options have a key but no certificate.", fix="Add ssl_cert.")
+    if "cipher" in options:
+        context.set_ciphers(options["cipher"])
+    return context
+
+
+def _mysqlclient_arguments(tls: Tls, major_version: int) -> dict[str, Any]:
+    arguments: dict[str, Any] = {"ssl": dict(tls.options)} if tls.options else {}
+    if tls.options.keys() & {"context", "password"}:
+        raise ConfigError("mysqlclient takes neither an SSLContext nor a key's password.", fix="Use mysql+pymysql://.")
+    if tls.mode == "prefer":
+        return arguments
+    if major_version >= 2:
+        return arguments | {"ssl_mode": MYSQL_MODES[tls.mode]}
+    raise ConfigError("mysqlclient 1.x cannot enforce TLS options.", fix="Upgrade to mysqlclient 2, or use PyMySQL.")
+
+
+def _prepare_libpq(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
+    """Without ``sslmode``, libpq ignores certificates if the server offers no TLS, or if the handshake fails."""
+    chosen = parameters.keys() & {"sslmode", "service"} or os.environ.keys() & {"PGSSLMODE", "PGSERVICE"}
+    has_files = any(map(parameters.get, _LIBPQ_FILES)) and parameters.get("sslrootcert") != "system"
+    if has_files and not chosen:
+        parameters["sslmode"] = "verify-ca" if parameters.get("sslrootcert") else "require"
+
+
+def _prepare_asyncpg(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
+    """Relays accept libpq's option names in an asyncpg URL, and a consumer may be given the same URL."""
+    if "sslmode" in parameters and parameters.setdefault("ssl", parameters["sslmode"]) == parameters["sslmode"]:
+        del parameters["sslmode"]
+    if unknown := sorted(name for name in parameters if _is_tls_option(name) and name != "ssl"):
+        raise ConfigError(
+            f"asyncpg does not support the TLS option {unknown[0]!r}.",
+            fix="Write only ssl=verify-full and set PGSSLROOTCERT, or use postgresql+psycopg_async://.",
+        )

@@ -1,1 +1,0 @@
-"""Connections and transactions: engines for relays and commands, what goes wrong on them, and the caller's own."""

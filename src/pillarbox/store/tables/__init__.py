@@ -1,1 +1,0 @@
-"""The tables, as SQLAlchemy knows them: columns, view, names, what they can hold."""
