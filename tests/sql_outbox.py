@@ -13,8 +13,8 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.server import detect
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
+from pillarbox.outbox.sql import insert
 from pillarbox.ports import Delivery, OrderingKey, WorkKey
-from pillarbox.store.insert import insert
 from pillarbox.store.relay import ownership
 from pillarbox.store.relay.ownership import Wanted
 from pillarbox.store.relay.store import DatabaseStore

@@ -35,7 +35,7 @@ from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.raw import styled
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
-from pillarbox.store.insert.rows import COLUMNS, MARKS
+from pillarbox.outbox.sql.rows import COLUMNS, MARKS
 
 CUSTOMERS = 1000
 KINDS = ("without", "with", "insert")

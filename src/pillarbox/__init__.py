@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
-    from pillarbox.commit_hook import after_commit
     from pillarbox.consume import Consumer, Received
     from pillarbox.db.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.ddl import include_object
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from pillarbox.events.upcasting import upcaster
     from pillarbox.inbox import AsyncInbox, Inbox
     from pillarbox.outbox import AsyncOutbox, Outbox, Queued
+    from pillarbox.outbox.after_commit import after_commit
     from pillarbox.policy.retry import RetryPolicy
     from pillarbox.relay import Relay, RelaySettings
     from pillarbox.wiring import relay_for
@@ -49,7 +49,7 @@ _WHERE = {
     "RelaySettings": "pillarbox.relay",
     "RetryPolicy": "pillarbox.policy.retry",
     "Topic": "pillarbox.events.destination",
-    "after_commit": "pillarbox.commit_hook",
+    "after_commit": "pillarbox.outbox.after_commit",
     "event_type": "pillarbox.events.types",
     "include_object": "pillarbox.db.migrations.ddl",
     "install": "pillarbox.db.migrations.install",

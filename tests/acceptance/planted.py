@@ -14,7 +14,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.db import clock
 from pillarbox.effects import Effects
 from pillarbox.events.ids import EventIds
-from pillarbox.store.insert import insert
+from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.nats_server import Streams
 from tests.sql_outbox import wait_until

@@ -10,7 +10,7 @@ from pillarbox.db.naming import LONGEST, NAMES, PLAIN, Naming, naming_of, prefix
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.db.status_view import VIEW
 from pillarbox.errors import BadTablePrefix
-from pillarbox.store.insert.insert import said
+from pillarbox.outbox.sql.insert import said
 
 SHOP = Naming("shop_")
 

@@ -24,8 +24,8 @@ from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIds
 from pillarbox.events.types import event_type
 from pillarbox.outbox import AsyncOutbox, Outbox
+from pillarbox.outbox.sql.insert import Row, insert_with, row_of
 from pillarbox.policy.partitions import hash_of
-from pillarbox.store.insert.insert import Row, insert_with, row_of
 
 
 @event_type("order.created")

@@ -9,11 +9,11 @@ from celery import Celery, Signature, Task
 from sqlalchemy.orm import Session, scoped_session
 
 from pillarbox.celery.recording import parts_of, record
-from pillarbox.commit_hook import after_commit
 from pillarbox.consume.once import Sessions
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import ConfigError, InvalidEvent
 from pillarbox.outbox import Outbox
+from pillarbox.outbox.after_commit import after_commit
 from pillarbox.outbox.outgoing import Outgoing, in_colour
 
 _USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it call this task's delay() in the worker."

@@ -30,7 +30,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, utc_moment
 from pillarbox.outbox import Queued, guards
-from pillarbox.store.insert.insert import Row, said
+from pillarbox.outbox.sql.insert import Row, said
 
 written: Final = Signal()
 """Sent with ``rows`` by the alias that they were written to; they are not committed yet."""

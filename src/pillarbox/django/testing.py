@@ -11,7 +11,7 @@ from django.db import transaction
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.django import conf, outbox
 from pillarbox.django.shared_connection import joined
-from pillarbox.store.insert.insert import OverCore, Row, standing
+from pillarbox.outbox.sql.insert import OverCore, Row, standing
 from pillarbox.testing.committed import Stored
 from pillarbox.testing.recorder import OutboxRecorder, stored_of
 

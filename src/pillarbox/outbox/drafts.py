@@ -16,7 +16,7 @@ from pillarbox.events.event import Event, to_message, type_of
 from pillarbox.events.ids import EventIds
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
-from pillarbox.store.insert.insert import Row, row_of
+from pillarbox.outbox.sql.insert import Row, row_of
 
 Routes = Mapping[str | type, To]
 

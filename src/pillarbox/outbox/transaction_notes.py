@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN, Naming
 from pillarbox.errors import AddFailed, ImplicitCommit, PillarboxError, UsedAfterFork
-from pillarbox.store.insert.insert import OverCore, standing
+from pillarbox.outbox.sql.insert import OverCore, standing
 
 _LEDGER: Final = "pillarbox.ledger"
 _PROCESS: Final = "pillarbox.process"

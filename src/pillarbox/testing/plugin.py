@@ -27,7 +27,7 @@ class MakeFaultProxy(Protocol):
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Where ``after_commit`` is in use, it works within the transaction in which a fixture keeps the test."""
-    if "pillarbox.commit_hook" in sys.modules:
+    if "pillarbox.outbox.after_commit" in sys.modules:
         from pillarbox.testing.rolled_back import let_commits_count
 
         let_commits_count(getattr(item, "funcargs", {}).values())

@@ -14,13 +14,13 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from pillarbox.commit_hook import LAST_WORD, outer_connections
 from pillarbox.consume import Consumer, ConsumerStats
 from pillarbox.consume.deliver import deliver
 from pillarbox.consume.handlers import event_type_name
 from pillarbox.db import pending
 from pillarbox.db.schema import outbox_event
 from pillarbox.events.message import Message
+from pillarbox.outbox.after_commit import LAST_WORD, outer_connections
 from pillarbox.outbox.transaction_notes import find
 from pillarbox.testing.committed import CommittedEvent, CommittedEvents, Stored, as_committed
 

@@ -10,7 +10,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from pillarbox.commit_hook import LAST_WORD, outer_connections
+from pillarbox.outbox.after_commit import LAST_WORD, outer_connections
 
 
 def let_commits_count(fixtures: Iterable[object]) -> None:

@@ -17,7 +17,7 @@ from pillarbox.cdc.settings import NO_LOCK, Choices
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.store.insert.insert import insert, row_of
+from pillarbox.outbox.sql.insert import insert, row_of
 from pillarbox.store.log.state import mode_of
 from pillarbox.store.log.switching import use_log
 from pillarbox_lab.conformance.consumer import DeliveryConformance

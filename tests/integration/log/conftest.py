@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 from pillarbox.db import modes
+from pillarbox.outbox.sql import writer
 from pillarbox.relay import rebalancing
-from pillarbox.store.insert import writer
 from pillarbox.store.log import reader, recovery
 from tests.integration.log.world import World, world_at
 from tests.own_mysql import OwnMySQL, own_mysql

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from pillarbox.errors import LogLost
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.store.insert.insert import Row, insert, row_of
+from pillarbox.outbox.sql.insert import Row, insert, row_of
 from pillarbox.store.log import state
 from pillarbox.store.log.mysql.stream import Packets
 from pillarbox.store.log.source import Logged

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import pytest
 
+from pillarbox.outbox.sql import insert
 from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
-from pillarbox.store.insert import insert
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.store_world import event
 from services.process import ServiceError

@@ -7,8 +7,8 @@ from typing import NamedTuple
 import pytest
 
 from pillarbox.ops.status import Monitor
+from pillarbox.outbox.sql import insert
 from pillarbox.publish.registry import make_publisher
-from pillarbox.store.insert import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic

@@ -7,10 +7,10 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Connection
 
+from pillarbox.outbox.sql import insert
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, housekeeping
-from pillarbox.store.insert import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import out_of_order, relay, wrong

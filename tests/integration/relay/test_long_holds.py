@@ -11,11 +11,11 @@ from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.db.engines import relay_engine
+from pillarbox.outbox.sql import insert
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.ports import Rejected
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
-from pillarbox.store.insert import insert
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until

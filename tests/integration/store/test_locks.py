@@ -7,9 +7,9 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.outbox.sql import insert
 from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.insert import insert
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, event, hold_on, park
 from tests.deadlines import FOREVER

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.store.insert import insert
+from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pillarbox.store.insert import scheduled
-from pillarbox.store.insert.rows import COLUMNS, MARKS, Executor, Row, pairs
+from pillarbox.outbox.sql import scheduled
+from pillarbox.outbox.sql.rows import COLUMNS, MARKS, Executor, Row, pairs
 
 _PG_INSERT = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, clock_timestamp()) RETURNING id"
 _PG_EVENT = (

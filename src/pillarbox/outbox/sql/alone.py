@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from pillarbox.store.insert.mysql import insert_events, statements
-from pillarbox.store.insert.postgres import EVENT_TYPES
-from pillarbox.store.insert.rows import COLUMNS, Executor, Row, deliveries_of, read_ids
+from pillarbox.outbox.sql.mysql import insert_events, statements
+from pillarbox.outbox.sql.postgres import EVENT_TYPES
+from pillarbox.outbox.sql.rows import COLUMNS, Executor, Row, deliveries_of, read_ids
 
 _INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_lane, recorded_at)"
 _ONE: Final = (

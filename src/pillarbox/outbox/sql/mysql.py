@@ -1,4 +1,4 @@
-"""MySQL and MariaDB. The ids are read by event id with a plain SELECT: see :mod:`pillarbox.store.insert.insert`."""
+"""MySQL and MariaDB. The ids are read by event id with a plain SELECT: see :mod:`pillarbox.outbox.sql.insert`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from pillarbox.events.message import Message
-from pillarbox.store.insert import scheduled
-from pillarbox.store.insert.rows import (
+from pillarbox.outbox.sql import scheduled
+from pillarbox.outbox.sql.rows import (
     COLUMNS,
     MARKS,
     Executor,

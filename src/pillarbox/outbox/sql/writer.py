@@ -15,8 +15,8 @@ from typing import Final
 
 from pillarbox.db import modes
 from pillarbox.errors import NotForDebezium
-from pillarbox.store.insert.alone import make_ready, write_alone
-from pillarbox.store.insert.insert import Executor, Row, insert_with
+from pillarbox.outbox.sql.alone import make_ready, write_alone
+from pillarbox.outbox.sql.insert import Executor, Row, insert_with
 
 ASK_EVERY: Final = 60.0
 """Seconds between two looks at the mode while it is polling."""

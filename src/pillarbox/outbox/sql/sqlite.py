@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pillarbox.store.insert import scheduled
-from pillarbox.store.insert.rows import (
+from pillarbox.outbox.sql import scheduled
+from pillarbox.outbox.sql.rows import (
     COLUMNS,
     MARKS,
     Executor,

@@ -29,12 +29,12 @@ from sqlalchemy import Connection, CursorResult
 from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN, Naming, translated
 from pillarbox.db.raw import styled
-from pillarbox.store.insert import scheduled
-from pillarbox.store.insert.alone import write_alone
-from pillarbox.store.insert.mysql import write_mysql
-from pillarbox.store.insert.postgres import write_postgresql
-from pillarbox.store.insert.rows import Executor, Row, Write, as_text, naive, row_of
-from pillarbox.store.insert.sqlite import write_sqlite
+from pillarbox.outbox.sql import scheduled
+from pillarbox.outbox.sql.alone import write_alone
+from pillarbox.outbox.sql.mysql import write_mysql
+from pillarbox.outbox.sql.postgres import write_postgresql
+from pillarbox.outbox.sql.rows import Executor, Row, Write, as_text, naive, row_of
+from pillarbox.outbox.sql.sqlite import write_sqlite
 
 __all__ = ["Executor", "OverCore", "Row", "insert", "insert_with", "is_past", "row_of", "standing"]
 
