@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pillarbox.events.event import Event
     from pillarbox.events.types import event_type
     from pillarbox.events.upcasting import upcaster
-    from pillarbox.inbox import AsyncInbox, Inbox
+    from pillarbox.inbox.inbox import AsyncInbox, Inbox
     from pillarbox.outbox import AsyncOutbox, Outbox, Queued
     from pillarbox.outbox.after_commit import after_commit
     from pillarbox.policy.retry import RetryPolicy
@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 _WHERE = {
-    "AsyncInbox": "pillarbox.inbox",
+    "AsyncInbox": "pillarbox.inbox.inbox",
     "AsyncOutbox": "pillarbox.outbox",
     "Consumer": "pillarbox.consume",
     "Destination": "pillarbox.events.destination",
     "Event": "pillarbox.events.event",
     "Exchange": "pillarbox.events.destination",
-    "Inbox": "pillarbox.inbox",
+    "Inbox": "pillarbox.inbox.inbox",
     "Outbox": "pillarbox.outbox",
     "Pillarbox": "pillarbox.application",
     "PillarboxError": "pillarbox.errors",

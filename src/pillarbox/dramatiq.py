@@ -20,7 +20,7 @@ from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.identity import storable_id
 from pillarbox.events.message import Message
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.outgoing import Outgoing, in_colour
 from pillarbox.ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected

@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.db import clock
-from pillarbox.effects import Effects
 from pillarbox.events.ids import EventIds
+from pillarbox.inbox.effects import Effects
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.nats_server import Streams

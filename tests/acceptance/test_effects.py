@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.effects import Effects, idempotency_key
+from pillarbox.inbox.effects import Effects, idempotency_key
 
 from .events import Shop
 from .processes import Inline

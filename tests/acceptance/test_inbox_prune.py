@@ -1,7 +1,7 @@
 """`pillarbox inbox prune` as a user meets it."""
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.store.consumer.inbox import mark_many
+from pillarbox.inbox.sql.inbox import mark_many
 
 from .events import Shop
 from .processes import Inline

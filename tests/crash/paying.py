@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
-from pillarbox.effects import ASK, SAME_KEY, EffectInDoubt, Effects, InDoubt, Lookup
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.effects import ASK, SAME_KEY, EffectInDoubt, Effects, InDoubt, Lookup
+from pillarbox.inbox.inbox import Inbox
 from tests.payment_server import Bank
 
 SET_ASIDE = 3

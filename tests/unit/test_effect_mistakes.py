@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from pillarbox import install, sqlite_engine
-from pillarbox.effects import ASK, SAME_KEY, Effects, Lookup
 from pillarbox.errors import ConfigError
+from pillarbox.inbox.effects import ASK, SAME_KEY, Effects, Lookup
 
 EVENT = "0195d3c1-7d6e-7c6b-8f0a-3f1f3c1f8a11"
 

@@ -9,8 +9,8 @@ from celery import Celery
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Consumer, Received, celery, dramatiq, faststream, install, relay_for, sqlite_engine
-from pillarbox.effects import Effects
 from pillarbox.errors import BadHandler
+from pillarbox.inbox.effects import Effects
 from pillarbox.testing import MemoryPublisher
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Outbox, Received, Relay, RetryPolicy, relay_for
 from pillarbox.db.engines import relay_engine
-from pillarbox.effects import Effects
+from pillarbox.inbox.effects import Effects
 from pillarbox.web import Page, PageOptions, User
 from tests.acceptance.events import Shop
 

@@ -12,9 +12,9 @@ import pydantic
 import pytest
 
 from pillarbox.consume.decisions import reason_of
-from pillarbox.effects import Effects
 from pillarbox.errors import CannotDecode
 from pillarbox.events.codec import decode
+from pillarbox.inbox.effects import Effects
 
 from .office import Office, Seen
 

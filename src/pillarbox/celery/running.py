@@ -19,7 +19,7 @@ from pillarbox.consume.once import Function, OnceHandler, Sessions, check_functi
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
 from pillarbox.events.identity import storable_id
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 
 AGAIN_IN: Final = 3
 """Seconds after which a task comes again whose mark or commit the database did not take."""

@@ -12,11 +12,11 @@ from pillarbox.consume.handlers import Prepared
 from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.scheduler import Job
 from pillarbox.db.limits import storable
-from pillarbox.effects.idempotency import OURS, effect_of, idempotency_key
 from pillarbox.errors import PillarboxError
 from pillarbox.events.identity import read_event_id
+from pillarbox.inbox.effects.idempotency import OURS, effect_of, idempotency_key
+from pillarbox.inbox.sql.effects import EffectKey, count_attempt, note_dead
 from pillarbox.logs import get_logger
-from pillarbox.store.consumer.effects import EffectKey, count_attempt, note_dead
 
 _log = get_logger("pillarbox.consume")
 

@@ -25,12 +25,12 @@ from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.processor import Process
 from pillarbox.consume.scheduler import Job
 from pillarbox.consume.work_queue import Settled
-from pillarbox.effects.idempotency import OURS, idempotency_key
 from pillarbox.errors import PillarboxError
+from pillarbox.inbox.effects.idempotency import OURS, idempotency_key
+from pillarbox.inbox.sql import deaths
+from pillarbox.inbox.sql.deaths import Note
+from pillarbox.inbox.sql.effects import EffectKey
 from pillarbox.logs import get_logger
-from pillarbox.store.consumer import deaths
-from pillarbox.store.consumer.deaths import Note
-from pillarbox.store.consumer.effects import EffectKey
 
 _log = get_logger("pillarbox.consume")
 

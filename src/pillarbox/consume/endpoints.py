@@ -11,10 +11,10 @@ from pillarbox.consume.consumer import Consumer
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, PillarboxError
+from pillarbox.inbox.sql.effects import IN_DOUBT
 from pillarbox.observe.consumers import ConsumerPages
 from pillarbox.observe.server import ListenAddress, serving_pages
 from pillarbox.policy.health import Health
-from pillarbox.store.consumer.effects import IN_DOUBT
 from pillarbox.store.operator.effects import in_doubt
 
 PACE: Final = 5.0

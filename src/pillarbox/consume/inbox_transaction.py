@@ -15,8 +15,8 @@ from pillarbox.consume.received import Received
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.lock_holders import silent_holder
 from pillarbox.errors import HandlerEndedTransaction, HandlerTimedOut
-from pillarbox.store.consumer.at_once import mark_at_once
-from pillarbox.store.consumer.inbox import is_marked, unmark
+from pillarbox.inbox.sql.at_once import mark_at_once
+from pillarbox.inbox.sql.inbox import is_marked, unmark
 
 T = TypeVar("T")
 

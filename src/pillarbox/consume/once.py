@@ -18,7 +18,7 @@ from pillarbox import faultpoints
 from pillarbox.consume.inbox_connection import TransactionGuard
 from pillarbox.consume.inbox_transaction import check_mark
 from pillarbox.errors import BadConsumer, BadHandler, WrongColour
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
 SESSION: Final = "session"

@@ -16,7 +16,7 @@ from pillarbox.consume.once import Function, check_function
 from pillarbox.django import conf, inbox, outbox
 from pillarbox.django.transactions import in_atomic
 from pillarbox.errors import HandlerEndedTransaction
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
 

@@ -9,7 +9,7 @@ from django.db import transaction
 from pillarbox.django import conf
 from pillarbox.django.shared_connection import joined
 from pillarbox.django.transactions import in_atomic
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 
 
 def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bool:

@@ -21,7 +21,7 @@ from pillarbox.errors import BadConsumer, BadHandler, CannotDecode
 from pillarbox.events.cloudevents import SOURCE, to_plain
 from pillarbox.events.identity import decode_header, read_event_id
 from pillarbox.events.message import ID
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
 _ids: ContextVar[list[str]] = ContextVar("pillarbox.faststream")

@@ -11,7 +11,7 @@ from typing import Literal
 from sqlalchemy import Connection
 
 from pillarbox.errors import ConfigError, EffectNotFound, InvalidEvent
-from pillarbox.store.consumer.effects import IN_DOUBT
+from pillarbox.inbox.sql.effects import IN_DOUBT
 from pillarbox.store.operator import effects
 from pillarbox.store.operator.effects import Effect, EffectDetails, Resolution
 

@@ -19,7 +19,7 @@ from pillarbox.policy.retention import Pace
 from pillarbox.store.operator.effects import count_done, remove_done
 from pillarbox.store.prune.inbox import MAX_BATCH, marks_after, next_consumer, remove
 
-log = get_logger("pillarbox.inbox")
+log = get_logger("pillarbox.inbox.inbox")
 
 DAY: Final = 86_400.0
 HORIZON: Final = 7 * DAY

@@ -18,8 +18,8 @@ from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.memory import MemoryBroker
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadConsumer, DatabaseUnavailable, TablesMissing
-from pillarbox.store.consumer.at_once import mark_at_once
-from pillarbox.store.consumer.inbox import mark
+from pillarbox.inbox.sql.at_once import mark_at_once
+from pillarbox.inbox.sql.inbox import mark
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.conformance.shared_database import shared_database

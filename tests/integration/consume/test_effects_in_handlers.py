@@ -12,7 +12,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.memory import MemoryBroker
 from pillarbox.db.migrations.install import install
-from pillarbox.effects import EffectInDoubt, EffectPending, Effects, Lookup, Refused, idempotency_key
+from pillarbox.inbox.effects import EffectInDoubt, EffectPending, Effects, Lookup, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, resolve
 
 WAIT = 30.0

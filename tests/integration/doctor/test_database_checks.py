@@ -9,7 +9,7 @@ from sqlalchemy import Connection, create_engine, text
 from pillarbox import Consumer, Event, Received, relay_for
 from pillarbox.config import Config
 from pillarbox.doctor import Options, Verdict, examine
-from pillarbox.store.consumer.inbox import mark
+from pillarbox.inbox.sql.inbox import mark
 from tests.acceptance.events import Shop
 
 from .patient import OTHERS, Patient, on, on_servers, said

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import (
 )
 
 from pillarbox.errors import NotAwaited, PillarboxError, SessionClosed, WrongColour
-from pillarbox.inbox import AsyncInbox, Inbox
+from pillarbox.inbox.inbox import AsyncInbox, Inbox
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.outbox.shop import Order, events, insert_order, new_name, orders, with_driver
 from tests.integration.outbox.shop import event as order_created

@@ -14,7 +14,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import ForeignEngine, InvalidEvent, NoTransaction, SavepointTrap
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 from tests.integration.outbox.shop import SYNC, Order, installed, new_name, orders, through
 
 SERVERS = [name for name in SYNC if not name.startswith("sqlite")]

@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import InvalidEvent, NotAwaited
-from pillarbox.inbox import KEY_MARK, AsyncInbox, Inbox
-from pillarbox.store.consumer.inbox import ROWS, mark, mark_many
+from pillarbox.inbox.inbox import KEY_MARK, AsyncInbox, Inbox
+from pillarbox.inbox.sql.inbox import ROWS, mark, mark_many
 from tests.integration.outbox.shop import SYNC, Order, installed, new_name, orders, through
 
 SERVERS = [name for name in SYNC if not name.startswith("sqlite")]

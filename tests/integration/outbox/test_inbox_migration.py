@@ -9,9 +9,9 @@ from sqlalchemy import Engine, inspect, text
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import downgrade, install
-from pillarbox.effects import Effects
 from pillarbox.errors import InitBusy
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.effects import Effects
+from pillarbox.inbox.inbox import Inbox
 
 EFFECTS = {"inbox_effect", "inbox_resolution"}
 

@@ -16,7 +16,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations import bytewise
 from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.errors import InitBusy, SchemaMismatch
-from pillarbox.inbox import Inbox
+from pillarbox.inbox.inbox import Inbox
 from pillarbox.store.relay.store import DatabaseStore
 from tests.integration.outbox.test_migration import old_schema, one, put, run, sent, states
 

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, install, relay_for, tables
-from pillarbox.effects import Effects
+from pillarbox.inbox.effects import Effects
 from pillarbox.ops.status import Monitor
 
 

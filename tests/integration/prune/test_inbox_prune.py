@@ -9,10 +9,10 @@ from sqlalchemy import Engine, bindparam, text
 
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.effects import Effects
 from pillarbox.errors import ConfigError
+from pillarbox.inbox.effects import Effects
+from pillarbox.inbox.sql.inbox import mark, mark_many
 from pillarbox.ops.prune_inbox import DAY, InboxPruner, InboxRules
-from pillarbox.store.consumer.inbox import mark, mark_many
 
 OLD, YOUNG = "2020-01-01 00:00:00.000", "2099-01-01 00:00:00.000"
 

@@ -16,8 +16,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox.consume import Consumer, Received
 from pillarbox.db.migrations.install import install
-from pillarbox.effects import Effects
 from pillarbox.events.event import Event
+from pillarbox.inbox.effects import Effects
 from pillarbox.logs import get_logger
 from pillarbox.observe.server import ListenAddress
 from pillarbox.ops.status import acknowledge

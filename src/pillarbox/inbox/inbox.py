@@ -16,7 +16,7 @@ from pillarbox.db.session_parts import follow_sessions
 from pillarbox.errors import InvalidEvent, NoTransaction, SavepointTrap
 from pillarbox.events.identity import MAX_EVENT_ID
 from pillarbox.events.limits import check_name
-from pillarbox.store.consumer.inbox import mark, mark_many
+from pillarbox.inbox.sql.inbox import mark, mark_many
 
 MAX_CONSUMER: Final = 100
 

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, delete, insert, select, text
 
 from pillarbox.db import clock
 from pillarbox.db.schema import inbox_effect
-from pillarbox.store.consumer.effects import EffectKey
+from pillarbox.inbox.sql.effects import EffectKey
 
 
 class Note(NamedTuple):

@@ -53,7 +53,9 @@ def check_in_doubt(choice: object) -> None:
     Raises ConfigError (PB-001).
     """
     if not isinstance(choice, InDoubt):
-        raise ConfigError(f"in_doubt is {choice!r}.", fix="Say SAME_KEY, ASK or Lookup(find), from pillarbox.effects.")
+        raise ConfigError(
+            f"in_doubt is {choice!r}.", fix="Say SAME_KEY, ASK or Lookup(find), from pillarbox.inbox.effects."
+        )
 
 
 def is_believed(age: float, wait: float) -> bool:

@@ -3,12 +3,12 @@
 No database can roll them back, so their record is kept beside the inbox: begun, done with its answer, or in doubt.
 """
 
-from pillarbox.effects.effects import Effects, Steps
-from pillarbox.effects.idempotency import idempotency_key
-from pillarbox.effects.in_doubt import ASK, SAME_KEY, InDoubt, Lookup
 from pillarbox.errors import EffectInDoubt, EffectPending
 from pillarbox.errors import EffectNotDone as NotDone
 from pillarbox.errors import EffectRefused as Refused
+from pillarbox.inbox.effects.effects import Effects, Steps
+from pillarbox.inbox.effects.idempotency import idempotency_key
+from pillarbox.inbox.effects.in_doubt import ASK, SAME_KEY, InDoubt, Lookup
 
 __all__ = [
     "ASK",

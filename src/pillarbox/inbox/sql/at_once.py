@@ -17,7 +17,7 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_parts, styled
-from pillarbox.store.consumer import inbox
+from pillarbox.inbox.sql import inbox
 
 # Each setting holds until the transaction ends, and gives way to what the session has already. Nobody else says
 # 1001 ms, so the statement can tell afterwards that this limit is its own, and take it back. Where no mark was new it

@@ -15,20 +15,20 @@ from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.logins import Database
 from pillarbox.db.transactions import Transactions
-from pillarbox.effects.idempotency import MAX_NAME
-from pillarbox.effects.in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed
 from pillarbox.errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, PillarboxError
 from pillarbox.errors import EffectNotDone as NotDone
 from pillarbox.errors import EffectRefused as Refused
 from pillarbox.events.codec import encode
 from pillarbox.events.error_text import error_text
 from pillarbox.events.limits import check_name
+from pillarbox.inbox.effects.idempotency import MAX_NAME
+from pillarbox.inbox.effects.in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed
+from pillarbox.inbox.sql import effects as table
+from pillarbox.inbox.sql.effects import EffectKey, EffectRecord
 from pillarbox.logs import get_logger
 from pillarbox.signatures import signature_of
-from pillarbox.store.consumer import effects as table
-from pillarbox.store.consumer.effects import EffectKey, EffectRecord
 
-log = get_logger("pillarbox.effects")
+log = get_logger("pillarbox.inbox.effects")
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from uuid import UUID, uuid5
 
 from pillarbox.errors import InvalidEvent
 from pillarbox.events.limits import check_name
-from pillarbox.store.consumer.effects import EffectKey
+from pillarbox.inbox.sql.effects import EffectKey
 
 MAX_STEP: Final = 90
 MAX_NAME: Final = 100

@@ -7,14 +7,14 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple
 
 from pillarbox.db.logins import Database
-from pillarbox.effects.idempotency import OURS, AnyEvent, effect_of
-from pillarbox.effects.in_doubt import ASK, InDoubt, Lookup
-from pillarbox.effects.recorded_calls import RecordedCalls
 from pillarbox.errors import EffectNotDone as NotDone
 from pillarbox.errors import EffectRefused as Refused
+from pillarbox.inbox.effects.idempotency import OURS, AnyEvent, effect_of
+from pillarbox.inbox.effects.in_doubt import ASK, InDoubt, Lookup
+from pillarbox.inbox.effects.recorded_calls import RecordedCalls
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.effects")
+log = get_logger("pillarbox.inbox.effects")
 
 
 class Effects:

@@ -1,0 +1,1 @@
+"""Deduplication of consumed events, and of their external effects."""
