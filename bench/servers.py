@@ -17,9 +17,9 @@ from confluent_kafka.admin import AdminClient
 from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.embedded import EmbeddedLog
 from pillarbox.store.log.switching import use_log
 from tests import servers
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from pillarbox.consume.nats.own_streams import DEAD_STREAM, RETRY_STREAM
-from pillarbox.publish.loop_thread import LoopThread
-from pillarbox.publish.nats.connection import Connection, connect
-from pillarbox.publish.nats.headers import read
-from pillarbox.publish.nats.url import parse_nats_url
+from pillarbox.brokers.loop_thread import LoopThread
+from pillarbox.brokers.nats.connection import Connection, connect
+from pillarbox.brokers.nats.headers import read
+from pillarbox.brokers.nats.own_streams import DEAD_STREAM, RETRY_STREAM
+from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox_lab.conformance.publisher_world import Arrived
 from services.nats import PORT, Nats, answers, program
 from services.place import PORTS_IN_A_BLOCK, Place

@@ -7,9 +7,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Withheld
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Publisher, Withheld
 from pillarbox_lab.conformance.publisher_world import Arrived, message
 
 

@@ -8,9 +8,9 @@ from contextlib import closing, contextmanager
 import pika
 from sqlalchemy import make_url
 
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
-from pillarbox.ports import Publisher
-from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_world import Arrived
 

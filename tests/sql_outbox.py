@@ -14,7 +14,7 @@ from pillarbox.db.server import detect
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.ports import Delivery, OrderingKey, WorkKey
+from pillarbox.ports.store import Delivery, OrderingKey, WorkKey
 from pillarbox.store.relay import ownership
 from pillarbox.store.relay.ownership import Wanted
 from pillarbox.store.relay.store import DatabaseStore

@@ -21,10 +21,10 @@ from sqlalchemy.orm import Session
 from bench import machine
 from bench.raw import consumer as raw_consumer
 from bench.servers import DATABASES, fresh_database, server_of
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.consume import Consumer, Received
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.ports import Incoming
 
 SINGLE, BATCH = "one by one", "in batches"
 EFFECT = Table(

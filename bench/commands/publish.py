@@ -19,10 +19,10 @@ from bench.job import Side
 from bench.raw.loop import Row
 from bench.raw.rabbitmq import RawRabbitMQ
 from bench.servers import fresh_broker, server_of, wait_for_arrival
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 
 WARM_UP = 2_000

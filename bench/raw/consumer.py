@@ -11,7 +11,7 @@ import psycopg
 import pymysql
 from sqlalchemy import make_url
 
-from pillarbox.ports import Incoming
+from pillarbox.brokers.consuming import Incoming
 
 CONSUMER = "raw"
 MARK = "INSERT INTO inbox_event (consumer, event_id, applied_at) VALUES (%s, %s, {now})"

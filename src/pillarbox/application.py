@@ -15,6 +15,7 @@ from typing import Any, Final, Unpack, overload
 from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.consume import Consumer
 from pillarbox.consume.engine import is_async_url
 from pillarbox.consume.hints import ConsumerOptions
@@ -27,7 +28,6 @@ from pillarbox.events.event import Event
 from pillarbox.logs import get_logger
 from pillarbox.outbox import AsyncOutbox, Queued
 from pillarbox.outbox.drafts import Routes
-from pillarbox.ports import Publisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.wiring import publisher_for, relay_for
 

@@ -11,6 +11,10 @@ from inspect import unwrap
 from typing import Any, Final, overload
 from uuid import UUID
 
+from pillarbox.brokers.clients import importing
+from pillarbox.brokers.one_by_one import one_by_one
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
+from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
 from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import BadConsumer, InvalidEvent, NotSerialisable
@@ -23,9 +27,6 @@ from pillarbox.events.message import Message
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.outgoing import Outgoing, in_colour
-from pillarbox.ports import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
-from pillarbox.publish.clients import importing
-from pillarbox.publish.one_by_one import one_by_one
 
 with importing("dramatiq"):
     import dramatiq

@@ -8,8 +8,8 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
+from pillarbox.brokers.sources import browser_class, open_dead_letters
 from pillarbox.config import Config
-from pillarbox.consume.brokers import browser_class, open_dead_letters
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.failures import shown
 from pillarbox.db.logins import Database

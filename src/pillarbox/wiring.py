@@ -23,10 +23,11 @@ from pillarbox.memory_limit import within_memory
 from pillarbox.signatures import signature_of
 
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
+    from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config, RelayConfig
     from pillarbox.ops.prune import HandOver, PruneRules
     from pillarbox.ops.status import Monitor
-    from pillarbox.ports import Backlog, Publisher
+    from pillarbox.ports.facts import Backlog
     from pillarbox.relay import Relay, RelaySettings
 
 
@@ -81,7 +82,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """One look for the metrics, with a new login. That the database does not answer is a finding, too."""
     from pillarbox.ops.diagnose.database import unreachable
-    from pillarbox.ports import Backlog
+    from pillarbox.ports.facts import Backlog
 
     try:
         with open_monitor(config, inboxes) as monitor:
@@ -166,7 +167,7 @@ def publisher_for(
             fix = "Give a broker's URL, or an object like pillarbox.ports.Publisher, made with all that it needs."
             raise ConfigError(f"The publisher {type(broker).__name__} {why}.", fix=fix)
         return broker
-    from pillarbox.publish.registry import make_publisher
+    from pillarbox.brokers.registry import make_publisher
 
     try:
         return make_publisher(broker, deadline=settings.broker_deadline, **options or {})
@@ -199,7 +200,7 @@ def _relay(
     *,
     keep_sent: bool = True,
 ) -> Relay:
-    from pillarbox.publish.greenlets import beside_greenlets
+    from pillarbox.brokers.greenlets import beside_greenlets
     from pillarbox.relay import Relay
     from pillarbox.store.log.store import LogStore
 
@@ -293,8 +294,8 @@ def broker_to_read(text: str) -> Any:
 
 
 def _broker(text: str) -> Any:
+    from pillarbox.brokers.registry import PUBLISHERS
     from pillarbox.config.named import is_name
-    from pillarbox.publish.registry import PUBLISHERS
 
     if not is_name(text) or text.partition(":")[0].lower() in PUBLISHERS:  # embedded:log
         return text

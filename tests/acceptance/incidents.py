@@ -36,7 +36,7 @@ SHORT_LEASE = {"PILLARBOX_RELAY__LEASE": "4", "PILLARBOX_RELAY__BROKER_DEADLINE"
 APPLICATION = """
 import os, signal
 from pillarbox import Consumer, Received, RetryPolicy
-from pillarbox.publish.registry import make_publisher
+from pillarbox.brokers.registry import make_publisher
 
 consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=[{to!r}], retry=RetryPolicy(0.1, 0.1, 2))
 

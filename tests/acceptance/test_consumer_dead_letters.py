@@ -11,9 +11,9 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.embedded import EmbeddedLog
 from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_kafka import Kafka

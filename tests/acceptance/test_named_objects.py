@@ -11,7 +11,8 @@ APPLICATION = """
 from pathlib import Path
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
-from pillarbox.ports import Confirmed, PublisherCapabilities
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import PublisherCapabilities
 
 engine = create_engine({database!r})
 asynchronous = create_async_engine({database!r}.replace("sqlite:", "sqlite+aiosqlite:"))

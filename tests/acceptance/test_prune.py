@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from pillarbox import relay_for
+from pillarbox.brokers.outcomes import Outcome, Rejected
+from pillarbox.brokers.publishing import PublisherCapabilities
 from pillarbox.events.message import Message
-from pillarbox.ports import Outcome, PublisherCapabilities, Rejected
 
 from .events import Shop
 from .processes import Cli, Inline

@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, Topic
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
-from pillarbox.embedded import EmbeddedLog
 
 from .events import Shop
 from .processes import Cli

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from pillarbox import Event, Outbox
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
-from pillarbox.embedded import EmbeddedLog
 
 from .events import Shop
 from .processes import Cli, Inline

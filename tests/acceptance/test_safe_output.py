@@ -8,13 +8,13 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Consumer, Event, Outbox, Received, RetryPolicy
+from pillarbox.brokers.broker_url import parse_broker_url
+from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.config import load
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import BadUrl
-from pillarbox.publish.broker_url import parse_broker_url
-from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.publish.nats.url import parse_nats_url
 from pillarbox.web import PageOptions
 from tests.frameworks.serving import until
 

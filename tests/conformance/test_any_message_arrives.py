@@ -10,8 +10,8 @@ from confluent_kafka.admin import AdminClient
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.events.message import RESERVED_HEADERS, Message, from_wire
-from pillarbox.ports import Confirmed
 from pillarbox_lab.conformance.publisher_world import PublisherUnderTest, PublisherWorld, message
 from tests.conformance.test_embedded_and_memory_publishers import Embedded
 from tests.conformance.test_kafka_publisher import Kafka

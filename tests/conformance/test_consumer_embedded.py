@@ -7,11 +7,12 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import Engine
 
+from pillarbox.brokers.embedded.log import EmbeddedLog
+from pillarbox.brokers.embedded.records import NewRecord
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.embedded import EmbeddedLog, NewRecord
 from pillarbox.events.message import Message
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 

@@ -6,8 +6,8 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import Engine
 
+from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.memory import MemoryBroker
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import (

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.consume.nats.own_streams import DEAD_STREAM, dead_subject, durable_of
+from pillarbox.brokers.nats.own_streams import DEAD_STREAM, dead_subject, durable_of
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import KEY, Message
-from pillarbox.ports import Confirmed
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
 from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.conformance.shared_database import shared_database

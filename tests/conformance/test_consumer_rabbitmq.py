@@ -8,9 +8,9 @@ import pika
 import pytest
 from sqlalchemy import Engine
 
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.shared_database import shared_database

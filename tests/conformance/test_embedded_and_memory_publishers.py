@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.embedded import EmbeddedLog
+from pillarbox.brokers.embedded.log import EmbeddedLog
+from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Outcome, Rejected
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message, to_headers
-from pillarbox.ports import Outcome, Rejected
-from pillarbox.publish.embedded import EmbeddedPublisher
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.servers import unique

@@ -8,9 +8,10 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from pillarbox.brokers.outcomes import Confirmed, Rejected
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.ports import Confirmed, Publisher, Rejected
-from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.servers import bootstrap_of, unique

@@ -13,11 +13,11 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from pillarbox import Event
-from pillarbox.consume.brokers import make_source
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.registry import open_publisher
+from pillarbox.brokers.sources import make_source
 from pillarbox.errors import BadUrl, BrokerUnavailable, LabError
 from pillarbox.events.event import to_message
-from pillarbox.ports import Confirmed
-from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab import sandboxes
 from pillarbox_lab.model import NotVisible
@@ -317,7 +317,7 @@ def _names(server: str) -> set[str]:
         return set(
             AdminClient({"bootstrap.servers": bootstrap_of(server), "log_level": 0}).list_topics(timeout=10).topics
         )
-    from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
+    from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
     from pillarbox_lab.sandboxes.rabbitmq_names import Management
 
     api = Management(parse_rabbitmq_url(server, connect_timeout=5))

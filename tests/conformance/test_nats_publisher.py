@@ -8,10 +8,11 @@ from datetime import UTC, datetime
 
 import pytest
 
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Publisher
-from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.nats_server import Streams

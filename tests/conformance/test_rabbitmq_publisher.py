@@ -5,9 +5,9 @@ import time
 import pika
 import pytest
 
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Exchange
-from pillarbox.ports import Publisher
-from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.publisher import PublisherConformance
 from pillarbox_lab.conformance.publisher_world import Arrived
 from tests.servers import unique

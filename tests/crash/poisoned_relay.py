@@ -12,12 +12,12 @@ import sys
 import threading
 from collections.abc import Collection, Sequence
 
+from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
+from pillarbox.brokers.outcomes import Outcome, Rejected, Withheld
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Outcome, Rejected, Withheld
-from pillarbox.publish.embedded import EmbeddedPublisher
-from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay, RelaySettings, crash_loop
 from pillarbox.store.relay.store import DatabaseStore
 

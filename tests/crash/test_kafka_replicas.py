@@ -10,10 +10,10 @@ from contextlib import closing
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown
-from pillarbox.publish.kafka import KafkaPublisher
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.publisher_world import message
 from services.faults import ended, killed

@@ -12,9 +12,9 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
+from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Rejected
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.publisher_world import Arrived
 from services.faults import killed, stopped

@@ -14,8 +14,8 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
-from pillarbox.publish.registry import open_publisher
 from tests.conformance.shared_database import shared_database
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_cluster import Cluster, rabbitmq_cluster

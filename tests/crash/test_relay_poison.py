@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.embedded import EmbeddedLog
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from tests.crash.poisoned_relay import relay
 from tests.crash.relay_lab import KEYS, Lab, wait_until
 from tests.servers import unique

@@ -18,8 +18,8 @@ from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
 from pillarbox import Event, Outbox, Pillarbox, PillarboxError, application, install, sqlite_engine
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import RelaySettings
 from tests.deadlines import FOREVER
 

@@ -15,11 +15,11 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.celery import CeleryPublisher, configure, delay, once
 from pillarbox.celery.recording import record
 from pillarbox.celery.sending import call_of
 from pillarbox.events.event import to_message
-from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown
 from tests.frameworks.celery_worker import application
 from tests.frameworks.workers import note, noted, prepared, worker
 from tests.sql_outbox import wait_until

@@ -14,7 +14,7 @@ APPLICATION = """
     import gevent
     from sqlalchemy.orm import Session
     from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
-    from pillarbox.publish.kafka import KafkaPublisher
+    from pillarbox.brokers.kafka.publisher import KafkaPublisher
 
     engine = sqlite_engine("sqlite:///shop.db")
     install(engine)

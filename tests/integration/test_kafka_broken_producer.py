@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
+from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed
-from pillarbox.publish.kafka import KafkaPublisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.kafka_broker import KafkaBroker

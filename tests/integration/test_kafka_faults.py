@@ -8,11 +8,12 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker

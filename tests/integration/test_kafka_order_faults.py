@@ -6,10 +6,10 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unknown, Withheld
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Rejected, Unknown, Withheld
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
 from pillarbox_lab.conformance.publisher_world import Arrived, messages
 from tests.deadlines import FOREVER

@@ -5,10 +5,10 @@ from contextlib import closing
 
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.embedded.murmur2 import partition_of_key
+from pillarbox.brokers.embedded.murmur2 import partition_of_key
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_java import java_produce
 from tests.servers import bootstrap_of

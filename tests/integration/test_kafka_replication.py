@@ -12,17 +12,17 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
+from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.kafka.replication import TopicReplication, observe_topics
+from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed
-from pillarbox.publish.kafka import KafkaPublisher
-from pillarbox.publish.kafka.replication import TopicReplication, observe_topics
 from pillarbox.wiring import relay_for
 from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import bootstrap_of, create_topic, unique
 
-LOG = "pillarbox.publish.kafka"
+LOG = "pillarbox.brokers.kafka"
 
 
 @pytest.fixture

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for, sqlite_engine
-from pillarbox.consume.kafka import KafkaSource, source
+from pillarbox.brokers.kafka import source
+from pillarbox.brokers.kafka.source import KafkaSource
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER

@@ -5,10 +5,10 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BadUrl
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import unique

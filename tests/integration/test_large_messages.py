@@ -9,7 +9,7 @@ import pytest
 SCRIPT = """
 import resource, sys
 from pillarbox.events.destination import Exchange, Topic
-from pillarbox.publish.registry import open_publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import messages
 
 url, name = sys.argv[1:]

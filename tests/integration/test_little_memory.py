@@ -16,7 +16,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, sqlite_engine
-from pillarbox.consume.rabbitmq import RabbitSource
+from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
 from tests.integration.consume.test_killed_process import wait_until

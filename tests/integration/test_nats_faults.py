@@ -11,13 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox.brokers.loop_thread import LoopThread
+from pillarbox.brokers.nats.connection import connect
+from pillarbox.brokers.nats.url import parse_nats_url
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.events.destination import Exchange, Topic
-from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.publish.loop_thread import LoopThread
-from pillarbox.publish.nats.connection import connect
-from pillarbox.publish.nats.url import parse_nats_url
-from pillarbox.publish.registry import open_publisher
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from pillarbox_lab.conformance.publisher_world import message, messages

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import UsedAfterFork
 from pillarbox.events.destination import Destination, Exchange, Topic
-from pillarbox.ports import Confirmed, Publisher
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 from tests.nats_server import Streams
 
@@ -39,7 +40,7 @@ def test_a_child_of_a_process_that_publishes_to_kafka_ends_as_any_other(
     script = f"""
 import os, sys, threading, time
 from pillarbox.events.destination import Topic
-from pillarbox.publish.registry import open_publisher
+from pillarbox.brokers.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 publisher = open_publisher({kafka_url!r}, deadline=10)
 publisher.publish([message(Topic({make_topic(1)!r}))])

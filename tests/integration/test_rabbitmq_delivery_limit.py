@@ -9,13 +9,13 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.consume.brokers import open_dead_letters
-from pillarbox.consume.rabbitmq import RabbitSource
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.rabbitmq.inspection import inspect
+from pillarbox.brokers.rabbitmq.source import RabbitSource
+from pillarbox.brokers.registry import open_publisher
+from pillarbox.brokers.sources import open_dead_letters
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
-from pillarbox.ports import Confirmed
-from pillarbox.publish.rabbitmq import inspect
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 from tests.management import Management, with_api
 from tests.sql_outbox import wait_until

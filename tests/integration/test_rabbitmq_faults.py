@@ -10,12 +10,13 @@ from contextlib import closing
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
+from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
-from pillarbox.publish.rabbitmq import RabbitPublisher
-from pillarbox.publish.registry import make_publisher, open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.deadlines import FOREVER
 from tests.management import Management

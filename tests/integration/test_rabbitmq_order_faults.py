@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, assert_stopped_at, resend
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.management import Management

@@ -14,9 +14,9 @@ from pathlib import Path
 import pika
 import pytest
 
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.ports import Confirmed, Rejected, Unavailable
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.publisher_world import Arrived, message, messages
 from tests.certificates import Authority

@@ -8,12 +8,12 @@ from contextlib import closing
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.rabbitmq.inspection import DestinationFacts, inspect
+from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
 from pillarbox.events.destination import Destination, Exchange, Topic
-from pillarbox.ports import Confirmed, Rejected, Unavailable
-from pillarbox.publish.rabbitmq import DestinationFacts, inspect
-from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.publish.registry import open_publisher
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.management import Management, with_api
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

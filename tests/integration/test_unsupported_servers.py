@@ -11,12 +11,12 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, make_url, text
 
 from pillarbox import Event, Outbox, install
+from pillarbox.brokers.registry import open_publisher
 from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.errors import AccessRefused, DatabaseUnavailable, ImplicitCommit
-from pillarbox.publish.registry import open_publisher
 from pillarbox.store.relay import connection as relay_connection
 from tests.integration.log.world import until, world_at
 

@@ -8,18 +8,10 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
+from pillarbox.brokers.batch import DestinationKey, MessageBatch
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import PublisherCapabilities, UnderWay
 from pillarbox.events.message import Message
-from pillarbox.ports import (
-    Confirmed,
-    Outcome,
-    PublisherCapabilities,
-    Rejected,
-    Unavailable,
-    UnderWay,
-    Unknown,
-    Withheld,
-)
-from pillarbox.publish.batch import DestinationKey, MessageBatch
 from tests.property.fate import Fate, dead_broker
 
 

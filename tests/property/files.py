@@ -5,8 +5,8 @@ import os
 from collections import Counter
 from pathlib import Path
 
+from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed
 from tests.property.broker import Arrival
 from tests.property.writers import MADE
 

@@ -15,7 +15,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
 from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
-from pillarbox.ports import OrderingKey, Store
+from pillarbox.ports.store import OrderingKey, Store
 from pillarbox.store.operator.replay import replay
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.embedded import parse_embedded_url
+from pillarbox.brokers.embedded.url import parse_embedded_url
+from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
+from pillarbox.brokers.registry import PUBLISHERS, make_publisher, open_publisher, scheme_of
 from pillarbox.errors import BadUrl, MissingDriver
-from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.publish.registry import PUBLISHERS, make_publisher, open_publisher, scheme_of
 from tests.certificates import Authority
 
 
@@ -76,7 +76,7 @@ def test_a_missing_client_names_the_line_that_installs_it(monkeypatch: pytest.Mo
     """PB-003 for each broker, with the client's package hidden."""
     kafka, rabbitmq = ("kafka://h", "confluent_kafka", "kafka"), ("amqps://h", "pika", "rabbitmq")
     for url, client, extra in (kafka, rabbitmq, ("nats://h", "nats", "nats")):
-        for name in [one for one in sys.modules if one.startswith("pillarbox.publish.") and extra in one]:
+        for name in [one for one in sys.modules if one.startswith("pillarbox.brokers.") and extra in one]:
             monkeypatch.delitem(sys.modules, name)
         monkeypatch.setitem(sys.modules, client, None)
         with pytest.raises(MissingDriver) as caught:
@@ -86,7 +86,7 @@ def test_a_missing_client_names_the_line_that_installs_it(monkeypatch: pytest.Mo
 
 def test_the_registry_imports_no_client() -> None:
     clients = {"pika", "confluent_kafka", "nats"}
-    code = f"import sys, pillarbox, pillarbox.publish.registry; print({clients} & set(sys.modules))"
+    code = f"import sys, pillarbox, pillarbox.brokers.registry; print({clients} & set(sys.modules))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "set()\n"
 
 

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.consume.dead_letters import DeadMessage
+from pillarbox.brokers.dead_letters import DeadMessage
+from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import BadUrl, CannotDecode
 from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
-from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox_lab.conformance.publisher_world import message
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

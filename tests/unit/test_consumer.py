@@ -35,7 +35,7 @@ def world(under_test: InMemory, tmp_path: Path) -> Iterator[ConsumerWorld]:
 
 @pytest.fixture(autouse=True)
 def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.consume.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
 
 
 def test_a_consumer_without_handlers_does_not_run(world: ConsumerWorld) -> None:
@@ -200,7 +200,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
     for name in [
         name
         for name in sys.modules
-        if name.startswith((client, f"pillarbox.consume.{extra}", f"pillarbox.publish.{extra}"))
+        if name.startswith((client, f"pillarbox.consume.{extra}", f"pillarbox.brokers.{extra}"))
     ]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, client, None)

@@ -8,15 +8,15 @@ from hypothesis import strategies as st
 from pika import BasicProperties
 
 import pillarbox.testing
-from pillarbox.consume.dead_letters import dead_headers, dead_name, fitting_headers
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.dead_letters import dead_headers, dead_name, fitting_headers
+from pillarbox.brokers.kafka.offsets import Partitions
+from pillarbox.brokers.kafka.source import readable_headers
+from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
 from pillarbox.consume.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
 from pillarbox.consume.handlers import HandlerRegistry, Prepared, Unhandled, prepare
-from pillarbox.consume.kafka.offsets import Partitions
-from pillarbox.consume.kafka.source import readable_headers
-from pillarbox.consume.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
 from pillarbox.errors import CannotDecode
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Incoming
 
 PLACE = ("orders", 0)
 

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.consume.scheduler import OVERHEAD, Job, Scheduler
-from pillarbox.ports import Incoming
 
 MANY, MUCH = 1_000, 1 << 30
 

@@ -6,16 +6,16 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import Consumer, Received
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.clock import SystemClock
 from pillarbox.consume.decisions import Discard, Finish, Gone, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.lifecycle import PauseFlag, StopFlag
-from pillarbox.consume.memory import MemoryBroker
 from pillarbox.consume.scheduler import Scheduler
 from pillarbox.consume.stats import ConsumerStats
 from pillarbox.consume.work_queue import WorkQueue
 from pillarbox.errors import BadConsumer
-from pillarbox.ports import Incoming
 
 
 class World:

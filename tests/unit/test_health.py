@@ -5,8 +5,8 @@ import time
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.policy.health import Vitals, judge
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.relay.health import Pulse
 from pillarbox.testing.clock import FakeClock

@@ -4,10 +4,10 @@ import time
 from contextlib import closing
 from unittest.mock import Mock
 
-from pillarbox.publish.kafka.batch import KafkaBatch
-from pillarbox.publish.kafka.client import Client
-from pillarbox.publish.kafka.epochs import Epochs
-from pillarbox.publish.kafka.url import parse_kafka_url
+from pillarbox.brokers.kafka.batch import KafkaBatch
+from pillarbox.brokers.kafka.client import Client
+from pillarbox.brokers.kafka.epochs import Epochs
+from pillarbox.brokers.kafka.url import parse_kafka_url
 
 from .deliveries import MESSAGE
 

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError
 
+from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown, Withheld
+from pillarbox.brokers.publishing import UnderWay
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Rejected, UnderWay, Unknown, Withheld
-from pillarbox.publish.kafka.publisher import KafkaPublisher
-from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox_lab.conformance.publisher_world import messages
 from tests.unit.test_kafka_epochs import ByKind, Gapless, kinds
 from tests.unit.test_kafka_verdicts import THERE, fails

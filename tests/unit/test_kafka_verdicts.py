@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
+from pillarbox.brokers.kafka.client import Client, Kind
+from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.kafka.verdicts import outcome_of
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.publish.kafka.client import Client, Kind
-from pillarbox.publish.kafka.publisher import KafkaPublisher
-from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.publish.kafka.verdicts import outcome_of
 from pillarbox_lab.conformance.publisher_world import message, messages
 
 THERE = Topic("things")

@@ -11,7 +11,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.ports import Store
+from pillarbox.ports.store import Store
 from pillarbox.store.operator.replay import replay
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park

@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pillarbox.brokers.columns import AllSent, ids_of
+from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.errors import LogLost
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Delivery, Sent, WorkKey
-from pillarbox.ports.columns import AllSent, ids_of
+from pillarbox.ports.store import Delivery, Sent, WorkKey
 from pillarbox.store.log import feed
 from pillarbox.store.log.buffer import Buffer, Mark
 from pillarbox.store.log.source import Logged, Piece

@@ -9,7 +9,7 @@ from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of
-from pillarbox.ports import (
+from pillarbox.ports.store import (
     EVERY_KEY,
     Delivery,
     Hold,

@@ -7,17 +7,17 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pillarbox.consume.brokers import may_reach
-from pillarbox.consume.nats.own_streams import dead_subject, durable_of, fitting, retry_subject
-from pillarbox.consume.nats.unfinished import NatsDelivery, Unfinished
+from pillarbox.brokers.nats.headers import parse, read, size_of, written
+from pillarbox.brokers.nats.own_streams import dead_subject, durable_of, fitting, retry_subject
+from pillarbox.brokers.nats.queue import NatsBatch, QueuedMessage, SendQueue
+from pillarbox.brokers.nats.unfinished import NatsDelivery, Unfinished
+from pillarbox.brokers.nats.url import parse_nats_url
+from pillarbox.brokers.nats.verdicts import verdict
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.sources import may_reach
+from pillarbox.brokers.subjects import takes, why_not
 from pillarbox.errors import BadUrl
 from pillarbox.events.destination import Topic
-from pillarbox.ports import Confirmed, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.publish.nats.headers import parse, read, size_of, written
-from pillarbox.publish.nats.queue import NatsBatch, QueuedMessage, SendQueue
-from pillarbox.publish.nats.url import parse_nats_url
-from pillarbox.publish.nats.verdicts import verdict
-from pillarbox.publish.subjects import takes, why_not
 from pillarbox_lab.conformance.publisher_world import messages
 
 THERE = Topic("there")

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from pillarbox import Received, event_type, upcaster
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.consume.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
 from pillarbox.errors import CannotDecode
 from pillarbox.events import message as wire
-from pillarbox.ports import Incoming
 
 HEADERS: Mapping[str, str] = {wire.ID: "e-1", wire.TYPE: "lifted", wire.OCCURRED_AT: "2026-01-01T00:00:00Z"}
 

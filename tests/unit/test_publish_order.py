@@ -2,13 +2,13 @@
 
 from collections import Counter
 
+from pillarbox.brokers.batch import BlockedKeys, MessageBatch
+from pillarbox.brokers.kafka.priming import PRIMED_FOR, Primed
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.rabbitmq.batch import RabbitBatch
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.publish.batch import BlockedKeys, MessageBatch
-from pillarbox.publish.kafka.priming import PRIMED_FOR, Primed
-from pillarbox.publish.memory import MemoryPublisher
-from pillarbox.publish.rabbitmq.batch import RabbitBatch
 from pillarbox_lab.conformance.publisher_world import message, messages
 
 THERE, ELSEWHERE = Topic("there"), Topic("elsewhere")

@@ -15,14 +15,14 @@ from pika.adapters.utils.connection_workflow import (
 )
 from pika.exceptions import AMQPConnectionError, ShortStringTooLong
 
+from pillarbox.brokers.outcomes import Confirmed, Unknown
+from pillarbox.brokers.rabbitmq.batch import DeliveryTags, RabbitBatch
+from pillarbox.brokers.rabbitmq.connection import CorkedConnection
+from pillarbox.brokers.rabbitmq.encoding import encoded, publish_frames
+from pillarbox.brokers.rabbitmq.refusals import reason_of
 from pillarbox.events.amqp import PROPERTIES, AmqpProperties
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import KEY, from_wire, to_headers
-from pillarbox.ports import Confirmed, Unknown
-from pillarbox.publish.rabbitmq.batch import DeliveryTags, RabbitBatch
-from pillarbox.publish.rabbitmq.connection import CorkedConnection
-from pillarbox.publish.rabbitmq.encoding import encoded, publish_frames
-from pillarbox.publish.rabbitmq.refusals import reason_of
 from pillarbox_lab.conformance.publisher_world import message, messages
 
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=60)

@@ -12,12 +12,12 @@ from uuid import uuid4
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Outcome, Rejected, Unavailable, Unknown
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.outage import MOST_DEAD
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

@@ -8,12 +8,12 @@ from datetime import UTC, datetime
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Rejected
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Rejected
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox_lab.conformance.store_world import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 
-from pillarbox.ports import EVERY_KEY, Hold, OrderingKey
+from pillarbox.ports.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.relay.owned import Holds
 
 TARGET = 1234567890123456789

@@ -12,12 +12,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable
 from pillarbox.errors import BadUrl, DatabaseUnavailable, SchemaMismatch
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Outcome, Rejected, Unavailable
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings, crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender

@@ -12,11 +12,11 @@ from datetime import UTC, datetime
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Outcome, Rejected
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Outcome, Rejected
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, crash_loop
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

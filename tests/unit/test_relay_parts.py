@@ -8,23 +8,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import (
+from pillarbox.ports.store import (
     EVERY_KEY,
-    Confirmed,
     Delivery,
     Hold,
     Lease,
     Members,
     OrderingKey,
-    Outcome,
     Partition,
     PartitionState,
     Reading,
-    Rejected,
-    Unavailable,
-    Unknown,
-    Withheld,
     WorkKey,
 )
 from pillarbox.relay import crash_loop

@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Rejected
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.ports import Rejected
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from pillarbox.publish.memory import MemoryPublisher
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 

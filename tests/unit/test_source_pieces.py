@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pika import BasicProperties
 
-from pillarbox.consume.kafka.offsets import Partitions
-from pillarbox.consume.rabbitmq.messages import copy_properties, headers_before_retry
-from pillarbox.consume.rabbitmq.own_queues import STEPS_MS, Queue, waiting_queue
-from pillarbox.consume.retries import DelayedMessages, read_retry_headers
-from pillarbox.ports import Incoming
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.kafka.offsets import Partitions
+from pillarbox.brokers.rabbitmq.messages import copy_properties, headers_before_retry
+from pillarbox.brokers.rabbitmq.own_queues import STEPS_MS, Queue, waiting_queue
+from pillarbox.brokers.retries import DelayedMessages, read_retry_headers
 
 PLACE = ("orders", 0)
 

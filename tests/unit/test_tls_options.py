@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from pillarbox.brokers.kafka.consumer_client import read_url
+from pillarbox.brokers.kafka.url import parse_kafka_url
+from pillarbox.brokers.nats.url import parse_nats_url
+from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.cdc.connect import Connect
-from pillarbox.consume.kafka.client import read_url
 from pillarbox.errors import BadUrl, ConnectUnavailable
-from pillarbox.publish.kafka.url import parse_kafka_url
-from pillarbox.publish.nats.url import parse_nats_url
-from pillarbox.publish.rabbitmq.url import parse_rabbitmq_url
 from tests.certificates import Authority
 
 

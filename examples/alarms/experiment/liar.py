@@ -5,9 +5,9 @@ from collections.abc import Collection, Sequence
 from contextlib import closing
 
 from pillarbox import relay_for
+from pillarbox.brokers.kafka.publisher import KafkaPublisher
+from pillarbox.brokers.publishing import UnderWay
 from pillarbox.events.message import Message
-from pillarbox.ports import UnderWay
-from pillarbox.publish.kafka.publisher import KafkaPublisher
 
 from .. import settings
 from . import world

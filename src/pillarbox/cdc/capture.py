@@ -9,6 +9,7 @@ from functools import partial
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.brokers.browsing import Browser
 from pillarbox.cdc import plugin
 from pillarbox.cdc.checks import OVERDUE, SYNCHRONOUS_STANDBY, Problem, Status, events_overdue, events_skipped, problems
 from pillarbox.cdc.connect import Connect, Connector
@@ -17,7 +18,6 @@ from pillarbox.cdc.settings import Choices, connector_name, connector_settings, 
 from pillarbox.db import modes
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
-from pillarbox.ports.browsing import Browser
 from pillarbox.store.log import capture, state
 from pillarbox.store.log.sources import source_of
 from pillarbox.store.log.switching import use_connector, use_polling

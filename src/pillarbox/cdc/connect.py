@@ -14,10 +14,10 @@ from http.client import HTTPException
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
+from pillarbox.brokers.broker_url import TLS_OPTIONS, parse_broker_url, refuse_tls_options, tls_of
+from pillarbox.brokers.https import open_url
 from pillarbox.errors import BadUrl, ConnectorFailed, ConnectUnavailable
 from pillarbox.masking import mask_url, mask_whole_url
-from pillarbox.publish.broker_url import TLS_OPTIONS, parse_broker_url, refuse_tls_options, tls_of
-from pillarbox.publish.https import open_url
 
 DEADLINE: Final = 90.0
 """Seconds for an answer, and for a connector to start or stop."""

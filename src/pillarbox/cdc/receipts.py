@@ -11,9 +11,9 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
+from pillarbox.brokers.browsing import Browser, Stored
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMissing
-from pillarbox.ports.browsing import Browser, Stored
 from pillarbox.store.log import capture
 from pillarbox.store.log.capture import Skipped, Unsettled
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from pillarbox.brokers.broker_url import parse_broker_url
 from pillarbox.db.tls import MYSQL_MODES, Tls
 from pillarbox.errors import ConfigError
-from pillarbox.publish.broker_url import parse_broker_url
 
 _POSTGRES_OPTIONS: Final = ("sslrootcert", "sslcert", "sslkey", "sslpassword")
 _MARIADB_MODES: Final = {

@@ -9,22 +9,14 @@ from typing import Any
 
 from celery import Celery
 
+from pillarbox.brokers.one_by_one import one_by_one
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import BrokerIdentity, IdentifiesBroker, PublisherCapabilities
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.celery.recording import QUEUE
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.events.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
 from pillarbox.events.message import Message
-from pillarbox.ports import (
-    BrokerIdentity,
-    Confirmed,
-    IdentifiesBroker,
-    Outcome,
-    PublisherCapabilities,
-    Rejected,
-    Unavailable,
-    Unknown,
-)
-from pillarbox.publish.one_by_one import one_by_one
-from pillarbox.publish.registry import make_publisher
 
 
 class CeleryPublisher:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from pillarbox import faultpoints
+from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox.clock import Clock
 from pillarbox.consume.stats import ConsumerStats
 from pillarbox.consume.work_queue import WorkQueue
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.ports import Incoming, Source
 
 _log = get_logger("pillarbox.consume")
 

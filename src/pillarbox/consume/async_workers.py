@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.consume.handler_timeout import HandlerInterrupted, HandlerWatchdog
 from pillarbox.consume.handlers import Handler
 from pillarbox.consume.inbox_connection import InboxConnection
@@ -28,7 +29,6 @@ from pillarbox.consume.work_queue import WorkQueue
 from pillarbox.consume.workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
 from pillarbox.errors import HandlerTimedOut
 from pillarbox.logs import get_logger
-from pillarbox.publish.loop_thread import LoopThread
 
 _log = get_logger("pillarbox.consume")
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.consume import dead_letters
+from pillarbox.brokers import dead_letters
 from pillarbox.consume.decisions import SetAside, reason_of
 from pillarbox.consume.handlers import Prepared
 from pillarbox.consume.inbox_connection import InboxConnection

@@ -15,9 +15,9 @@ from typing import Any, ClassVar, Final, TypeVar, overload
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from pillarbox.brokers.sources import Broker, check_scheme, make_source, may_reach
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.consume.async_workers import AsyncWorkers
-from pillarbox.consume.brokers import Broker, check_scheme, make_source, may_reach
 from pillarbox.consume.crash_loop import keeps_restarting
 from pillarbox.consume.engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.consume.handler_signature import HandlerKind

@@ -6,13 +6,13 @@ from collections.abc import Iterable
 from contextlib import closing
 from typing import assert_never
 
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.consume.consumer import Consumer
 from pillarbox.consume.handlers import Unhandled, prepare
 from pillarbox.consume.inbox_connection import InboxConnection
 from pillarbox.consume.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, apply_event
 from pillarbox.consume.stats import ConsumerStats
 from pillarbox.events.message import Message, to_headers
-from pillarbox.ports import Incoming
 
 
 def deliver(consumer: Consumer, messages: Iterable[Message]) -> ConsumerStats:

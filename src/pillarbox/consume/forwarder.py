@@ -8,13 +8,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.consume import retries
+from pillarbox.brokers import retries
+from pillarbox.brokers.consuming import Source
 from pillarbox.consume.decisions import PutBack, SetAside
 from pillarbox.consume.stats import ConsumerStats
 from pillarbox.consume.work_queue import Forward, WorkQueue
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.ports import Source
 
 _log = get_logger("pillarbox.consume")
 

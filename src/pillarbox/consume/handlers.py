@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.consume.handler_signature import HandlerKind, Signature, read_signature
 from pillarbox.consume.received import Received, receive
 from pillarbox.consume.settings import Policy
@@ -16,7 +17,6 @@ from pillarbox.events.limits import check_name
 from pillarbox.events.message import Message, from_wire
 from pillarbox.events.types import EventType, declared_type
 from pillarbox.logs import get_logger
-from pillarbox.ports import Incoming
 
 _log = get_logger("pillarbox.consume")
 

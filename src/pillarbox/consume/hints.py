@@ -9,8 +9,8 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
+from pillarbox.brokers.sources import Broker
 from pillarbox.clock import Clock
-from pillarbox.consume.brokers import Broker
 from pillarbox.consume.settings import Policy, RetryIn, Verdict
 from pillarbox.policy.retry import RetryPolicy
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox.clock import Clock
 from pillarbox.consume.acknowledger import Acknowledger
 from pillarbox.consume.crash_loop import CrashGuard
@@ -29,7 +30,6 @@ from pillarbox.consume.stats import ConsumerStats
 from pillarbox.consume.work_queue import WorkQueue
 from pillarbox.consume.workers import Workers
 from pillarbox.memory_limit import within_memory
-from pillarbox.ports import Incoming, Source
 
 POLL_SECONDS: Final = 0.1  # also the longest a stop goes unnoticed
 BUSY_SECONDS: Final = 0.01  # while workers have something that may be finished at any moment

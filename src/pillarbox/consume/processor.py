@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from pillarbox import faultpoints
-from pillarbox.consume import retries
+from pillarbox.brokers import retries
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.consume.attempts import failed_attempts, note_set_aside
 from pillarbox.consume.decisions import (
     MAX_BREAKS,
@@ -34,7 +35,6 @@ from pillarbox.consume.work_queue import Settled
 from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
 from pillarbox.logs import get_logger
-from pillarbox.ports import Incoming
 
 Todo = tuple[Job, Prepared]
 Process = Callable[[Sequence[Job], InboxConnection], list[Settled]]

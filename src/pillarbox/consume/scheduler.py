@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 
-from pillarbox.ports import Incoming
+from pillarbox.brokers.consuming import Incoming
 
 OVERHEAD = 500
 """Bytes that a message in hand takes besides its body, roughly."""

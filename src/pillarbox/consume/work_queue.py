@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, assert_never
 
 from pillarbox import faultpoints
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.clock import Clock
 from pillarbox.consume.decisions import (
     Discard,
@@ -27,7 +28,6 @@ from pillarbox.consume.decisions import (
 from pillarbox.consume.lifecycle import StopFlag
 from pillarbox.consume.scheduler import Job, Scheduler
 from pillarbox.consume.stats import ConsumerStats
-from pillarbox.ports import Incoming
 
 Settled = tuple[Job, Step]
 

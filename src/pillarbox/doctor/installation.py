@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Final, TypeVar
 
+from pillarbox.brokers.clients import known_scheme, load
+from pillarbox.brokers.registry import PUBLISHERS
 from pillarbox.config import Config
 from pillarbox.db import modes
 from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, hidden
@@ -14,8 +16,6 @@ from pillarbox.doctor.options import Options
 from pillarbox.doctor.patience import Patience
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.publish.clients import known_scheme, load
-from pillarbox.publish.registry import PUBLISHERS
 from pillarbox.store.doctor import activity, rows
 from pillarbox.wiring import broker_to_read
 
@@ -36,7 +36,7 @@ class Installation:
         self._url = broker_to_read(config.broker) if config.broker else None
         self._scheme = known_scheme(self._url, PUBLISHERS) if isinstance(self._url, str) else ""
         if self._scheme:
-            load(self._scheme, PUBLISHERS, "pillarbox.publish")
+            load(self._scheme, PUBLISHERS, "pillarbox.brokers")
 
     @property
     def broker(self) -> str:

@@ -11,16 +11,16 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, ResourceType  # type: ignore[attr-defined]
 
-from pillarbox.consume.kafka.client import Fetching, make_client
-from pillarbox.consume.kafka.records import readable_headers
+from pillarbox.brokers.kafka.client import Client
+from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
+from pillarbox.brokers.kafka.records import readable_headers
+from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, TopicReplication, replication_of
+from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.doctor.check import NotVisible
 from pillarbox.doctor.patience import ANSWER_SECONDS
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
-from pillarbox.publish.kafka.client import Client
-from pillarbox.publish.kafka.replication import MIN_IN_SYNC, TopicReplication, replication_of
-from pillarbox.publish.kafka.url import parse_kafka_url
 
 _RECORDS: Final = 1_000
 _GROUP: Final = "pillarbox-doctor"  # the client wants a name

@@ -9,11 +9,11 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from pillarbox.brokers.https import open_url
 from pillarbox.doctor.check import NotVisible, Seen, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.patience import ANSWER_SECONDS
 from pillarbox.errors import PrometheusUnavailable
-from pillarbox.publish.https import open_url
 
 T = TypeVar("T")
 

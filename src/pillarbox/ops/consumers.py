@@ -13,12 +13,12 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.https import open_url
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import MetricsUnavailable
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.effects import Effect, in_doubt
-from pillarbox.publish.https import open_url
 from pillarbox.store.operator import facts, marks, notes
 
 MOST: Final = 50

@@ -18,7 +18,7 @@ from pillarbox.db.clock import aware
 from pillarbox.db.raw import in_parts
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.replay import BATCH
-from pillarbox.ports import DeadLetter
+from pillarbox.ports.reading import DeadLetter
 from pillarbox.store.operator import events, inspect
 from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
 from pillarbox.store.operator.deliveries import deliveries_of

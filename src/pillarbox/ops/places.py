@@ -7,9 +7,9 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 
+from pillarbox.brokers.browsing import Browser
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BadFile, PillarboxError
-from pillarbox.ports.browsing import Browser
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from pillarbox.brokers.columns import ids_of, messages_of
 from pillarbox.policy.partitions import is_ordered
-from pillarbox.ports import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
-from pillarbox.ports.columns import ids_of, messages_of
+from pillarbox.ports.store import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
 from pillarbox.relay.owned import OrderingKeys, OwnedPartition
 
 

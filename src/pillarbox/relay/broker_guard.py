@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, IdentifiesBroker, Publisher
 from pillarbox.errors import BrokerUnavailable, WrongBroker
 from pillarbox.logs import get_logger
-from pillarbox.ports import BrokerIdentity, BrokerRegistry, IdentifiesBroker, Publisher
 
 log = get_logger("pillarbox.relay")
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from pillarbox.ports import SUSPICIOUS
+from pillarbox.ports.store import SUSPICIOUS
 from pillarbox.relay.owned import OwnedPartition
 
 GROUPS: Final = (256, 64, 16, 4, 1)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.ports import Lease, Ownership
+from pillarbox.ports.store import Lease, Ownership
 from pillarbox.relay.stats import RelayStats
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from pillarbox.ports import EVERY_KEY, Hold, OrderingKey
+from pillarbox.ports.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.relay.outage import LONGEST
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, Self
 
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import (
@@ -26,7 +27,6 @@ from pillarbox.errors import (
 from pillarbox.logs import get_logger
 from pillarbox.policy.breaker import Breaker
 from pillarbox.policy.health import DEAD, SLOW
-from pillarbox.ports import Publisher
 from pillarbox.relay.health import Pulse
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats

@@ -10,26 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
+from pillarbox.brokers.columns import AllSent
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.policy.failures import Kind, judge
 from pillarbox.policy.partitions import is_ordered
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import (
-    EVERY_KEY,
-    Confirmed,
-    Delivery,
-    Hold,
-    OrderingKey,
-    Outcome,
-    Parked,
-    Rejected,
-    Sent,
-    SentParked,
-    Unavailable,
-    Unknown,
-    Withheld,
-)
-from pillarbox.ports.columns import AllSent
 from pillarbox.ports.journal import Attempt
+from pillarbox.ports.store import EVERY_KEY, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
 from pillarbox.relay.batch import Batch, behind
 from pillarbox.relay.outage import MOST_DEAD, part_of, route_of
 from pillarbox.relay.owned import OrderingKeys

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from pillarbox.policy.partitions import hash_of
-from pillarbox.ports import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
+from pillarbox.ports.store import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
 from pillarbox.relay.holds import Holds
 
 FIRST_IDS: Final = 1_000

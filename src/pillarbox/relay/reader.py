@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from pillarbox.ports import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading
+from pillarbox.ports.store import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading
 from pillarbox.relay import crash_loop
 from pillarbox.relay.batch import Batch, NeedsPayload, fresh, ids_in, orphan
 from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions

@@ -7,7 +7,7 @@ from typing import Final
 
 from pillarbox.errors import RelayIdTaken
 from pillarbox.logs import get_logger
-from pillarbox.ports import Lease, Members, Store
+from pillarbox.ports.store import Lease, Members, Store
 from pillarbox.relay import crash_loop
 from pillarbox.relay.assignment import assign, next_look, quota
 from pillarbox.relay.duplicate_id import DuplicateId

@@ -13,12 +13,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from pillarbox import faultpoints
+from pillarbox.brokers.outcomes import Confirmed, Outcome
+from pillarbox.brokers.publishing import BrokerRegistry, Publisher
 from pillarbox.clock import Clock
 from pillarbox.errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
 from pillarbox.logs import get_logger
 from pillarbox.policy.health import SLOW
-from pillarbox.ports import BrokerRegistry, Confirmed, Log, Outcome, Publisher, Settlement, Store
 from pillarbox.ports.journal import Journal, RelayState
+from pillarbox.ports.store import Log, Settlement, Store
 from pillarbox.relay import crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.broker_guard import BrokerGuard
@@ -51,7 +53,7 @@ class Relay(Lifecycle):
 
     Several relays on the same tables share the partitions.
 
-    >>> from pillarbox.publish.memory import MemoryPublisher
+    >>> from pillarbox.brokers.memory.publisher import MemoryPublisher
     >>> from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
     >>> store = MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0)
     >>> relay = Relay(store, MemoryPublisher())

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
+from pillarbox.brokers.columns import messages_of
 from pillarbox.logs import get_logger
-from pillarbox.ports.columns import messages_of
 from pillarbox.ports.facts import MOST_DESTINATIONS, OTHER
 from pillarbox.ports.journal import Attempt, Journal, RelayState
 from pillarbox.relay.batch import Batch

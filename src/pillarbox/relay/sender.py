@@ -11,10 +11,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox import tracing
+from pillarbox.brokers.columns import key_hashes_of, messages_of
+from pillarbox.brokers.outcomes import Outcome, Unavailable
+from pillarbox.brokers.publishing import PipelinesBatches, Publisher, UnderWay
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.policy.partitions import UNORDERED
-from pillarbox.ports import Outcome, PipelinesBatches, Publisher, Unavailable, UnderWay
-from pillarbox.ports.columns import key_hashes_of, messages_of
 from pillarbox.relay.batch import Batch
 
 if TYPE_CHECKING:

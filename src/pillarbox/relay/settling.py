@@ -6,11 +6,11 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from pillarbox.brokers.columns import ids_of
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
-from pillarbox.ports import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
-from pillarbox.ports.columns import ids_of
+from pillarbox.ports.store import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.log_limit import LogLimit
 from pillarbox.relay.outcomes import Decided

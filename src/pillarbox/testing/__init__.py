@@ -10,8 +10,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from pillarbox.consume.memory import MemoryBroker
-    from pillarbox.publish.memory import MemoryPublisher
+    from pillarbox.brokers.memory.publisher import MemoryPublisher
+    from pillarbox.brokers.memory.source import MemoryBroker
     from pillarbox.testing.clock import FakeClock
     from pillarbox.testing.committed import CommittedEvent, CommittedEvents
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
@@ -21,8 +21,8 @@ _WHERE = {
     "CommittedEvent": "pillarbox.testing.committed",
     "CommittedEvents": "pillarbox.testing.committed",
     "FakeClock": "pillarbox.testing.clock",
-    "MemoryBroker": "pillarbox.consume.memory",
-    "MemoryPublisher": "pillarbox.publish.memory",
+    "MemoryBroker": "pillarbox.brokers.memory.source",
+    "MemoryPublisher": "pillarbox.brokers.memory.publisher",
     "OutboxRecorder": "pillarbox.testing.recorder",
     "assert_exactly_once_effect": "pillarbox.testing.exactly_once",
 }

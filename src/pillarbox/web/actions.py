@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.consume import dead_letters as of_consumers
-from pillarbox.consume.brokers import open_dead_letters
+from pillarbox.brokers import dead_letters as of_consumers
+from pillarbox.brokers.sources import open_dead_letters
 from pillarbox.errors import PillarboxError
 from pillarbox.ops import consumers, effects, held, previews, replay, requeue
 from pillarbox.ops.dead_letters import DeadFilter

@@ -11,8 +11,8 @@ from confluent_kafka import Producer
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox, relay_for
+from pillarbox.brokers.kafka.browser import KafkaBrowser
 from pillarbox.cdc.receipts import missing_from_kafka, write_receipts
-from pillarbox.consume.kafka.browser import KafkaBrowser
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.transactions import Transactions

@@ -12,10 +12,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consume import inbox_connection
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.memory import MemoryBroker
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadConsumer, DatabaseUnavailable, TablesMissing
 from pillarbox.inbox.sql.at_once import mark_at_once
@@ -71,7 +71,7 @@ def write_and_swallow(session: Session, event_id: str, note: str) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.consume.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
+    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31))
 
 
 def test_an_outage_between_events_is_waited_out_and_charged_to_nobody(behind: BehindProxy) -> None:

@@ -9,8 +9,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.memory import MemoryBroker
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox.effects import EffectInDoubt, EffectPending, Effects, Lookup, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, resolve

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Received
-from pillarbox.consume.embedded import EmbeddedSource
+from pillarbox.brokers.embedded.source import EmbeddedSource
 from pillarbox.consume.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable

@@ -16,10 +16,10 @@ from aiokafka.record.default_records import _DefaultRecordBatchBuilderPy
 from confluent_kafka import Producer
 from sqlalchemy import Engine
 
-from pillarbox.consume.brokers import open_dead_letters
-from pillarbox.consume.dead_letters import Choice, DeadMessage
-from pillarbox.consume.kafka.records import readable_headers
-from pillarbox.publish.nats.headers import parse
+from pillarbox.brokers.dead_letters import Choice, DeadMessage
+from pillarbox.brokers.kafka.records import readable_headers
+from pillarbox.brokers.nats.headers import parse
+from pillarbox.brokers.sources import open_dead_letters
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
 from pillarbox_lab.conformance.consumer_world import WAIT, ConsumerWorld
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch

@@ -14,9 +14,10 @@ import pytest
 from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
 
-from pillarbox.consume.kafka import KafkaSource, topic_ids
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.kafka import topic_ids
+from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.errors import BadConsumer, BrokerUnavailable
-from pillarbox.ports import Incoming
 from tests.kafka_broker import KafkaBroker
 
 QUICK = {"session.timeout.ms": 6000, "heartbeat.interval.ms": 300}
@@ -131,7 +132,7 @@ def test_members_that_come_and_go_lose_nothing_and_what_is_finished_is_not_given
 
 _MEMBER = """
 import sys, time
-from pillarbox.consume.kafka import KafkaSource
+from pillarbox.brokers.kafka.source import KafkaSource
 source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]],
                               config={"session.timeout.ms": 6000, "heartbeat.interval.ms": 300})
 source.open()
@@ -163,7 +164,7 @@ def test_what_a_killed_member_had_in_hand_comes_to_another_one(group: Group) -> 
 
 
 def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "pillarbox.consume.kafka")
+    caplog.set_level(logging.INFO, "pillarbox.brokers.kafka")
     group.send(2)
     with group.member(instance_id="a") as first, group.member(instance_id="b") as second:
         got = fetch([first, second], lambda got: all(got) and len(places(got[0]) | places(got[1])) == 12)
@@ -183,7 +184,7 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
 
 _DIES_WHEN_IT_GIVES_PARTITIONS_AWAY = """
 import os, sys
-from pillarbox.consume.kafka import KafkaSource
+from pillarbox.brokers.kafka.source import KafkaSource
 source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]], instance_id="a")
 source._on_revoke = lambda *_: os._exit(9)
 source.open()

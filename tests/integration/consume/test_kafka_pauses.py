@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.consume.kafka import KafkaSource
-from pillarbox.consume.retries import DelayedMessages
+from pillarbox.brokers.kafka.source import KafkaSource
+from pillarbox.brokers.retries import DelayedMessages
 from pillarbox_lab.conformance.source_world import SourceWorld
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.services_fixtures import MakeTopic

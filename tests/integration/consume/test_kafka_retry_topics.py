@@ -8,10 +8,10 @@ import pytest
 from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
 
-from pillarbox.consume.kafka import KafkaSource
-from pillarbox.consume.retries import DelayedMessages
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.kafka.source import KafkaSource
+from pillarbox.brokers.retries import DelayedMessages
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.ports import Incoming
 from tests.kafka_broker import KafkaBroker
 from tests.sql_outbox import wait_until
 
@@ -40,7 +40,7 @@ def fetch(member: KafkaSource, number: int) -> list[Incoming]:
 def test_what_is_done_with_is_deleted_from_the_retry_topic_and_what_waits_is_kept(
     lone_kafka: KafkaBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pillarbox.consume.kafka.own_topics.PURGE_EVERY_SECONDS", 0.2)
+    monkeypatch.setattr("pillarbox.brokers.kafka.own_topics.PURGE_EVERY_SECONDS", 0.2)
     member = opened(lone_kafka, "purging", 3)
     for number, incoming in enumerate(fetch(member, 3)):
         member.put_back(incoming, 600.0 if number == 2 else 0.1, "again", 1)

@@ -6,7 +6,7 @@ from hashlib import sha256
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.consume.dead_letters import Choice
+from pillarbox.brokers.dead_letters import Choice
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch
 from tests.conformance.test_consumer_kafka import Kafka

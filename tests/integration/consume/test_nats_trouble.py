@@ -14,13 +14,13 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received
-from pillarbox.consume.brokers import make_source, open_dead_letters
-from pillarbox.consume.dead_letters import Choice, chosen, replay
+from pillarbox.brokers.consuming import Source
+from pillarbox.brokers.dead_letters import Choice, chosen, replay
+from pillarbox.brokers.nats.own_streams import durable_of
+from pillarbox.brokers.sources import make_source, open_dead_letters
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.nats.own_streams import durable_of
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
-from pillarbox.ports import Source
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
 from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, Thing, a_message, write_effect
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
@@ -119,7 +119,7 @@ def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_on
     nats: Nats, prefetch: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An acknowledgement names a sequence, and those begin again."""
-    monkeypatch.setattr("pillarbox.consume.nats.source.LOOK_SECONDS", 0.0)
+    monkeypatch.setattr("pillarbox.brokers.nats.source.LOOK_SECONDS", 0.0)
     world = SourceWorld(nats)
     world.send(*[world.message(n) for n in range(3)])
     with world.member(prefetch=prefetch) as member:
@@ -160,7 +160,7 @@ def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Na
     sent = source_world.send(*[source_world.message(n) for n in range(3)])
     script = f"""
         import os, signal
-        from pillarbox.consume.brokers import make_source
+        from pillarbox.brokers.sources import make_source
         member = make_source({nats.broker!r}, {source_world.consumer!r}, [{source_world.source!r}], {{"ack_wait": 1.0}})
         member.open()
         found = []

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from pika import BasicProperties
 
-from pillarbox.consume.rabbitmq import RabbitSource
+from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 

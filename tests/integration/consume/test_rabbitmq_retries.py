@@ -9,10 +9,10 @@ import pika
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.consume.rabbitmq import RabbitSource
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.errors import BadConsumer, BrokerUnavailable
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Incoming
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -40,7 +40,7 @@ class Behind:
 @pytest.fixture
 def behind(rabbitmq_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Behind]:
     quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
-    monkeypatch.setattr("pillarbox.consume.retries.OUTAGE_RETRY", quick)
+    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
     url = make_url(rabbitmq_url)
     rabbit = Rabbit(rabbitmq_url)
     with FaultProxy(url.host or "", url.port or 0) as proxy:

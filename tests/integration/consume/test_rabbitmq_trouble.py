@@ -13,8 +13,8 @@ from sqlalchemy import Engine, make_url
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.rabbitmq import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
 from pillarbox.testing.faults.proxy import FaultProxy
@@ -56,8 +56,8 @@ def behind(rabbitmq_url: str, engine: Engine) -> Iterator[BehindProxy]:
 @pytest.fixture(autouse=True)
 def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     quick = RetryPolicy(base=0.01, cap=0.1, max_attempts=2**31)
-    monkeypatch.setattr("pillarbox.consume.retries.OUTAGE_RETRY", quick)
-    monkeypatch.setattr("pillarbox.consume.retries.OUTAGE_RETRY", quick)
+    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
+    monkeypatch.setattr("pillarbox.brokers.retries.OUTAGE_RETRY", quick)
 
 
 def test_a_lost_connection_is_opened_again_and_old_deliveries_are_never_acknowledged_on_it(behind: BehindProxy) -> None:

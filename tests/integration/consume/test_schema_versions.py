@@ -13,8 +13,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
+from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.memory import MemoryBroker
 from pillarbox.consume.settings import Policy
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersion

@@ -13,9 +13,9 @@ from itertools import count
 from pathlib import Path
 
 from pillarbox import RelaySettings, faultpoints, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Confirmed, Outcome
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import crash_loop
 
 

@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox import Event, relay_for
+from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import WrongSource
 from pillarbox.ops.prune import Pruner, PruneRules, run
 from pillarbox.ops.prune_preview import preview
 from pillarbox.policy.retention import Keep
-from pillarbox.ports import Rejected
 from pillarbox.store.log import buffer, feed
 from pillarbox.store.log.switching import use_log, use_polling
 from pillarbox.store.operator.dead import DeadFilter

@@ -10,11 +10,11 @@ from typing import Any
 from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, RelaySettings, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.store.log.switching import use_log
 

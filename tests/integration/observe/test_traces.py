@@ -20,10 +20,10 @@ from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import AsyncOutbox, Consumer, Event, Outbox, Received, RetryPolicy, Topic, relay_for, sqlite_engine
-from pillarbox.consume.dead_letters import dead_name
-from pillarbox.consume.retries import retry_name
+from pillarbox.brokers.dead_letters import dead_name
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Withheld
+from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
-from pillarbox.ports import Confirmed, Rejected, Withheld
 from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
 from pillarbox_lab.conformance.publisher_world import message
 from tests.acceptance.events import Shop
@@ -188,7 +188,7 @@ def test_off_nothing_is_imported_and_kafkas_instrumented_classes_are_not_used(sh
     program = f"""
 import sys, confluent_kafka
 del confluent_kafka.Producer, confluent_kafka.Consumer  # the names that automatic instrumentation replaces
-import pillarbox.consume.kafka, pillarbox.publish.kafka
+import pillarbox.brokers.kafka, pillarbox.brokers.kafka
 from pillarbox import *
 with sqlite_engine({shop.database!r}).begin() as connection:
     Outbox().add(connection, Event({{}}, type="placed"), to="orders")

@@ -13,6 +13,7 @@ from alembic.runtime.migration import MigrationContext
 from sqlalchemy import Engine, event, inspect, text
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db import engines
 from pillarbox.db import status_view as view
 from pillarbox.db.engines import check_schema, relay_engine
@@ -23,7 +24,6 @@ from pillarbox.errors import InitBusy, SchemaMismatch, TablesMissing
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.relay.store import DatabaseStore

@@ -11,7 +11,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
-from pillarbox.ports import Settlement
+from pillarbox.ports.store import Settlement
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Engine, create_engine
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Topic
 from pillarbox.ops.prune import Pruner, PruneRules
 from pillarbox.outbox.sql import insert
 from pillarbox.policy.retention import Keep
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event

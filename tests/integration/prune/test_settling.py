@@ -5,10 +5,10 @@ import threading
 import pytest
 from sqlalchemy import Connection
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.server import detect
 from pillarbox.events.destination import Topic
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.with_settlement import remove_sent

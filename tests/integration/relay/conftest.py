@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.publish.memory import MemoryPublisher
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from tests.crash.relay_lab import Lab
 
 

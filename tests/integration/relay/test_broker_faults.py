@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import pytest
 
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.outbox.sql import insert
-from pillarbox.publish.registry import make_publisher
 from pillarbox.relay import Relay
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender

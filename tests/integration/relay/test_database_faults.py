@@ -12,10 +12,10 @@ import pytest
 from sqlalchemy import Connection, make_url
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.policy.partitions import PARTITIONS
-from pillarbox.ports import Rejected
-from pillarbox.publish.memory import MemoryPublisher
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay, wrong
 

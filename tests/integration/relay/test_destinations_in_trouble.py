@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import pytest
 
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.ops.status import Monitor
 from pillarbox.outbox.sql import insert
-from pillarbox.publish.registry import make_publisher
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic

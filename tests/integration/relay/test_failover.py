@@ -12,9 +12,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.testing.faults.proxy import FaultProxy
 from services.process import ServiceError
 from tests.integration.relay.working import relay

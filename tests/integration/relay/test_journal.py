@@ -4,9 +4,9 @@ from collections.abc import Collection, Sequence
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, Rejected, Unknown
-from pillarbox.publish.memory import MemoryPublisher
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay
 

@@ -13,10 +13,10 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.ports import Rejected
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.store.relay.store import DatabaseStore
 from tests.crash.relay_lab import Lab, wait_until

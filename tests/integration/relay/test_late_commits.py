@@ -7,9 +7,9 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import Connection
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.outbox.sql import insert
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, housekeeping
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until

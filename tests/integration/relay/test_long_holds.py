@@ -10,11 +10,11 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.engines import relay_engine
 from pillarbox.outbox.sql import insert
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.ports import Rejected
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event

@@ -4,9 +4,9 @@ from collections.abc import Collection, Sequence
 
 from sqlalchemy import make_url
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Outcome
 from pillarbox.events.message import Message
-from pillarbox.ports import Outcome
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.testing.faults.proxy import FaultProxy
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay

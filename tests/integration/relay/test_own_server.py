@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.publish.memory import MemoryPublisher
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.test_late_commits import prepared
 from tests.integration.relay.working import relay, wrong

@@ -5,10 +5,10 @@ import time
 
 import pytest
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import RelayIdTaken
 from pillarbox.policy.partitions import PARTITIONS
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner

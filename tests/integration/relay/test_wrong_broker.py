@@ -13,12 +13,12 @@ import pytest
 from celery import Celery
 
 from pillarbox import RelaySettings, relay_for
+from pillarbox.brokers.embedded.log import EmbeddedLog
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.celery import CeleryPublisher
-from pillarbox.embedded import EmbeddedLog
 from pillarbox.errors import WrongBroker
 from pillarbox.ops import audit
 from pillarbox.ops.status import acknowledge
-from pillarbox.ports import Publisher
 from pillarbox.relay import Relay
 from pillarbox.testing.faults.proxy import FaultProxy
 from tests.integration.log.world import QUICK, World, findings, until, world_at

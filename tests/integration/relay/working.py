@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.publishing import Publisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Publisher
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.relay.store import DatabaseStore
 from tests.crash.relay_lab import Lab

@@ -5,7 +5,7 @@ from random import Random
 from unittest.mock import patch
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.ports import Span
+from pillarbox.ports.store import Span
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner
 

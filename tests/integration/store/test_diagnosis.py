@@ -13,9 +13,9 @@ from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailable
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
-from pillarbox.ports import WorkKey
 from pillarbox.ports.facts import OTHER, Finding
 from pillarbox.ports.journal import Attempt, RelayState
+from pillarbox.ports.store import WorkKey
 from pillarbox.store.operator import backlog, history, locks, notes, orphan_watch
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.removal import remove_events

@@ -6,9 +6,9 @@ import pytest
 from sqlalchemy import Engine, create_engine
 from sqlalchemy import event as sqlalchemy_event
 
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.outbox.sql import insert
-from pillarbox.publish.memory import MemoryPublisher
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, event, hold_on, park

@@ -15,9 +15,9 @@ from sqlalchemy import URL, Engine, create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import Event, Outbox, install, relay_for
+from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import AccessRefused, ConfigError
-from pillarbox.publish.memory import MemoryPublisher
 from tests.crash.relay_lab import wait_until
 from tests.own_postgres import own_postgres
 

@@ -11,7 +11,7 @@ from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.policy.partitions import hash_of
-from pillarbox.ports import Span
+from pillarbox.ports.store import Span
 from pillarbox.store.relay.holds import PAGE
 from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park

@@ -21,6 +21,6 @@ def checked_database(url: str) -> str:
 
 def check_broker(url: str) -> None:
     """Open a publisher and close it. Raises what is wrong with the URL or its server."""
-    from pillarbox.publish.registry import open_publisher
+    from pillarbox.brokers.registry import open_publisher
 
     open_publisher(url).close()

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pillarbox.embedded import EmbeddedLog, NewRecord, parse_embedded_url
+from pillarbox.brokers.embedded.log import EmbeddedLog
+from pillarbox.brokers.embedded.records import NewRecord
+from pillarbox.brokers.embedded.url import parse_embedded_url
 from pillarbox.events.destination import Destination
 from pillarbox.testing.faults import reach
 
@@ -37,7 +39,7 @@ def open_sender(url: str, destination: Destination, transactional_id: str | None
 def settings(*, transactional: bool) -> Mapping[str, Any]:
     """There is nothing to choose."""
     return {
-        "client": "pillarbox.embedded",
+        "client": "pillarbox.brokers.embedded",
         "acks": "on the disk (synchronous=FULL)",
         "idempotence": False,
         "retries": 0,

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
-from pillarbox.consume.kafka.client import Fetching, make_client
+from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
+from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.events.destination import Destination
-from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox.testing.faults import reach
 
 DELIVERY: Final = 1.5

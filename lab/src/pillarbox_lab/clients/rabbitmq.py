@@ -10,8 +10,8 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError
 
+from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.events.destination import Destination
-from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.testing.faults import reach
 
 

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from rocketmq import ClientConfiguration, Credentials, Message, Producer, TransactionResolution
 
+from pillarbox.brokers.consuming import Incoming
 from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
-from pillarbox.ports import Incoming
 from pillarbox_lab.alarms import SECONDS
 from pillarbox_lab.sandboxes.rocketmq_admin import endpoints, read
 

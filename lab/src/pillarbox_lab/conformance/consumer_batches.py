@@ -11,7 +11,8 @@ from sqlalchemy import Engine, insert, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Received, dead_letters
+from pillarbox.brokers import dead_letters
+from pillarbox.consume import Received
 from pillarbox_lab.conformance.consumer_world import (
     WAIT,
     BrokerUnderTest,

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pillarbox.consume import dead_letters, retries
-from pillarbox.consume.brokers import open_dead_letters
-from pillarbox.consume.dead_letters import Choice, DeadMessage, Replayed, ReplayRequest, chosen, replay
+from pillarbox.brokers import dead_letters, retries
+from pillarbox.brokers.consuming import Source
+from pillarbox.brokers.dead_letters import Choice, DeadMessage, Replayed, ReplayRequest, chosen, replay
+from pillarbox.brokers.sources import open_dead_letters
 from pillarbox.errors import SourceMissing
-from pillarbox.ports import Source
 from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, Crash, crash_at
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 

@@ -10,7 +10,8 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Received, dead_letters
+from pillarbox.brokers import dead_letters
+from pillarbox.consume import Received
 from pillarbox.errors import SourceMissing
 from pillarbox_lab.conformance.consumer_world import (
     WAIT,

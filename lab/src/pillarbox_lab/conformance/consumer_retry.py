@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from pillarbox.consume import dead_letters, retries
-from pillarbox.ports import Incoming, Source
+from pillarbox.brokers import dead_letters, retries
+from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 

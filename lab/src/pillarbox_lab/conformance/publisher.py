@@ -13,9 +13,10 @@ import time
 
 import pytest
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
+from pillarbox.brokers.publishing import PublisherCapabilities
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import to_headers
-from pillarbox.ports import Confirmed, Outcome, PublisherCapabilities, Rejected
 from pillarbox_lab.conformance.publisher_order import PublisherOrderConformance
 from pillarbox_lab.conformance.publisher_world import (
     PublisherUnderTest,

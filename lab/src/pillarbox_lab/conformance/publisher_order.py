@@ -12,9 +12,10 @@ from collections.abc import Callable, Collection, Sequence
 
 import pytest
 
+from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Withheld
+from pillarbox.brokers.publishing import PipelinesBatches, Publisher, UnderWay
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ports import Confirmed, Outcome, PipelinesBatches, Publisher, Rejected, UnderWay, Withheld
 from pillarbox_lab.conformance.publisher_world import (
     Arrived,
     PublisherUnderTest,

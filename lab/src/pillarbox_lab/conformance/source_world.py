@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
-from pillarbox.consume.brokers import make_source
+from pillarbox.brokers.consuming import Incoming, Source
+from pillarbox.brokers.sources import make_source
 from pillarbox.events.message import ID, Message
-from pillarbox.ports import Incoming, Source
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, a_message
 
 

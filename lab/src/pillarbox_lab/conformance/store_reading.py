@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox.events.destination import Destination
 from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.ports import EVERY_KEY, Span
+from pillarbox.ports.store import EVERY_KEY, Span
 from pillarbox_lab.conformance.store_world import StoreWorld, event, hold_on, needs, ordering_key_of, park
 
 

@@ -15,7 +15,7 @@ from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import hash_of
-from pillarbox.ports import (
+from pillarbox.ports.store import (
     Delivery,
     Hold,
     Lease,

@@ -14,9 +14,9 @@ from typing import Final
 from sqlalchemy import Engine, exists, insert, select
 from sqlalchemy.orm import Session
 
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.sources import make_source
 from pillarbox.consume import Received
-from pillarbox.consume.brokers import make_source
-from pillarbox.ports import Incoming
 from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.way import Consuming, Way

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from pillarbox.brokers.sources import Broker
 from pillarbox.consume import Consumer
-from pillarbox.consume.brokers import Broker
 from pillarbox_lab.plans import Column
 from pillarbox_lab.processes.child import LabConnection
 

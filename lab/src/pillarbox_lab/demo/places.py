@@ -18,9 +18,9 @@ from typing import Any
 
 from sqlalchemy import Engine, create_engine
 
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.tls import enforce_tls
-from pillarbox.embedded import EmbeddedLog
 from pillarbox.errors import BrokerUnavailable, DemoFailed
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.demo.options import DemoOptions
@@ -117,10 +117,10 @@ def _embedded(name: str, path: Path) -> Broker:
 @contextmanager
 def _nats(url: str, name: str) -> Iterator[Broker]:
     """A stream with one subject of the same name. Without the server's window: duplicates are what the demo shows."""
-    from pillarbox.publish.loop_thread import LoopThread
-    from pillarbox.publish.nats.connection import connect
-    from pillarbox.publish.nats.headers import parse
-    from pillarbox.publish.nats.url import parse_nats_url
+    from pillarbox.brokers.loop_thread import LoopThread
+    from pillarbox.brokers.nats.connection import connect
+    from pillarbox.brokers.nats.headers import parse
+    from pillarbox.brokers.nats.url import parse_nats_url
 
     loop = LoopThread("pillarbox-demo-nats")
     parsed = parse_nats_url(url)

@@ -23,15 +23,16 @@ from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from pillarbox import faultpoints
+from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import open_publisher
+from pillarbox.brokers.sources import make_source
 from pillarbox.consume import Consumer, Received
-from pillarbox.consume.brokers import make_source
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIds
 from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
-from pillarbox.ports import Confirmed, Publisher
-from pillarbox.publish.registry import open_publisher
 from pillarbox.relay import RelaySettings
 from pillarbox.wiring import relay_for
 from pillarbox_lab.demo.options import Way

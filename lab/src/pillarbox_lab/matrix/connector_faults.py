@@ -15,12 +15,12 @@ from typing import Final
 
 from sqlalchemy import Engine
 
+from pillarbox.brokers.sources import browser_class
 from pillarbox.cdc import plugin
 from pillarbox.cdc.capture import Capture
 from pillarbox.cdc.connect import Connect, Connector
 from pillarbox.cdc.receipts import write_receipts
 from pillarbox.cdc.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
-from pillarbox.consume.brokers import browser_class
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import LabError

@@ -11,13 +11,15 @@ from functools import partial
 from typing import Any, Final
 
 from pillarbox import __version__
+from pillarbox.brokers.outcomes import Outcome, Unknown
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox import Outbox
 from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports import Outcome, Publisher, Reading, Unknown
-from pillarbox.publish.registry import make_publisher
+from pillarbox.ports.store import Reading
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.store.log.store import LogStore
 from pillarbox.testing.faults import reach

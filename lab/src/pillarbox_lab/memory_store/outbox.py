@@ -18,7 +18,7 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.ports import EVERY_KEY, OrderingKey, WorkKey
+from pillarbox.ports.store import EVERY_KEY, OrderingKey, WorkKey
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -13,10 +13,10 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
-from pillarbox.consume.brokers import SOURCES
+from pillarbox.brokers.registry import PUBLISHERS
+from pillarbox.brokers.sources import SOURCES
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LabError
-from pillarbox.publish.registry import PUBLISHERS
 from pillarbox_lab.processes.child import Task
 from pillarbox_lab.processes.process import Process
 from pillarbox_lab.sandboxes.claims import own_folder
@@ -163,7 +163,7 @@ def modules_for(database: str | None, broker: str | None) -> list[str]:
     """What is imported before processes are forked, so that none has to: driver, dialect, publisher, source.
 
     >>> modules_for(None, None)[2:]
-    ['pillarbox.publish.embedded', 'pillarbox.consume.embedded']
+    ['pillarbox.brokers.embedded.publisher', 'pillarbox.brokers.embedded.source']
     """
     dialect = relay_engine(database or "sqlite:///unused.db").dialect
     scheme = "embedded" if broker is None else broker.partition(":")[0].lower()

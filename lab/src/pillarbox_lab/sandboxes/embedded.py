@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from pillarbox.embedded import EmbeddedLog
+from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record

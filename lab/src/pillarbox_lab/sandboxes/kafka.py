@@ -23,12 +23,12 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from pillarbox.consume.kafka.client import Fetching, make_client
-from pillarbox.consume.kafka.records import text_headers
+from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
+from pillarbox.brokers.kafka.records import text_headers
+from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, observe_topics
+from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.errors import BrokerUnavailable, LabError
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.publish.kafka.replication import MIN_IN_SYNC, observe_topics
-from pillarbox.publish.kafka.url import KafkaUrl
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.broker import offset

@@ -21,9 +21,9 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
+from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.publish.kafka.url import parse_kafka_url
 from pillarbox_lab.sandboxes.claims import abandoned, base_of, belongs, claimed_here, forget
 
 log = get_logger("pillarbox_lab")

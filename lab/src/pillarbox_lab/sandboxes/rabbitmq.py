@@ -11,12 +11,12 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.consume.dead_letters import dead_name
-from pillarbox.consume.retries import retry_name
+from pillarbox.brokers.broker_url import PARTS
+from pillarbox.brokers.dead_letters import dead_name
+from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
+from pillarbox.brokers.retries import retry_name
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.events.destination import Destination, Exchange
-from pillarbox.publish.broker_url import PARTS
-from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import MARK, Claim

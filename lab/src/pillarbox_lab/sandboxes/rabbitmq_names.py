@@ -16,10 +16,10 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
+from pillarbox.brokers.rabbitmq.inspection import ManagementApi
+from pillarbox.brokers.rabbitmq.refusals import reason_of
+from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.errors import AccessRefused, BrokerUnavailable
-from pillarbox.publish.rabbitmq.inspection import ManagementApi
-from pillarbox.publish.rabbitmq.refusals import reason_of
-from pillarbox.publish.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox_lab.sandboxes.claims import MARK, abandoned, base_of, belongs, claimed_here, forget
 
 CLAIMED: Final = "rabbitmq"

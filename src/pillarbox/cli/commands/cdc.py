@@ -17,9 +17,9 @@ from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.output import counted, table
 
 if TYPE_CHECKING:
+    from pillarbox.brokers.browsing import Browser
     from pillarbox.cdc.capture import Capture
     from pillarbox.cdc.settings import Choices
-    from pillarbox.ports.browsing import Browser
 
 app = group("Change data capture: let Debezium on Kafka Connect send the events, in place of a relay.")
 
@@ -146,8 +146,8 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
 
 
 def _open_browser(given: Given) -> Browser:
+    from pillarbox.brokers.sources import browser_class
     from pillarbox.cdc.settings import bootstrap_servers
-    from pillarbox.consume.brokers import browser_class
     from pillarbox.wiring import broker_url
 
     url = broker_url(given.settings())

@@ -29,8 +29,8 @@ def list_letters(
     limit: Limit = 50,
 ) -> Result:
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
-    from pillarbox.consume.brokers import open_dead_letters
-    from pillarbox.consume.dead_letters import Choice, chosen
+    from pillarbox.brokers.dead_letters import Choice, chosen
+    from pillarbox.brokers.sources import open_dead_letters
     from pillarbox.events.identity import escape_invalid_bytes
     from pillarbox.wiring import broker_to_read, broker_url
 
@@ -79,8 +79,8 @@ def replay_letters(
     if bool(event_ids) + ((type_, error) != (None, None)) + everything != 1:
         raise typer.BadParameter("name event ids, or choose by --type, --error, or take --all")
     settings = given.settings()
-    from pillarbox.consume.brokers import open_dead_letters
-    from pillarbox.consume.dead_letters import Choice, ReplayRequest, replay
+    from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
+    from pillarbox.brokers.sources import open_dead_letters
     from pillarbox.wiring import broker_to_read, broker_url
 
     choice = Choice(frozenset(event_ids or ()), type_, error, limit)

@@ -20,7 +20,7 @@ from pillarbox.memory_limit import collecting_less_often, give_back_large_blocks
 from pillarbox.observe.backlog import BacklogCache
 from pillarbox.observe.metrics import NO_COUNTERS
 from pillarbox.observe.snapshot import Snapshot, not_running
-from pillarbox.ports import Backlog
+from pillarbox.ports.facts import Backlog
 from pillarbox.store.operator.backlog import backlog
 from pillarbox.wiring import broker_url, build_relay, database_of, database_url, look_at, open_tables
 

@@ -41,7 +41,7 @@ def _on_kafka(at: Installation) -> Seen:
 
 def _on_rabbitmq(at: Installation) -> Seen:
     """A queue cannot be read without taking from it, so the exchanges' counters are held against the receipts."""
-    from pillarbox.publish.rabbitmq.inspection import published_within
+    from pillarbox.brokers.rabbitmq.inspection import published_within
 
     if at.config.retention.keep < _WINDOW + _LAG or at.outbox.read(rows.mode) != modes.POLLING:
         raise NotVisible("no receipts are kept to compare RabbitMQ's counters with")

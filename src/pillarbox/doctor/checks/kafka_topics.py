@@ -11,7 +11,7 @@ from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.wording import age
 
 if TYPE_CHECKING:
-    from pillarbox.publish.kafka.replication import TopicReplication
+    from pillarbox.brokers.kafka.replication import TopicReplication
 
 _CLUSTER: Final = "--bootstrap-server BROKER"
 

@@ -9,7 +9,7 @@ from pillarbox.doctor.installation import Installation
 from pillarbox.wording import counted
 
 if TYPE_CHECKING:
-    from pillarbox.publish.rabbitmq.inspection import QueueFacts
+    from pillarbox.brokers.rabbitmq.inspection import QueueFacts
 
 
 @check(
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def quorum_queues(at: Installation) -> Seen:
     if at.broker != "amqp":
         raise DoesNotApply("only for RabbitMQ")
-    from pillarbox.publish.rabbitmq.inspection import inspect
+    from pillarbox.brokers.rabbitmq.inspection import inspect
 
     found = at.ask_broker(inspect)
     for (name, key), exists, queues, warnings in found:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.browsing import Browser
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
@@ -17,7 +18,6 @@ from pillarbox.ops.find import When
 from pillarbox.ops.places import InboxPlace
 from pillarbox.ops.reconcile.judge import Topic
 from pillarbox.ops.windows import oldest_first
-from pillarbox.ports.browsing import Browser
 from pillarbox.store.operator import events, marks
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
 from pillarbox.store.operator.ledger import Ledger, Sighting

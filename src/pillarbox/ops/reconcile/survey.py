@@ -9,13 +9,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.browsing import Browser
 from pillarbox.db import clock
 from pillarbox.errors import SourceMissing
 from pillarbox.events.destination import Destination
 from pillarbox.ops.places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
 from pillarbox.ops.reconcile.collect import Collector, Scope
 from pillarbox.ops.reconcile.judge import Known, Reader, Topic
-from pillarbox.ports.browsing import Browser
 from pillarbox.store.operator import events, marks
 from pillarbox.store.operator.deliveries import oldest_sent
 from pillarbox.store.operator.ledger import Ledger

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from sqlalchemy import BindParameter, Connection, bindparam, inspect, text
 
 from pillarbox.db.naming import naming_of
-from pillarbox.ports import Span
+from pillarbox.ports.store import Span
 from pillarbox.store.relay.mysql import MysqlStatements
 from pillarbox.store.relay.postgres import PostgresStatements
 from pillarbox.store.relay.sqlite import SqliteStatements

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.brokers.browsing import Stored
 from pillarbox.db import clock, modes
 from pillarbox.db.naming import naming_of, translated
 from pillarbox.db.raw import fetch
@@ -21,7 +22,6 @@ from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.db.status_view import of_range
 from pillarbox.db.tls import Tls, tls_in_use
 from pillarbox.errors import BadUrl, WrongSource
-from pillarbox.ports.browsing import Stored
 from pillarbox.store.log import state
 from pillarbox.store.log.mysql.position import as_number
 from pillarbox.store.operator import notes

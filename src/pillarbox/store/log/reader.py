@@ -18,7 +18,7 @@ from pillarbox.db.failures import connect_error
 from pillarbox.errors import DatabaseUnavailable, LogLost, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
-from pillarbox.ports import Reading
+from pillarbox.ports.store import Reading
 from pillarbox.store.log import state
 from pillarbox.store.log.admission import Admission, log_skipped, missing
 from pillarbox.store.log.audit import Audit, Auditor

@@ -15,10 +15,21 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.brokers.columns import ids_of
 from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailable, WrongSource
-from pillarbox.ports import HasWork, Lease, Members, Partition, Progress, Reading, Settled, Settlement, Span, WorkKey
-from pillarbox.ports.columns import ids_of
+from pillarbox.ports.store import (
+    HasWork,
+    Lease,
+    Members,
+    Partition,
+    Progress,
+    Reading,
+    Settled,
+    Settlement,
+    Span,
+    WorkKey,
+)
 from pillarbox.store.log.buffer import merged
 from pillarbox.store.log.reader import LogReader
 from pillarbox.store.log.recovery import Recovery

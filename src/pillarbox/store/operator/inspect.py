@@ -13,7 +13,7 @@ from pillarbox.db import clock
 from pillarbox.db.schema import outbox_event, outbox_replay
 from pillarbox.errors import DeadLetterNotFound
 from pillarbox.events.message import Message
-from pillarbox.ports import DeadLetter, Overview
+from pillarbox.ports.reading import DeadLetter, Overview
 from pillarbox.store.operator.backlog import oldest_age
 from pillarbox.store.operator.dead import DeadFilter, DeadRow, dead_rows, ended_rows, row_number
 from pillarbox.store.operator.in_log import in_log, sent_in_ranges

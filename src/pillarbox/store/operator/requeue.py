@@ -14,7 +14,7 @@ from pillarbox.db.limits import LONGEST_RANGE, storable
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.policy.retention import stretches
-from pillarbox.ports import OrderingKey
+from pillarbox.ports.store import OrderingKey
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
 from pillarbox.store.operator.events import numbered

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.errors import WrongBroker
-from pillarbox.ports import BrokerIdentity
 
 _MAX_REMEMBERED: Final = 32
 _LOOPBACK: Final = ("localhost:", "127.", "[::1]:")

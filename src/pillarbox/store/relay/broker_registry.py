@@ -8,11 +8,11 @@ from typing import Final
 
 from sqlalchemy import Connection, select, text
 
+from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.db import clock
 from pillarbox.db.schema import NEVER, outbox_note, outbox_partition
 from pillarbox.errors import WrongBroker
 from pillarbox.logs import get_logger
-from pillarbox.ports import BrokerIdentity
 from pillarbox.store.operator import audit, notes
 from pillarbox.store.relay.broker_record import BrokerRecord, check_broker
 from pillarbox.store.relay.connection import Database

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db.clock import age, now
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.ports import EVERY_KEY, Hold, OrderingKey
+from pillarbox.ports.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.store.relay.statements import HOLDS, Statements
 
 

@@ -17,7 +17,7 @@ from pillarbox.db import clock
 from pillarbox.db.raw import fetch
 from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
-from pillarbox.ports import Reading, WorkKey
+from pillarbox.ports.store import Reading, WorkKey
 from pillarbox.store.operator import notes
 from pillarbox.store.relay import ownership
 from pillarbox.store.relay.connection import Run

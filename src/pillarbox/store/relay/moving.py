@@ -8,7 +8,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, text
 
 from pillarbox.db.limits import MAX_ATTEMPTS
-from pillarbox.ports import Lease, WorkKey
+from pillarbox.ports.store import Lease, WorkKey
 from pillarbox.store.relay.has_work import due_rows
 from pillarbox.store.relay.statements import PARKED, Statements
 

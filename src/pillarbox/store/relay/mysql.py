@@ -13,7 +13,7 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_light_parts, in_parts
-from pillarbox.ports import Hold, Parked, Progress, Sent, Span
+from pillarbox.ports.store import Hold, Parked, Progress, Sent, Span
 from pillarbox.store.relay.ownership import lease_ms
 from pillarbox.store.relay.statements import Key, Keyed, Receipt, Renewal
 

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection
 
-from pillarbox.ports import EVERY_KEY, OrderingKey, Reading, Span
+from pillarbox.ports.store import EVERY_KEY, OrderingKey, Reading, Span
 from pillarbox.store.relay import events
 from pillarbox.store.relay.rows import Found, Rows, fit, rows_of
 

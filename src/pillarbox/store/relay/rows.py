@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
-from pillarbox.ports import Delivery, OrphanWork, WorkKey
+from pillarbox.ports.store import Delivery, OrphanWork, WorkKey
 from pillarbox.store.relay import events
 from pillarbox.store.relay.events import SEPARATOR, packed, part_count, unpacked_message
 

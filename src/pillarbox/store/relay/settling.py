@@ -16,7 +16,18 @@ from sqlalchemy.exc import DataError, IntegrityError
 
 from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.ports import Hold, Lease, OrderingKey, Parked, Progress, Sent, SentParked, Settled, Settlement, WorkKey
+from pillarbox.ports.store import (
+    Hold,
+    Lease,
+    OrderingKey,
+    Parked,
+    Progress,
+    Sent,
+    SentParked,
+    Settled,
+    Settlement,
+    WorkKey,
+)
 from pillarbox.store.prune.with_settlement import AtOnce
 from pillarbox.store.relay import holds
 from pillarbox.store.relay.connection import Database

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.ports import Hold, Parked, Progress, Sent, Span
+from pillarbox.ports.store import Hold, Parked, Progress, Sent, Span
 from pillarbox.store.relay.ownership import lease_ms
 from pillarbox.store.relay.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection
 
-from pillarbox.ports import Hold, Parked, Progress, Sent
+from pillarbox.ports.store import Hold, Parked, Progress, Sent
 from pillarbox.store.relay.reading import Spans
 
 

@@ -15,7 +15,8 @@ from pillarbox.db.server import Capabilities, look_at
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BadUrl, ConfigError, DatabaseUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.ports import (
+from pillarbox.ports.journal import RelayState
+from pillarbox.ports.store import (
     HasWork,
     Hold,
     Lease,
@@ -29,7 +30,6 @@ from pillarbox.ports import (
     Span,
     WorkKey,
 )
-from pillarbox.ports.journal import RelayState
 from pillarbox.store.prune.with_settlement import AtOnce
 from pillarbox.store.relay import has_work, holds, moving, ownership
 from pillarbox.store.relay.broker_registry import DatabaseBrokerRegistry

@@ -11,9 +11,9 @@ from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
 
 from pillarbox import Event, relay_for
+from pillarbox.brokers.outcomes import Rejected, Withheld
 from pillarbox.django import clear_tables, conf, engines, outbox, page
 from pillarbox.django.models import DeadLetter, OutboxEvent
-from pillarbox.ports import Rejected, Withheld
 from pillarbox.testing import MemoryPublisher
 
 from .case_adding import column

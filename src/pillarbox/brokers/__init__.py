@@ -1,0 +1,1 @@
+"""Broker adapters: one package for each broker, and the code that they share."""

@@ -1,0 +1,1 @@
+"""A small broker in a SQLite file, for demos and tests."""

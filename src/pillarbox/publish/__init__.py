@@ -1,1 +1,0 @@
-"""Publishers: Kafka, RabbitMQ, NATS JetStream, the embedded log and memory, chosen by URL scheme (``registry``)."""
