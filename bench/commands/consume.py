@@ -22,8 +22,8 @@ from bench import machine
 from bench.raw import consumer as raw_consumer
 from bench.servers import DATABASES, fresh_database, server_of
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consume import Consumer, Received
-from pillarbox.consume.engine import consumer_engine
+from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 
 SINGLE, BATCH = "one by one", "in batches"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
-    from pillarbox.consume import Consumer, Received
+    from pillarbox.consumer import Consumer, Received
     from pillarbox.db.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.ddl import include_object
     from pillarbox.db.migrations.install import install
@@ -34,7 +34,7 @@ __version__ = "0.1.0"
 _WHERE = {
     "AsyncInbox": "pillarbox.inbox.inbox",
     "AsyncOutbox": "pillarbox.outbox",
-    "Consumer": "pillarbox.consume",
+    "Consumer": "pillarbox.consumer",
     "Destination": "pillarbox.events.destination",
     "Event": "pillarbox.events.event",
     "Exchange": "pillarbox.events.destination",
@@ -44,7 +44,7 @@ _WHERE = {
     "PillarboxError": "pillarbox.errors",
     "PillarboxWarning": "pillarbox.errors",
     "Queued": "pillarbox.outbox",
-    "Received": "pillarbox.consume",
+    "Received": "pillarbox.consumer",
     "Relay": "pillarbox.relay",
     "RelaySettings": "pillarbox.relay",
     "RetryPolicy": "pillarbox.policy.retry",

@@ -16,9 +16,9 @@ from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.consume import Consumer
-from pillarbox.consume.engine import is_async_url
-from pillarbox.consume.hints import ConsumerOptions
+from pillarbox.consumer import Consumer
+from pillarbox.consumer.engine import is_async_url
+from pillarbox.consumer.hints import ConsumerOptions
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.db.failures import shown
 from pillarbox.db.logins import Database, url_of

@@ -15,7 +15,7 @@ from pillarbox.brokers.clients import importing
 from pillarbox.brokers.one_by_one import one_by_one
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
 from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
-from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import BadConsumer, InvalidEvent, NotSerialisable
 from pillarbox.events.amqp import AmqpProperties

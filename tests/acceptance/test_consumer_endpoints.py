@@ -4,7 +4,7 @@ import re
 import signal
 import socket
 
-from pillarbox.consume.stats import ConsumerStats
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.observe.metrics import CONSUMER_COUNTERS, names
 
 from .events import Shop

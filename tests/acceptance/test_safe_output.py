@@ -12,7 +12,7 @@ from pillarbox.brokers.broker_url import parse_broker_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.config import load
-from pillarbox.consume.engine import consumer_engine
+from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import BadUrl
 from pillarbox.web import PageOptions

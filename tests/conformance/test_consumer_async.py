@@ -10,7 +10,7 @@ from sqlalchemy import Engine, insert
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from pillarbox import Consumer, Received
-from pillarbox.consume.engine import consumer_async_engine
+from pillarbox.consumer.engine import consumer_async_engine
 from pillarbox.errors import BadHandler, TablesMissing
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
@@ -155,7 +155,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
                 await wait_for_nothing()
 
         world.send(world.message())
-        with caplog.at_level(logging.ERROR, "pillarbox.consume"), consumer.start() as running:
+        with caplog.at_level(logging.ERROR, "pillarbox.consumer"), consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert (len(tries), len(world.effects()), consumer.stats.timeouts) == (2, 1, 1)
         assert "in wait_for_nothing" in next(r.getMessage() for r in caplog.records if "out of time" in r.getMessage())

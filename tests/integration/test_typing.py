@@ -32,7 +32,7 @@ def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str])
 
 
 def test_the_typed_consumer_options_match_the_constructor() -> None:
-    from pillarbox.consume.hints import ConsumerOptions
+    from pillarbox.consumer.hints import ConsumerOptions
 
     parameters = inspect.signature(Consumer).parameters.keys()
     assert ConsumerOptions.__annotations__.keys() == parameters - {"name", "sources", "database"}

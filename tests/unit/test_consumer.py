@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy
-from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.handlers import HandlerRegistry
+from pillarbox.consumer.engine import consumer_engine
+from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BadConsumer, BrokerUnavailable, MissingDriver
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
@@ -118,7 +118,7 @@ def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(world: ConsumerWorld
 def test_an_unknown_event_type_is_logged_once(world: ConsumerWorld, caplog: pytest.LogCaptureFixture) -> None:
     consumer = world.consumer_of_things()
     world.send(*[world.message(event_type="something.else") for _ in range(5)])
-    with caplog.at_level(logging.INFO, "pillarbox.consume"), consumer.start() as running:
+    with caplog.at_level(logging.INFO, "pillarbox.consumer"), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.dead == 5)
     (told,) = [record for record in caplog.records if "something.else" in record.getMessage()]
     assert told.levelno == logging.WARNING
@@ -200,7 +200,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
     for name in [
         name
         for name in sys.modules
-        if name.startswith((client, f"pillarbox.consume.{extra}", f"pillarbox.brokers.{extra}"))
+        if name.startswith((client, f"pillarbox.consumer.{extra}", f"pillarbox.brokers.{extra}"))
     ]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, client, None)
@@ -213,7 +213,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
 def test_a_consumer_that_ends_at_an_unknown_type_does_not_say_that_it_sets_it_aside(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with caplog.at_level(logging.INFO, "pillarbox.consume"):
+    with caplog.at_level(logging.INFO, "pillarbox.consumer"):
         HandlerRegistry().note_unhandled("order.moved", "stock", "raise")
     assert "set aside" not in caplog.text
     assert "ends" in caplog.text

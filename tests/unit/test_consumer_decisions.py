@@ -13,8 +13,8 @@ from pillarbox.brokers.dead_letters import dead_headers, dead_name, fitting_head
 from pillarbox.brokers.kafka.offsets import Partitions
 from pillarbox.brokers.kafka.source import readable_headers
 from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
-from pillarbox.consume.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
-from pillarbox.consume.handlers import HandlerRegistry, Prepared, Unhandled, prepare
+from pillarbox.consumer.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
+from pillarbox.consumer.handlers import HandlerRegistry, Prepared, Unhandled, prepare
 from pillarbox.errors import CannotDecode
 from pillarbox.policy.retry import RetryPolicy
 

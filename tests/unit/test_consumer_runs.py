@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.consume.inbox_transaction import runs_of
+from pillarbox.consumer.inbox_transaction import runs_of
 
 Item = tuple[str, str | None, int]
 

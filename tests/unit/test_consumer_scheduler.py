@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consume.scheduler import OVERHEAD, Job, Scheduler
+from pillarbox.consumer.scheduler import OVERHEAD, Job, Scheduler
 
 MANY, MUCH = 1_000, 1 << 30
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from pillarbox import Consumer, RetryPolicy
-from pillarbox.consume.decisions import Discard, RetryLater, SetAside, after_failure, verdict_on
+from pillarbox.consumer.decisions import Discard, RetryLater, SetAside, after_failure, verdict_on
 from pillarbox.errors import BadConsumer, EffectInDoubt, EffectNotDone, EffectPending, EffectRefused
 
 ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)

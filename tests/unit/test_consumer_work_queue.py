@@ -9,12 +9,12 @@ from pillarbox import Consumer, Received
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.clock import SystemClock
-from pillarbox.consume.decisions import Discard, Finish, Gone, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
-from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.lifecycle import PauseFlag, StopFlag
-from pillarbox.consume.scheduler import Scheduler
-from pillarbox.consume.stats import ConsumerStats
-from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.consumer.decisions import Discard, Finish, Gone, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
+from pillarbox.consumer.engine import consumer_engine
+from pillarbox.consumer.lifecycle import PauseFlag, StopFlag
+from pillarbox.consumer.scheduler import Scheduler
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.errors import BadConsumer
 
 

@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.sources import make_source
-from pillarbox.consume import Consumer, Received
+from pillarbox.consumer import Consumer, Received
 from pillarbox.errors import BadConsumer, BadHandler, BadUrl, EventTypeTwice, NotAnEventType
 from pillarbox.events.types import event_type
 

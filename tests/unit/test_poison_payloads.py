@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox import Received, event_type, upcaster
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consume.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
+from pillarbox.consumer.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
 from pillarbox.errors import CannotDecode
 from pillarbox.events import message as wire
 

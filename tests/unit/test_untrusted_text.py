@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from pillarbox.cli.logs import JsonLines
 from pillarbox.cli.output import print_lines, table
-from pillarbox.consume.decisions import MAX_REASON, reason_of
+from pillarbox.consumer.decisions import MAX_REASON, reason_of
 from pillarbox.db import session_parts
 from pillarbox.db.endings import ends_transaction
 from pillarbox.db.failures import fault_of
@@ -41,7 +41,7 @@ class OperationalError(Exception):
 
 
 def log_error(text: str) -> logging.LogRecord:
-    logger, error = get_logger("pillarbox.consume"), LookupError(text)
+    logger, error = get_logger("pillarbox.consumer"), LookupError(text)
     record = logger.makeRecord(logger.name, logging.ERROR, "", 0, "%s failed", (text,), (LookupError, error, None))
     logger.filter(record)
     return record

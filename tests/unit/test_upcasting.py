@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pillarbox import event_type, upcaster
-from pillarbox.consume.received import decode_payload
+from pillarbox.consumer.received import decode_payload
 from pillarbox.errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type

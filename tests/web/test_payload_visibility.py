@@ -11,7 +11,7 @@ import msgspec
 import pydantic
 import pytest
 
-from pillarbox.consume.decisions import reason_of
+from pillarbox.consumer.decisions import reason_of
 from pillarbox.errors import CannotDecode
 from pillarbox.events.codec import decode
 from pillarbox.inbox.effects import Effects

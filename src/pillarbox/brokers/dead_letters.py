@@ -19,7 +19,7 @@ from pillarbox.events.identity import read_event_id
 from pillarbox.events.message import ID, RESERVED_HEADERS, TYPE
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume.deadletters")
+_log = get_logger("pillarbox.consumer.deadletters")
 
 REASON: Final = "deadLetterReason"
 ATTEMPTS: Final = "deadLetterAttempts"

@@ -22,7 +22,7 @@ from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import BrokerUnavailable, PillarboxError
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 CLOSE_SECONDS: Final = 6.0
 

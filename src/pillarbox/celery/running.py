@@ -15,7 +15,7 @@ from celery.backends.rpc import RPCBackend
 from celery.exceptions import Ignore, Retry
 
 from pillarbox.celery.sending import setup_of
-from pillarbox.consume.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
 from pillarbox.events.identity import storable_id

@@ -9,7 +9,7 @@ from celery import Celery, Signature, Task
 from sqlalchemy.orm import Session, scoped_session
 
 from pillarbox.celery.recording import parts_of, record
-from pillarbox.consume.once import Sessions
+from pillarbox.consumer.once import Sessions
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import ConfigError, InvalidEvent
 from pillarbox.outbox import Outbox

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from pillarbox.config import Config, Loaded
-    from pillarbox.consume import Consumer
+    from pillarbox.consumer import Consumer
     from pillarbox.db.transactions import Transactions
 
 P = ParamSpec("P")

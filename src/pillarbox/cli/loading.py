@@ -12,7 +12,7 @@ from pillarbox.config.named import load_named
 from pillarbox.errors import NotImportable
 
 if TYPE_CHECKING:
-    from pillarbox.consume import Consumer
+    from pillarbox.consumer import Consumer
 
 
 def load_application(name: str) -> Application:
@@ -27,7 +27,7 @@ def load_application(name: str) -> Application:
 
 def load_consumer(name: str | None, application: Application | None = None) -> Consumer:
     """The Consumer at ``name``, or the application's of that name, or its only one. NotImportable (PB-051)."""
-    from pillarbox.consume import Consumer
+    from pillarbox.consumer import Consumer
 
     if application is not None and ":" not in (name or ""):
         known = application.consumers()

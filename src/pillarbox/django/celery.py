@@ -12,7 +12,7 @@ from django.db import connections, transaction
 from pillarbox import faultpoints
 from pillarbox.celery.running import run_once
 from pillarbox.celery.sending import call_of, submit
-from pillarbox.consume.once import Function, check_function
+from pillarbox.consumer.once import Function, check_function
 from pillarbox.django import conf, inbox, outbox
 from pillarbox.django.transactions import in_atomic
 from pillarbox.errors import HandlerEndedTransaction

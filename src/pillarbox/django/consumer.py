@@ -20,12 +20,12 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from pillarbox import consume
-from pillarbox.consume.consumer import H
-from pillarbox.consume.handlers import Handler
-from pillarbox.consume.hints import ConsumerOptions
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.workers import check_pool
+from pillarbox import consumer as consume
+from pillarbox.consumer.consumer import H
+from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.hints import ConsumerOptions
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.workers import check_pool
 from pillarbox.django import conf
 from pillarbox.django.engines import login_of
 from pillarbox.django.shared_connection import atomic_engine
@@ -33,7 +33,7 @@ from pillarbox.errors import BadConsumer, BadHandler, HandlerEndedTransaction, N
 from pillarbox.logs import get_logger
 from pillarbox.wiring import broker_to_read
 
-log = get_logger("pillarbox.consume")
+log = get_logger("pillarbox.consumer")
 
 _DEFAULT_POOL_SIZE: Final = 4  # psycopg_pool's default
 _USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")

@@ -16,7 +16,7 @@ from faststream.exceptions import AckMessage, IgnoredException
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.consume.once import SESSION, Function, OnceHandler, Sessions, check_function
+from pillarbox.consumer.once import SESSION, Function, OnceHandler, Sessions, check_function
 from pillarbox.errors import BadConsumer, BadHandler, CannotDecode
 from pillarbox.events.cloudevents import SOURCE, to_plain
 from pillarbox.events.identity import decode_header, read_event_id

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 from uuid import UUID
 
-from pillarbox.consume.received import decode_payload
+from pillarbox.consumer.received import decode_payload
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 

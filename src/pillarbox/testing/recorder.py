@@ -14,9 +14,9 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Consumer, ConsumerStats
-from pillarbox.consume.deliver import deliver
-from pillarbox.consume.handlers import event_type_name
+from pillarbox.consumer import Consumer, ConsumerStats
+from pillarbox.consumer.deliver import deliver
+from pillarbox.consumer.handlers import event_type_name
 from pillarbox.db import pending
 from pillarbox.db.schema import outbox_event
 from pillarbox.events.message import Message

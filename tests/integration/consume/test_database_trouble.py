@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.consume import inbox_connection
-from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.inbox_connection import InboxConnection
+from pillarbox.consumer import inbox_connection
+from pillarbox.consumer.engine import consumer_engine
+from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadConsumer, DatabaseUnavailable, TablesMissing
 from pillarbox.inbox.sql.at_once import mark_at_once

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.consume.engine import consumer_engine
+from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.inbox.effects import EffectInDoubt, EffectPending, Effects, Lookup, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, resolve

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.brokers.embedded.source import EmbeddedSource
-from pillarbox.consume.engine import consumer_engine
+from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect

@@ -18,7 +18,7 @@ from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.dead_letters import Choice, chosen, replay
 from pillarbox.brokers.nats.own_streams import durable_of
 from pillarbox.brokers.sources import make_source, open_dead_letters
-from pillarbox.consume.engine import consumer_engine
+from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST

@@ -11,7 +11,7 @@ import pika
 import pytest
 
 from pillarbox import Consumer, Received, relay_for
-from pillarbox.consume import endpoints, health
+from pillarbox.consumer import endpoints, health
 from pillarbox.observe.server import ListenAddress
 from pillarbox.testing.faults.proxy import FaultProxy
 from tests.acceptance.events import Shop

@@ -14,8 +14,8 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.consume.engine import consumer_engine
-from pillarbox.consume.settings import Policy
+from pillarbox.consumer.engine import consumer_engine
+from pillarbox.consumer.settings import Policy
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersion
 from tests.services_fixtures import MakeTopic

@@ -8,7 +8,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy
-from pillarbox.consume.engine import consumer_engine
+from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.integration.consume.test_database_trouble import (  # noqa: F401 - fixtures

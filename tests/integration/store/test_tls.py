@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox import install, relay_for
 from pillarbox.cdc.capture import identify
 from pillarbox.cdc.settings import Choices, connector_settings
-from pillarbox.consume.engine import consumer_async_engine, consumer_engine
+from pillarbox.consumer.engine import consumer_async_engine, consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import ConfigError
 from pillarbox.store.log.mysql.login import by_pymysql

@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers import dead_letters
-from pillarbox.consume import Received
+from pillarbox.consumer import Received
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
 

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Received
+from pillarbox.consumer import Received
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_world import (
     WAIT,

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from pillarbox.brokers import dead_letters
 from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
 from pillarbox.brokers.sources import open_dead_letters
-from pillarbox.consume import Consumer, Received
+from pillarbox.consumer import Consumer, Received
 from pillarbox.errors import CannotDecode, UnknownEventType
 from pillarbox.policy.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect

@@ -16,7 +16,7 @@ from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, delete,
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consume import Broker, Consumer, Received
+from pillarbox.consumer import Broker, Consumer, Received
 from pillarbox.db.schema import inbox_event
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.sources import make_source
-from pillarbox.consume import Received
+from pillarbox.consumer import Received
 from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.way import Consuming, Way

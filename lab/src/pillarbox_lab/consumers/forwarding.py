@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Received
+from pillarbox.consumer import Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox

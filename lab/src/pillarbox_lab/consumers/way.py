@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from pillarbox.brokers.sources import Broker
-from pillarbox.consume import Consumer
+from pillarbox.consumer import Consumer
 from pillarbox_lab.plans import Column
 from pillarbox_lab.processes.child import LabConnection
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Consumer, Received
+from pillarbox.consumer import Consumer, Received
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 from pillarbox.inbox.effects import Effects
@@ -141,7 +141,7 @@ def living_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterat
             install(engine, parts=("outbox",) if engine is orders else ("inbox",))
         ShopTables.metadata.create_all(orders)
         StockTables.metadata.create_all(stock)
-        get_logger("pillarbox.consume").addHandler(logging.NullHandler())  # the page tells of what fails
+        get_logger("pillarbox.consumer").addHandler(logging.NullHandler())  # the page tells of what fails
         shop = Shop(world, orders)
         stack.callback(shop.kill_relays)
         shop.start_relays()

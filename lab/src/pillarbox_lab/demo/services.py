@@ -27,7 +27,7 @@ from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.brokers.sources import make_source
-from pillarbox.consume import Consumer, Received
+from pillarbox.consumer import Consumer, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIds

@@ -11,7 +11,7 @@ from sqlalchemy import insert, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Received
+from pillarbox.consumer import Received
 from pillarbox.errors import TransactionTooLarge
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox

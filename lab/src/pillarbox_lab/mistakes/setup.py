@@ -11,7 +11,7 @@ from uuid import uuid4
 from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Consumer, Received
+from pillarbox.consumer import Consumer, Received
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.errors import LabError
 from pillarbox.policy.retry import RetryPolicy

@@ -13,7 +13,7 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.consume import Consumer, Received
+from pillarbox.consumer import Consumer, Received
 from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination

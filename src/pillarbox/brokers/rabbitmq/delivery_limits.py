@@ -23,7 +23,7 @@ from pillarbox.brokers.rabbitmq.url import RabbitUrl
 from pillarbox.errors import DeliveryLimitSet, PillarboxError
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 _API_SECONDS: Final = 10.0
 _OPTIONAL_API_SECONDS: Final = 1.0

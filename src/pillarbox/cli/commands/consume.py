@@ -20,7 +20,7 @@ from pillarbox.cli.options import LOG, option
 from pillarbox.cli.output import print_json
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.consume")
+log = get_logger("pillarbox.consumer")
 
 _WAIT_FOR_THREADS: Final = 5.0
 """Seconds for threads that handlers started and left, once everything is acknowledged."""
@@ -43,8 +43,8 @@ def consume(
     SIGTERM or Ctrl-C: the handler that runs is finished, what is done is acknowledged, then it ends.
     """
     from pillarbox.cli.loading import load_consumer
-    from pillarbox.consume.endpoints import serving
-    from pillarbox.consume.lifecycle import DrainInterrupted
+    from pillarbox.consumer.endpoints import serving
+    from pillarbox.consumer.lifecycle import DrainInterrupted
     from pillarbox.observe.server import ListenAddress
 
     given.load()

@@ -12,9 +12,9 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.consume.handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
-from pillarbox.consume.handlers import Handler
-from pillarbox.consume.received import Received
+from pillarbox.consumer.handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
+from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.received import Received
 from pillarbox.db.drivers import driver_of
 from pillarbox.db.endings import ends_transaction
 from pillarbox.db.engines import BEGIN_OPTION, check_schema
@@ -25,7 +25,7 @@ from pillarbox.logs import get_logger
 
 T = TypeVar("T")
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 SILENT_SECONDS: Final = 600.0
 """After them the server ends a transaction that sends nothing. Most handlers that call somebody else have an answer

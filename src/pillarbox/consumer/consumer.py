@@ -17,21 +17,21 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.brokers.sources import Broker, check_scheme, make_source, may_reach
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.consume.async_workers import AsyncWorkers
-from pillarbox.consume.crash_loop import keeps_restarting
-from pillarbox.consume.engine import consumer_async_engine, consumer_engine, is_async_url
-from pillarbox.consume.handler_signature import HandlerKind
-from pillarbox.consume.handlers import HandlerRegistry, make_handler
-from pillarbox.consume.health import Vitals, judge
-from pillarbox.consume.hints import HandlerDecorator
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.instruments import Instruments
-from pillarbox.consume.lifecycle import PauseFlag, Running, StopFlag, draining_signals
-from pillarbox.consume.poll_loop import POLL_SECONDS, PollLoop
-from pillarbox.consume.received import Received
-from pillarbox.consume.settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
-from pillarbox.consume.stats import ConsumerStats
-from pillarbox.consume.workers import PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.consumer.async_workers import AsyncWorkers
+from pillarbox.consumer.crash_loop import keeps_restarting
+from pillarbox.consumer.engine import consumer_async_engine, consumer_engine, is_async_url
+from pillarbox.consumer.handler_signature import HandlerKind
+from pillarbox.consumer.handlers import HandlerRegistry, make_handler
+from pillarbox.consumer.health import Vitals, judge
+from pillarbox.consumer.hints import HandlerDecorator
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.instruments import Instruments
+from pillarbox.consumer.lifecycle import PauseFlag, Running, StopFlag, draining_signals
+from pillarbox.consumer.poll_loop import POLL_SECONDS, PollLoop
+from pillarbox.consumer.received import Received
+from pillarbox.consumer.settings import DEFAULT_RETRY, NO_CLASSES, ConsumerSettings, Policy, RetryIn, Verdict
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.workers import PollingThreadWorker, ThreadWorkers, Workers
 from pillarbox.db.logins import Database
 from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import BadConsumer, BadHandler, PillarboxError
@@ -40,7 +40,7 @@ from pillarbox.logs import get_logger
 from pillarbox.policy.health import Health
 from pillarbox.policy.retry import RetryPolicy
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 _PAUSE: Final = 1.0  # seconds before everything is opened again, at least
 
@@ -80,7 +80,7 @@ class Consumer:
     ``ahead_bytes`` bound the messages that are fetched and not finished. ``drain`` is the time in seconds that a stop
     may take. ``options`` are the broker source's own keyword arguments.
 
-    >>> from pillarbox.consume import Consumer, Received
+    >>> from pillarbox.consumer import Consumer, Received
     >>> consumer = Consumer("stock", database="sqlite://", broker="embedded:///tmp/log.db", sources=["orders"])
     >>> @consumer.on("order.created")
     ... def reserve(event: Received) -> None:

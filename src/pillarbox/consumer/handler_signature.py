@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.consume.received import Received
+from pillarbox.consumer.received import Received
 from pillarbox.errors import BadHandler
 from pillarbox.signatures import signature_of
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pillarbox import faultpoints
 from pillarbox.brokers import retries
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consume.attempts import failed_attempts, note_set_aside
-from pillarbox.consume.decisions import (
+from pillarbox.consumer.attempts import failed_attempts, note_set_aside
+from pillarbox.consumer.decisions import (
     MAX_BREAKS,
     Discard,
     Finish,
@@ -25,13 +25,13 @@ from pillarbox.consume.decisions import (
     reason_of,
     verdict_on,
 )
-from pillarbox.consume.handlers import ForeignMessage, HandlerRegistry, Prepared, Unhandled, prepare
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
-from pillarbox.consume.instruments import Instruments
-from pillarbox.consume.scheduler import Job
-from pillarbox.consume.settings import ConsumerSettings, Policy
-from pillarbox.consume.work_queue import Settled
+from pillarbox.consumer.handlers import ForeignMessage, HandlerRegistry, Prepared, Unhandled, prepare
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
+from pillarbox.consumer.instruments import Instruments
+from pillarbox.consumer.scheduler import Job
+from pillarbox.consumer.settings import ConsumerSettings, Policy
+from pillarbox.consumer.work_queue import Settled
 from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
 from pillarbox.logs import get_logger
@@ -39,7 +39,7 @@ from pillarbox.logs import get_logger
 Todo = tuple[Job, Prepared]
 Process = Callable[[Sequence[Job], InboxConnection], list[Settled]]
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 
 @dataclass(slots=True)

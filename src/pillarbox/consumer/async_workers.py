@@ -19,18 +19,18 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.consume.handler_timeout import HandlerInterrupted, HandlerWatchdog
-from pillarbox.consume.handlers import Handler
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.processor import Process
-from pillarbox.consume.received import Received
-from pillarbox.consume.settings import ConsumerSettings
-from pillarbox.consume.work_queue import WorkQueue
-from pillarbox.consume.workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
+from pillarbox.consumer.handler_timeout import HandlerInterrupted, HandlerWatchdog
+from pillarbox.consumer.handlers import Handler
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.processor import Process
+from pillarbox.consumer.received import Received
+from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.consumer.workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
 from pillarbox.errors import HandlerTimedOut
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 CHECK_SECONDS: Final = 60.0
 """For the first look at the database, which has time-outs of its own."""

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consume.handler_signature import HandlerKind, Signature, read_signature
-from pillarbox.consume.received import Received, receive
-from pillarbox.consume.settings import Policy
+from pillarbox.consumer.handler_signature import HandlerKind, Signature, read_signature
+from pillarbox.consumer.received import Received, receive
+from pillarbox.consumer.settings import Policy
 from pillarbox.errors import BadHandler, CannotDecode, EventTypeTwice, NotAnEventType
 from pillarbox.events.codec import cannot_be_decoded, is_json
 from pillarbox.events.limits import check_name
@@ -18,7 +18,7 @@ from pillarbox.events.message import Message, from_wire
 from pillarbox.events.types import EventType, declared_type
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 _MAX_TYPES_LOGGED: Final = 1_000
 _FATES: Final[Mapping[Policy, tuple[int, str]]] = {

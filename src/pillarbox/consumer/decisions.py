@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from pillarbox.consume.settings import Verdict
+from pillarbox.consumer.settings import Verdict
 from pillarbox.errors import EffectInDoubt, EffectPending, EffectRefused
 from pillarbox.events.error_text import error_text
 from pillarbox.masking import mask_url

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.sources import Broker
 from pillarbox.clock import Clock
-from pillarbox.consume.settings import Policy, RetryIn, Verdict
+from pillarbox.consumer.settings import Policy, RetryIn, Verdict
 from pillarbox.policy.retry import RetryPolicy
 
 

@@ -12,16 +12,16 @@ from weakref import WeakSet
 
 from sqlalchemy.engine import Engine
 
-from pillarbox.consume.handler_timeout import HandlerWatchdog
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.processor import Process
-from pillarbox.consume.settings import ConsumerSettings
-from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.consumer.handler_timeout import HandlerWatchdog
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.processor import Process
+from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.application import same_engine
 from pillarbox.errors import BadConsumer
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 WAIT_SECONDS: Final = 0.5
 """How long an idle worker waits before it looks around; news wake it at once."""

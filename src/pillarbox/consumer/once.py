@@ -15,8 +15,8 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consume.inbox_connection import TransactionGuard
-from pillarbox.consume.inbox_transaction import check_mark
+from pillarbox.consumer.inbox_connection import TransactionGuard
+from pillarbox.consumer.inbox_transaction import check_mark
 from pillarbox.errors import BadConsumer, BadHandler, WrongColour
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of

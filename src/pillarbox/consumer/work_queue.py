@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, assert_never
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.clock import Clock
-from pillarbox.consume.decisions import (
+from pillarbox.consumer.decisions import (
     Discard,
     Finish,
     Gone,
@@ -25,9 +25,9 @@ from pillarbox.consume.decisions import (
     Untouched,
     WaitOut,
 )
-from pillarbox.consume.lifecycle import StopFlag
-from pillarbox.consume.scheduler import Job, Scheduler
-from pillarbox.consume.stats import ConsumerStats
+from pillarbox.consumer.lifecycle import StopFlag
+from pillarbox.consumer.scheduler import Job, Scheduler
+from pillarbox.consumer.stats import ConsumerStats
 
 Settled = tuple[Job, Step]
 

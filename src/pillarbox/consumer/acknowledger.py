@@ -7,12 +7,12 @@ from typing import Final
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox.clock import Clock
-from pillarbox.consume.stats import ConsumerStats
-from pillarbox.consume.work_queue import WorkQueue
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 AFTER_SECONDS: Final = 1.0
 """Bounds what a crash delivers again when there is always more to do."""

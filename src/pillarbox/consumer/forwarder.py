@@ -10,13 +10,13 @@ from typing import Final
 
 from pillarbox.brokers import retries
 from pillarbox.brokers.consuming import Source
-from pillarbox.consume.decisions import PutBack, SetAside
-from pillarbox.consume.stats import ConsumerStats
-from pillarbox.consume.work_queue import Forward, WorkQueue
+from pillarbox.consumer.decisions import PutBack, SetAside
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.work_queue import Forward, WorkQueue
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 TURN_SECONDS: Final = 1.0
 """After that nothing more is begun: a silent broker costs each copy its deadline, and meanwhile nobody polls,

@@ -7,10 +7,10 @@ from typing import Final
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.brokers import dead_letters
-from pillarbox.consume.decisions import SetAside, reason_of
-from pillarbox.consume.handlers import Prepared
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.scheduler import Job
+from pillarbox.consumer.decisions import SetAside, reason_of
+from pillarbox.consumer.handlers import Prepared
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.scheduler import Job
 from pillarbox.db.limits import storable
 from pillarbox.errors import PillarboxError
 from pillarbox.events.identity import read_event_id
@@ -18,7 +18,7 @@ from pillarbox.inbox.effects.idempotency import OURS, effect_of, idempotency_key
 from pillarbox.inbox.sql.effects import EffectKey, count_attempt, note_dead
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 _STEP: Final = f"{OURS}attempts"
 _DEAD: Final = f"{OURS}dead"

@@ -9,9 +9,9 @@ from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError, SQLAlch
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consume.handlers import Handler, Prepared
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.received import Received
+from pillarbox.consumer.handlers import Handler, Prepared
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.received import Received
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.lock_holders import silent_holder
 from pillarbox.errors import HandlerEndedTransaction, HandlerTimedOut

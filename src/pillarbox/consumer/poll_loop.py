@@ -15,20 +15,20 @@ from typing import Final
 
 from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox.clock import Clock
-from pillarbox.consume.acknowledger import Acknowledger
-from pillarbox.consume.crash_loop import CrashGuard
-from pillarbox.consume.forwarder import Forwarder
-from pillarbox.consume.handler_timeout import HandlerWatchdog
-from pillarbox.consume.handlers import HandlerRegistry
-from pillarbox.consume.health import Vitals
-from pillarbox.consume.instruments import Instruments
-from pillarbox.consume.lifecycle import DrainInterrupted, StopFlag
-from pillarbox.consume.processor import Processor
-from pillarbox.consume.scheduler import Scheduler
-from pillarbox.consume.settings import ConsumerSettings
-from pillarbox.consume.stats import ConsumerStats
-from pillarbox.consume.work_queue import WorkQueue
-from pillarbox.consume.workers import Workers
+from pillarbox.consumer.acknowledger import Acknowledger
+from pillarbox.consumer.crash_loop import CrashGuard
+from pillarbox.consumer.forwarder import Forwarder
+from pillarbox.consumer.handler_timeout import HandlerWatchdog
+from pillarbox.consumer.handlers import HandlerRegistry
+from pillarbox.consumer.health import Vitals
+from pillarbox.consumer.instruments import Instruments
+from pillarbox.consumer.lifecycle import DrainInterrupted, StopFlag
+from pillarbox.consumer.processor import Processor
+from pillarbox.consumer.scheduler import Scheduler
+from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.consumer.workers import Workers
 from pillarbox.memory_limit import within_memory
 
 POLL_SECONDS: Final = 0.1  # also the longest a stop goes unnoticed

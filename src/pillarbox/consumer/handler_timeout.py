@@ -18,11 +18,11 @@ from typing import Any, Final, Protocol
 
 from sqlalchemy.engine import Connection
 
-from pillarbox.consume.lifecycle import DrainInterrupted
+from pillarbox.consumer.lifecycle import DrainInterrupted
 from pillarbox.errors import HandlerTimedOut
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 AGAIN_SECONDS: Final = 10.0
 """The least time between two reports on one handler."""

@@ -19,12 +19,12 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.consume.attempts import key_of, note_set_aside, of_this_delivery
-from pillarbox.consume.decisions import Postponed, SetAside, Untouched, reason_of
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.processor import Process
-from pillarbox.consume.scheduler import Job
-from pillarbox.consume.work_queue import Settled
+from pillarbox.consumer.attempts import key_of, note_set_aside, of_this_delivery
+from pillarbox.consumer.decisions import Postponed, SetAside, Untouched, reason_of
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.processor import Process
+from pillarbox.consumer.scheduler import Job
+from pillarbox.consumer.work_queue import Settled
 from pillarbox.errors import PillarboxError
 from pillarbox.inbox.effects.idempotency import OURS, idempotency_key
 from pillarbox.inbox.sql import deaths
@@ -32,7 +32,7 @@ from pillarbox.inbox.sql.deaths import Note
 from pillarbox.inbox.sql.effects import EffectKey
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consume")
+_log = get_logger("pillarbox.consumer")
 
 RESTARTS: Final = 3
 IN_A_ROW_SECONDS: Final = 900.0  # between two starts; Kubernetes waits for up to 300

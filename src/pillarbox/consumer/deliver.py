@@ -7,11 +7,11 @@ from contextlib import closing
 from typing import assert_never
 
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consume.consumer import Consumer
-from pillarbox.consume.handlers import Unhandled, prepare
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, apply_event
-from pillarbox.consume.stats import ConsumerStats
+from pillarbox.consumer.consumer import Consumer
+from pillarbox.consumer.handlers import Unhandled, prepare
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, apply_event
+from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.events.message import Message, to_headers
 
 

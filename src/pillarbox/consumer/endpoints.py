@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from pillarbox.consume.consumer import Consumer
+from pillarbox.consumer.consumer import Consumer
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, PillarboxError

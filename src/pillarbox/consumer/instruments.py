@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from pillarbox import tracing
-from pillarbox.consume.handlers import Prepared
-from pillarbox.consume.inbox_connection import InboxConnection
-from pillarbox.consume.inbox_transaction import DatabaseAway, Failed, Results, apply_events
+from pillarbox.consumer.handlers import Prepared
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.inbox_transaction import DatabaseAway, Failed, Results, apply_events
 
 
 @dataclass(slots=True)
