@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from sqlalchemy import Connection, create_engine, text
 
 from bench.fill import AGGREGATES, ANALYZE
-from pillarbox.policy.partitions import hash_of, partition_of
+from pillarbox.events.partitions import hash_of, partition_of
 
 CHUNK = 200_000
 TABLES = ("outbox_event", "outbox_ready", "outbox_receipt")

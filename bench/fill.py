@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Table, insert, text
 
 from pillarbox.db.schema import outbox_event, outbox_metadata, outbox_ready
 from pillarbox.events.ids import EventIds
-from pillarbox.policy.partitions import key_hash_of, partition_of
+from pillarbox.events.partitions import key_hash_of, partition_of
 
 AGGREGATES = 1000
 ROWS_PER_STATEMENT = 2000

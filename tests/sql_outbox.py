@@ -14,10 +14,10 @@ from pillarbox.db.server import detect
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.ports.store import Delivery, OrderingKey, WorkKey
-from pillarbox.store.relay import ownership
-from pillarbox.store.relay.ownership import Wanted
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling import ownership
+from pillarbox.relay.polling.ownership import Wanted
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.store import Delivery, OrderingKey, WorkKey
 from pillarbox_lab.conformance.store_world import Owner, StoreCapabilities, StoredReceipt
 
 EARLIER = {

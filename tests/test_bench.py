@@ -27,7 +27,7 @@ from pillarbox import Event, Outbox
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import outbox_event, outbox_lane, outbox_ready, outbox_receipt
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import UNORDERED, hash_of, partition_of
+from pillarbox.events.partitions import UNORDERED, hash_of, partition_of
 
 SAME_IN_BOTH = (
     outbox_event.c.event_type,

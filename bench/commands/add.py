@@ -24,8 +24,8 @@ from bench.servers import DATABASES, fresh_database, server_of
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import Outbox
-from pillarbox.policy.partitions import hash_of, partition_of
 
 TABLE = "CREATE TABLE shop_order (id INTEGER PRIMARY KEY, total VARCHAR(20) NOT NULL)"
 BUSINESS = text("INSERT INTO shop_order (id, total) VALUES (:id, '19.90')")

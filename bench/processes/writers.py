@@ -14,7 +14,7 @@ from sqlalchemy import make_url
 
 from bench.fill import AGGREGATES, payload_of
 from bench.processes.child import Told, questions, say
-from pillarbox.policy.partitions import hash_of, partition_of
+from pillarbox.events.partitions import hash_of, partition_of
 
 WRITERS = 4
 COLUMNS = (

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from pillarbox.inbox.inbox import AsyncInbox, Inbox
     from pillarbox.outbox import AsyncOutbox, Outbox, Queued
     from pillarbox.outbox.after_commit import after_commit
-    from pillarbox.policy.retry import RetryPolicy
     from pillarbox.relay import Relay, RelaySettings
-    from pillarbox.wiring import relay_for
+    from pillarbox.relay_factory import relay_for
+    from pillarbox.retry import RetryPolicy
 
 __version__ = "0.1.0"
 
@@ -47,13 +47,13 @@ _WHERE = {
     "Received": "pillarbox.consumer",
     "Relay": "pillarbox.relay",
     "RelaySettings": "pillarbox.relay",
-    "RetryPolicy": "pillarbox.policy.retry",
+    "RetryPolicy": "pillarbox.retry",
     "Topic": "pillarbox.events.destination",
     "after_commit": "pillarbox.outbox.after_commit",
     "event_type": "pillarbox.events.types",
     "include_object": "pillarbox.db.migrations.ddl",
     "install": "pillarbox.db.migrations.install",
-    "relay_for": "pillarbox.wiring",
+    "relay_for": "pillarbox.relay_factory",
     "sqlite_engine": "pillarbox.db.engines",
     "tables": "pillarbox.db.migrations.metadata",
     "upcaster": "pillarbox.events.upcasting",

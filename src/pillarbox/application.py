@@ -29,7 +29,7 @@ from pillarbox.logs import get_logger
 from pillarbox.outbox import AsyncOutbox, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.wiring import publisher_for, relay_for
+from pillarbox.relay_factory import publisher_for, relay_for
 
 log = get_logger("pillarbox.application")
 

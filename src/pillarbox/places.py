@@ -16,7 +16,7 @@ from pillarbox.db.logins import Database
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
-from pillarbox.wiring import broker_to_read, config_for, open_engine, refuse_missing_file
+from pillarbox.relay_factory import broker_to_read, config_for, open_engine, refuse_missing_file
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.db.engines import relay_engine
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, park
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
-from pillarbox.policy.partitions import hash_of, partition_of
+from pillarbox.events.partitions import hash_of, partition_of
 
 from .events import Shop
 from .processes import Inline

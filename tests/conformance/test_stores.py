@@ -9,7 +9,7 @@ import pytest
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ports.store import Delivery, OrderingKey, WorkKey
+from pillarbox.relay.store import Delivery, OrderingKey, WorkKey
 from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.conformance.store import StoreConformance
 from pillarbox_lab.conformance.store_world import StoreCapabilities, StoredReceipt

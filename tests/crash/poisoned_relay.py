@@ -17,9 +17,9 @@ from pillarbox.brokers.outcomes import Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import Relay, RelaySettings, crash_loop
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.retry import RetryPolicy
 
 
 class Poisoned(EmbeddedPublisher):

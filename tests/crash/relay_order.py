@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.policy.partitions import hash_of, partition_of
+from pillarbox.events.partitions import hash_of, partition_of
 from tests.crash.relay_lab import Lab
 
 

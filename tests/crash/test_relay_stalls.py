@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.db.engines import SILENT_FOR_MORE, Timeouts
-from pillarbox.policy.partitions import PARTITIONS, hash_of, partition_of
+from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
 from tests.crash.relay_lab import Lab, wait_until
 from tests.crash.relay_order import in_topic, wrong

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.policy.partitions import PARTITIONS
+from pillarbox.events.partitions import PARTITIONS
 from tests.crash.relay_lab import Lab, wait_until
 from tests.deadlines import FOREVER
 

@@ -17,7 +17,7 @@ from pillarbox.brokers.kafka.replication import TopicReplication, observe_topics
 from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.errors import BrokerUnavailable
 from pillarbox.events.destination import Topic
-from pillarbox.wiring import relay_for
+from pillarbox.relay_factory import relay_for
 from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import bootstrap_of, create_topic, unique

@@ -17,7 +17,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.errors import AccessRefused, DatabaseUnavailable, ImplicitCommit
-from pillarbox.store.relay import connection as relay_connection
+from pillarbox.relay.polling import connection as relay_connection
 from tests.integration.log.world import until, world_at
 
 

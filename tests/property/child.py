@@ -10,9 +10,9 @@ from random import Random
 
 from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import Relay, housekeeping, rebalancing, watermark
 from pillarbox.relay.settings import RelaySettings
+from pillarbox.retry import RetryPolicy
 from pillarbox.store.log import reader
 from pillarbox.store.log.store import LogStore
 from pillarbox_lab.processes.child import LabConnection, Task

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Literal, NamedTuple, Protocol, cast
 
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay.settings import RelaySettings
+from pillarbox.retry import RetryPolicy
 from tests.property.broker import Broker
 from tests.property.checks import effects, unfinished, wrong
 from tests.property.log_world import LogWorld

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime
 
 from pillarbox.events.message import Message
-from pillarbox.ports.store import Delivery, WorkKey
+from pillarbox.relay.store import Delivery, WorkKey
 
 MESSAGE = Message(
     "0198-…",

@@ -6,9 +6,9 @@ import pytest
 
 from pillarbox.config import Config, Loaded, keys, load, variable
 from pillarbox.errors import ConfigError, DeadlineTooLong
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring import new_relay_id, relay_settings
+from pillarbox.relay_factory import new_relay_id, relay_settings
+from pillarbox.retry import RetryPolicy
 
 
 def read(folder: Path, text: str = "", **environ: str) -> Loaded:

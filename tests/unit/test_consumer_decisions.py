@@ -16,7 +16,7 @@ from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties,
 from pillarbox.consumer.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
 from pillarbox.consumer.handlers import HandlerRegistry, Prepared, Unhandled, prepare
 from pillarbox.errors import CannotDecode
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 PLACE = ("orders", 0)
 

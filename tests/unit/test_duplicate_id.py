@@ -8,8 +8,8 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.errors import RelayIdTaken
-from pillarbox.ports.store import Members, PartitionState
 from pillarbox.relay.duplicate_id import DuplicateId
+from pillarbox.relay.store import Members, PartitionState
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from tests.unit.test_relay import eventually, relay
 

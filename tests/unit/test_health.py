@@ -6,9 +6,9 @@ import time
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.policy.health import Vitals, judge
 from pillarbox.relay import Relay
 from pillarbox.relay.health import Pulse
+from pillarbox.relay.health_rules import Vitals, judge
 from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

@@ -15,7 +15,7 @@ from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.errors import LogLost
 from pillarbox.events.message import Message
-from pillarbox.ports.store import Delivery, Sent, WorkKey
+from pillarbox.relay.store import Delivery, Sent, WorkKey
 from pillarbox.store.log import feed
 from pillarbox.store.log.buffer import Buffer, Mark
 from pillarbox.store.log.source import Logged, Piece

@@ -8,8 +8,8 @@ import pytest
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import hash_of
-from pillarbox.ports.store import (
+from pillarbox.events.partitions import hash_of
+from pillarbox.relay.store import (
     EVERY_KEY,
     Delivery,
     Hold,

@@ -22,10 +22,10 @@ from pillarbox.errors import ForeignEngine, InvalidEvent, NoDestination, NotAnEv
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIds
+from pillarbox.events.partitions import hash_of
 from pillarbox.events.types import event_type
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.outbox.sql.insert import Row, insert_with, row_of
-from pillarbox.policy.partitions import hash_of
 
 
 @event_type("order.created")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.policy.partitions import PARTITIONS, hash_of, partition_of
+from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 
 VECTORS = [  # key, its hash, partition of 16: also in docs/tables.md
     ("", 1_025_426_827_051_516_353, 1),

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.errors import ConfigError
-from pillarbox.policy.breaker import Breaker
-from pillarbox.policy.failures import judge
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.relay.breaker import Breaker
+from pillarbox.relay.failures import judge
+from pillarbox.retry import RetryPolicy
 
 
 def test_backoff_doubles_up_to_its_cap() -> None:

@@ -16,10 +16,10 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.outage import MOST_DEAD
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 

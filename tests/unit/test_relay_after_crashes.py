@@ -12,9 +12,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_world import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 import tracemalloc
 
-from pillarbox.ports.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.relay.owned import Holds
+from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 TARGET = 1234567890123456789
 

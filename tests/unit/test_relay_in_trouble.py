@@ -16,11 +16,11 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable
 from pillarbox.errors import BadUrl, DatabaseUnavailable, SchemaMismatch
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings, crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.sql_outbox import wait_until

@@ -16,8 +16,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import Relay, crash_loop
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.test_relay_after_crashes import SETTINGS, of_key, states

@@ -9,8 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports.store import (
+from pillarbox.relay import crash_loop
+from pillarbox.relay.assignment import assign, next_look, quota
+from pillarbox.relay.batch import Batch, NeedsPayload, fresh
+from pillarbox.relay.outcomes import Decided, Rules, decide
+from pillarbox.relay.owned import Holds, OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.store import (
     EVERY_KEY,
     Delivery,
     Hold,
@@ -22,12 +26,8 @@ from pillarbox.ports.store import (
     Reading,
     WorkKey,
 )
-from pillarbox.relay import crash_loop
-from pillarbox.relay.assignment import assign, next_look, quota
-from pillarbox.relay.batch import Batch, NeedsPayload, fresh
-from pillarbox.relay.outcomes import Decided, Rules, decide
-from pillarbox.relay.owned import Holds, OrderingKeys, OwnedPartition, OwnedPartitions
 from pillarbox.relay.watermark import Watermarks
+from pillarbox.retry import RetryPolicy
 
 from .deliveries import MESSAGE
 

@@ -17,7 +17,7 @@ from pillarbox.cli.relays.worker_handle import SILENT, WorkerHandle
 from pillarbox.config import Config, OutboxConfig, RelayConfig
 from pillarbox.errors import BadUrl, ConfigError
 from pillarbox.observe.snapshot import Snapshot
-from pillarbox.policy.health import Health
+from pillarbox.relay.health_rules import Health
 from pillarbox.testing.clock import FakeClock
 from tests.sql_outbox import wait_until
 

@@ -12,7 +12,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import DeadFilter
 from pillarbox.ops.replay import BATCH, count, replay
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, park
 
 

@@ -7,7 +7,7 @@ import pytest
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.db.server import of_version
 from pillarbox.errors import BadUrl, ConfigError
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.testing.clock import FakeClock
 
 

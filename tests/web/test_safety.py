@@ -8,13 +8,13 @@ import pytest
 
 from pillarbox.errors import ConfigError, LoginMissing
 from pillarbox.observe.server import ListenAddress
+from pillarbox.relay_factory import config_for
 from pillarbox.web import Page, PageOptions, User
 from pillarbox.web.actions import ACTIONS
 from pillarbox.web.messages import Refused
 from pillarbox.web.payloads import masked
 from pillarbox.web.standalone import serving
 from pillarbox.web.tickets import LASTS, Ticket, Tickets
-from pillarbox.wiring import config_for
 from tests.acceptance.processes import Inline
 
 from .office import HOSTILE, SCREENS, SECRET, Office

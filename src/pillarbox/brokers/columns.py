@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from pillarbox.brokers.outcomes import Outcome
 from pillarbox.events.message import Message
-from pillarbox.ports.store import Delivery, Sent, WorkKey
+from pillarbox.relay.store import Delivery, Sent, WorkKey
 
 T = TypeVar("T")
 

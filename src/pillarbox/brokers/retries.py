@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.events.codec import as_utc_text
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
 """Pauses while a database or broker is away; never exhausted, because no event is at fault."""

@@ -127,7 +127,7 @@ class Given:
 
     def outbox_tables(self) -> AbstractContextManager[Transactions]:
         """The tables of the outbox that was chosen."""
-        from pillarbox.wiring import open_tables
+        from pillarbox.relay_factory import open_tables
 
         return open_tables(self.settings())
 
@@ -139,7 +139,7 @@ class Given:
         """
         from pillarbox.db.engines import Timeouts, check_schema
         from pillarbox.db.transactions import Transactions
-        from pillarbox.wiring import open_engine
+        from pillarbox.relay_factory import open_engine
 
         with open_engine(self.settings(), pool_size=2, timeouts=Timeouts(lock=lock)) as engine:
             Transactions(engine).read(lambda connection: check_schema(connection, "inbox"))

@@ -37,8 +37,8 @@ from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import BadConsumer, BadHandler, PillarboxError
 from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
-from pillarbox.policy.health import Health
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.relay.health_rules import Health
+from pillarbox.retry import RetryPolicy
 
 _log = get_logger("pillarbox.consumer")
 

@@ -10,7 +10,7 @@ from pillarbox.consumer.settings import Verdict
 from pillarbox.errors import EffectInDoubt, EffectPending, EffectRefused
 from pillarbox.events.error_text import error_text
 from pillarbox.masking import mask_url
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 MAX_REASON: Final = 2_000
 """Characters of a dead letter's reason: it travels as a header."""

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from pillarbox.brokers.sources import Broker
 from pillarbox.clock import Clock
 from pillarbox.consumer.settings import Policy, RetryIn, Verdict
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 
 class ConsumerOptions(TypedDict, total=False):

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any, Final, Literal, get_args
 
 from pillarbox.errors import BadConsumer
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 Verdict = Literal["retry", "give up", "drop"]
 """Try again until ``retry`` is exhausted; set aside at once; acknowledge as if nothing had been there."""

@@ -22,7 +22,7 @@ from typing import Final
 
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.db.schema import SCHEMA_VERSION
-from pillarbox.policy.partitions import PARTITIONS
+from pillarbox.events.partitions import PARTITIONS
 
 VIEW: Final = "outbox_status"
 

@@ -16,7 +16,7 @@ from django.utils.html import format_html
 from pillarbox.django import conf, page
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
 from pillarbox.django.shared_connection import joined
-from pillarbox.ports.store import EVERY_KEY
+from pillarbox.relay.store import EVERY_KEY
 from pillarbox.store.operator.replay import replay
 from pillarbox.store.operator.states import states_of
 

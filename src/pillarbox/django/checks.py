@@ -25,7 +25,7 @@ from pillarbox.errors import (
     SchemaMismatch,
     TablesMissing,
 )
-from pillarbox.wiring import broker_of, publisher_for, relay_settings
+from pillarbox.relay_factory import broker_of, publisher_for, relay_settings
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

@@ -31,7 +31,7 @@ from pillarbox.django.engines import login_of
 from pillarbox.django.shared_connection import atomic_engine
 from pillarbox.errors import BadConsumer, BadHandler, HandlerEndedTransaction, NotImportable, PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.wiring import broker_to_read
+from pillarbox.relay_factory import broker_to_read
 
 log = get_logger("pillarbox.consumer")
 

@@ -12,7 +12,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
 from pillarbox.errors import ConfigError, MissingDriver
-from pillarbox.wiring import config_for
+from pillarbox.relay_factory import config_for
 
 if TYPE_CHECKING:
     from pillarbox.web.site import Site

@@ -17,7 +17,7 @@ from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.relay import Relay
-from pillarbox.wiring import build_relay
+from pillarbox.relay_factory import build_relay
 
 log = get_logger("pillarbox.django")
 

@@ -15,8 +15,8 @@ from pillarbox.db.server import Capabilities, detect
 from pillarbox.doctor.check import DoesNotApply, NotVisible
 from pillarbox.doctor.patience import Patience
 from pillarbox.errors import AccessRefused, DatabaseUnavailable, TablesMissing
+from pillarbox.relay_factory import refuse_missing_file
 from pillarbox.store.doctor import activity, grants
-from pillarbox.wiring import refuse_missing_file
 
 T = TypeVar("T")
 More = TypeVarTuple("More")

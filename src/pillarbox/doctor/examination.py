@@ -19,7 +19,7 @@ from pillarbox.doctor.patience import ANSWER_SECONDS, Patience
 from pillarbox.doctor.report import Report, Result, Skipped
 from pillarbox.errors import ConfigError
 from pillarbox.masking import mask_whole_url
-from pillarbox.wiring import open_engine
+from pillarbox.relay_factory import open_engine
 
 _TIMEOUTS: Final = Timeouts(connect=ANSWER_SECONDS, statement=ANSWER_SECONDS, lock=1)
 

@@ -16,8 +16,8 @@ from pillarbox.doctor.options import Options
 from pillarbox.doctor.patience import Patience
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.events.destination import Destination, Topic
+from pillarbox.relay_factory import broker_to_read
 from pillarbox.store.doctor import activity, rows
-from pillarbox.wiring import broker_to_read
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from pillarbox.observe.metrics import CONSUMER_COUNTERS, CONSUMER_GAUGES, OTHERS, build_info, renderer_of
 from pillarbox.observe.server import Answer, metrics_page, verdict_of
-from pillarbox.policy.health import Health
+from pillarbox.relay.health_rules import Health
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from pillarbox.observe.backlog import BacklogReading
-from pillarbox.policy.health import Health
+from pillarbox.relay.health_rules import Health
 
 
 class Snapshot(NamedTuple):

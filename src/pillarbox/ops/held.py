@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.transactions import Transactions
-from pillarbox.ports.store import OrderingKey
+from pillarbox.relay.store import OrderingKey
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.holds import HeldKey
 from pillarbox.store.operator.skip import skip as skip_in_transaction

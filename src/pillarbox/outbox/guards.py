@@ -26,10 +26,10 @@ from pillarbox.errors import (
     TablesMissing,
     TransactionTooLarge,
 )
+from pillarbox.events.partitions import HASH_NAME
 from pillarbox.outbox.sql.insert import Executor, OverCore, Row, is_past
 from pillarbox.outbox.sql.writer import Writer
 from pillarbox.outbox.transaction_notes import TENANT, Ledger, ledger_of
-from pillarbox.policy.partitions import HASH_NAME
 
 _PACKET_TOO_LARGE = 1153
 _TENANTS = 10_000

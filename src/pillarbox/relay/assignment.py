@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from pillarbox.ports.store import Members
+from pillarbox.relay.store import Members
 
 
 class Assignment(NamedTuple):

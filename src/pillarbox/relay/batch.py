@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from pillarbox.brokers.columns import ids_of, messages_of
-from pillarbox.policy.partitions import is_ordered
-from pillarbox.ports.store import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
+from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.owned import OrderingKeys, OwnedPartition
+from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
 
 
 @dataclass(slots=True)

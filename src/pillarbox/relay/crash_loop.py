@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from pillarbox.ports.store import SUSPICIOUS
 from pillarbox.relay.owned import OwnedPartition
+from pillarbox.relay.store import SUSPICIOUS
 
 GROUPS: Final = (256, 64, 16, 4, 1)
 """Events sent together after one crash, two, …"""

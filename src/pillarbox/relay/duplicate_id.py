@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal
 
-from pillarbox.ports.store import Members
+from pillarbox.relay.store import Members
 
 Finding = Literal["none", "waiting", "lives"]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from pillarbox.clock import Clock
-from pillarbox.policy.health import Health, Vitals, judge
+from pillarbox.relay.health_rules import Health, Vitals, judge
 
 __all__ = ["Health", "Pulse"]
 

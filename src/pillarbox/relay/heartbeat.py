@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 
 from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.ports.store import Lease, Ownership
 from pillarbox.relay.stats import RelayStats
+from pillarbox.relay.store import Lease, Ownership
 
 
 class Heartbeat:

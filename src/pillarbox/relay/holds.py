@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from pillarbox.ports.store import EVERY_KEY, Hold, OrderingKey
 from pillarbox.relay.outage import LONGEST
+from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 
 class Waiting(NamedTuple):

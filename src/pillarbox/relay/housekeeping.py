@@ -7,10 +7,10 @@ from typing import Final
 
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.ports.store import HasWork, Lease, Log, Span, Store
 from pillarbox.relay.owned import OwnedPartition, OwnedPartitions
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
+from pillarbox.relay.store import HasWork, Lease, Log, Span, Store
 from pillarbox.relay.watermark import Watermarks
 
 log = get_logger("pillarbox.relay")

@@ -25,9 +25,9 @@ from pillarbox.errors import (
     WrongSource,
 )
 from pillarbox.logs import get_logger
-from pillarbox.policy.breaker import Breaker
-from pillarbox.policy.health import DEAD, SLOW
+from pillarbox.relay.breaker import Breaker
 from pillarbox.relay.health import Pulse
+from pillarbox.relay.health_rules import DEAD, SLOW
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
 

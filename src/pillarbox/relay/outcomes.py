@@ -12,14 +12,14 @@ from typing import Literal, NamedTuple, assert_never
 
 from pillarbox.brokers.columns import AllSent
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.policy.failures import Kind, judge
-from pillarbox.policy.partitions import is_ordered
-from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports.journal import Attempt
-from pillarbox.ports.store import EVERY_KEY, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
+from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.batch import Batch, behind
+from pillarbox.relay.failures import Kind, judge
+from pillarbox.relay.journal import Attempt
 from pillarbox.relay.outage import MOST_DEAD, part_of, route_of
 from pillarbox.relay.owned import OrderingKeys
+from pillarbox.relay.store import EVERY_KEY, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
+from pillarbox.retry import RetryPolicy
 
 OnFailure = Literal["hold", "skip"]
 Pause = Callable[[str], float]

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from pillarbox.policy.partitions import hash_of
-from pillarbox.ports.store import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
+from pillarbox.events.partitions import hash_of
 from pillarbox.relay.holds import Holds
+from pillarbox.relay.store import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
 
 FIRST_IDS: Final = 1_000
 """A mark below is not worth having, and a look at so few ids costs nothing."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from pillarbox.ports.store import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading
 from pillarbox.relay import crash_loop
 from pillarbox.relay.batch import Batch, NeedsPayload, fresh, ids_in, orphan
 from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.store import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading
 
 _HEADS_PER_BATCH: Final = 200
 _HASHES_PER_READ: Final = 1_000  # held keys whose payloads are left out

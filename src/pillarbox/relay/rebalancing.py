@@ -7,7 +7,6 @@ from typing import Final
 
 from pillarbox.errors import RelayIdTaken
 from pillarbox.logs import get_logger
-from pillarbox.ports.store import Lease, Members, Store
 from pillarbox.relay import crash_loop
 from pillarbox.relay.assignment import assign, next_look, quota
 from pillarbox.relay.duplicate_id import DuplicateId
@@ -15,6 +14,7 @@ from pillarbox.relay.heartbeat import Heartbeat
 from pillarbox.relay.owned import OwnedPartitions
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
+from pillarbox.relay.store import Lease, Members, Store
 
 log = get_logger("pillarbox.relay")
 

@@ -18,15 +18,14 @@ from pillarbox.brokers.publishing import BrokerRegistry, Publisher
 from pillarbox.clock import Clock
 from pillarbox.errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.policy.health import SLOW
-from pillarbox.ports.journal import Journal, RelayState
-from pillarbox.ports.store import Log, Settlement, Store
 from pillarbox.relay import crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.broker_guard import BrokerGuard
 from pillarbox.relay.health import Health
+from pillarbox.relay.health_rules import SLOW
 from pillarbox.relay.heartbeat import Heartbeat
 from pillarbox.relay.housekeeping import Housekeeping
+from pillarbox.relay.journal import Journal, RelayState
 from pillarbox.relay.lifecycle import HURRY, Lifecycle
 from pillarbox.relay.outage import LONGEST, Outages
 from pillarbox.relay.outcomes import Decided, Rules, decide
@@ -37,6 +36,7 @@ from pillarbox.relay.reporter import Reporter
 from pillarbox.relay.sender import Finished, Sender
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.settling import HANDED_AHEAD, Patience, Settler
+from pillarbox.relay.store import Log, Settlement, Store
 
 log = get_logger("pillarbox.relay")
 

@@ -15,7 +15,7 @@ from pillarbox.brokers.columns import key_hashes_of, messages_of
 from pillarbox.brokers.outcomes import Outcome, Unavailable
 from pillarbox.brokers.publishing import PipelinesBatches, Publisher, UnderWay
 from pillarbox.errors import BrokerUnavailable
-from pillarbox.policy.partitions import UNORDERED
+from pillarbox.events.partitions import UNORDERED
 from pillarbox.relay.batch import Batch
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from pillarbox.errors import ConfigError, DeadlineTooLong
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 
 @dataclass(frozen=True, slots=True)

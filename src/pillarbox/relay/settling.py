@@ -10,12 +10,12 @@ from pillarbox.brokers.columns import ids_of
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
-from pillarbox.ports.store import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.log_limit import LogLimit
 from pillarbox.relay.outcomes import Decided
 from pillarbox.relay.rebalancing import Rebalancing
 from pillarbox.relay.stats import RelayStats
+from pillarbox.relay.store import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
 
 log = get_logger("pillarbox.relay")
 

@@ -19,9 +19,9 @@ from pillarbox.ops.discrepancies import Discrepancy, Kind
 from pillarbox.ops.find import event_id_of, moment_of
 from pillarbox.ops.places import InboxPlace
 from pillarbox.ops.status import acknowledge
+from pillarbox.relay_factory import broker_to_read, broker_url
 from pillarbox.web.messages import Fields, Refused
 from pillarbox.web.sources import Sources
-from pillarbox.wiring import broker_to_read, broker_url
 
 FIRST_SECONDS: Final = 6.0
 """For the broker's word on the one that is sent first."""

@@ -14,10 +14,10 @@ from starlette.types import Receive, Scope, Send
 
 from pillarbox.db.logins import Database
 from pillarbox.errors import LoginMissing
+from pillarbox.relay_factory import config_for
 from pillarbox.web.messages import MOST_BYTES, Request, Response, User, redirect
 from pillarbox.web.options import PageOptions
 from pillarbox.web.site import Site
-from pillarbox.wiring import config_for
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
 

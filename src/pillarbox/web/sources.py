@@ -22,9 +22,9 @@ from pillarbox.ops.reconcile import Report, Scope, reconcile
 from pillarbox.ops.status import Status
 from pillarbox.ops.trace import Trace, trace
 from pillarbox.places import open_places
+from pillarbox.relay_factory import open_monitor
 from pillarbox.web.options import PageOptions
 from pillarbox.web.readings import PATIENCE, Question, Questions
-from pillarbox.wiring import open_monitor
 
 T = TypeVar("T")
 

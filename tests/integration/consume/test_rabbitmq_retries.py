@@ -12,7 +12,7 @@ from sqlalchemy import make_url
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.errors import BadConsumer, BrokerUnavailable
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_rabbitmq import Rabbit

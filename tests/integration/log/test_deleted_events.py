@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from pillarbox.store.relay import connection
+from pillarbox.relay.polling import connection
 from tests.integration.log.world import World, findings, until
 
 

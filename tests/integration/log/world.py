@@ -14,8 +14,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import Relay
+from pillarbox.retry import RetryPolicy
 from pillarbox.store.log.switching import use_log
 
 QUICK: dict[str, Any] = {

@@ -14,7 +14,7 @@ from pillarbox.observe import server
 from pillarbox.observe.backlog import BacklogReading
 from pillarbox.observe.server import ListenAddress, serving
 from pillarbox.observe.snapshot import Snapshot
-from pillarbox.policy.health import Health
+from pillarbox.relay.health_rules import Health
 
 ANY = ListenAddress("127.0.0.1", 0)
 

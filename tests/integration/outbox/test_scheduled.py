@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 from pillarbox.db.clock import aware
 from pillarbox.errors import InvalidEvent
 from pillarbox.events.destination import Destination, Exchange
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
-from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.testing.clock import FakeClock
 from tests.integration.outbox.shop import event, events, insert_order, installed, new_name, orders, through
 

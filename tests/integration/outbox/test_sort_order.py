@@ -17,7 +17,7 @@ from pillarbox.db.migrations import bytewise
 from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.errors import InitBusy, SchemaMismatch
 from pillarbox.inbox.inbox import Inbox
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from tests.integration.outbox.test_migration import old_schema, one, put, run, sent, states
 
 MARKS = [str(uuid.uuid4()) for _ in range(100)] + [f"order-{n}-{s}" for n in range(100) for s in ("paid", "Paid2")]

@@ -24,9 +24,9 @@ from pillarbox.db.wakeup import listening
 from pillarbox.errors import AddFailed, ImplicitCommit, InitBusy, InvalidEvent, TablesMissing
 from pillarbox.ops.prune import TO_TABLE, Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.prune.lock import turn
-from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.test_install import run_script
 from tests.servers import DATABASES, fresh_database

@@ -11,9 +11,9 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
-from pillarbox.ports.store import Settlement
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.store import Settlement
 from pillarbox.store.operator.inspect import overview
-from pillarbox.store.relay.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.shop import installed
 

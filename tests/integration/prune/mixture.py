@@ -4,7 +4,7 @@ import random
 from dataclasses import dataclass, field
 
 from pillarbox.events.destination import Topic
-from pillarbox.policy.partitions import hash_of, partition_of
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_world import event
 from tests.sql_outbox import EARLIER, SqlOutbox
 

@@ -19,7 +19,7 @@ from pillarbox.ops.prune import Pruner, PruneRules
 from pillarbox.outbox.sql import insert
 from pillarbox.policy.retention import Keep
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox

@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
-from pillarbox.policy.partitions import PARTITIONS
+from pillarbox.events.partitions import PARTITIONS
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay, wrong
 

@@ -18,7 +18,7 @@ from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import running, settings, wrong
 

@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy import Connection
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
-from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, housekeeping
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
@@ -83,7 +83,7 @@ def test_ids_that_sessions_draw_fifty_at_once_lose_nothing(
 ) -> None:
     """C014: until a running relay notices the altered sequence and stops, order may be lost, but no event is."""
     monkeypatch.setattr(housekeeping, "SWEEP_SECONDS", 2.0)  # which finds what was committed below the mark
-    monkeypatch.setattr("pillarbox.store.relay.connection.FRESH", 3600.0)  # the relay does not check again
+    monkeypatch.setattr("pillarbox.relay.polling.connection.FRESH", 3600.0)  # the relay does not check again
     with relay(lab.url, broker) as one:
         wait_until(lambda: one.stats.acquired)
         lab.execute("ALTER SEQUENCE outbox_event_id_seq CACHE 50")

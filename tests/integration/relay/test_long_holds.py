@@ -13,10 +13,10 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.engines import relay_engine
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
-from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox.relay import Relay
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay, settings, wrong

@@ -8,9 +8,9 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import RelayIdTaken
-from pillarbox.policy.partitions import PARTITIONS
+from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay import Relay
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.working import relay, settings

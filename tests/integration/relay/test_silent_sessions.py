@@ -9,8 +9,8 @@ from sqlalchemy import create_engine
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db import engines
 from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
-from pillarbox.policy.partitions import hash_of, partition_of
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import KEYS, Lab, wait_until
 from tests.integration.relay.working import relay, wrong

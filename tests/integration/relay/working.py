@@ -12,9 +12,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.retry import RetryPolicy
 from tests.crash.relay_lab import Lab
 
 RETRY = RetryPolicy(0.05, 0.2, 50)

@@ -5,8 +5,8 @@ from random import Random
 from unittest.mock import patch
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.ports.store import Span
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner
 
 EVERYTHING = [Span(number, 0) for number in range(PARTITIONS)]

@@ -10,7 +10,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.ops.prune import Pruner, PruneRules, run
 from pillarbox.policy.retention import Keep
-from pillarbox.ports.store import Delivery, Settlement
+from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import count_dead, dead_letter, dead_letters, overview
 from pillarbox.store.operator.replay import bury, replay

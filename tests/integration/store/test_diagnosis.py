@@ -14,12 +14,12 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailable
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
 from pillarbox.ports.facts import OTHER, Finding
-from pillarbox.ports.journal import Attempt, RelayState
-from pillarbox.ports.store import WorkKey
+from pillarbox.relay.journal import Attempt, RelayState
+from pillarbox.relay.polling import journal
+from pillarbox.relay.store import WorkKey
 from pillarbox.store.operator import backlog, history, locks, notes, orphan_watch
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.removal import remove_events
-from pillarbox.store.relay import journal
 from pillarbox_lab.conformance.store_world import event, park
 from tests.crash.relay_lab import wait_until
 from tests.sql_outbox import SqlOutbox

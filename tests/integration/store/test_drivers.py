@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.events.destination import Destination
-from pillarbox.ports.store import Settled
+from pillarbox.relay.store import Settled
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import overview
 from pillarbox.store.operator.replay import replay

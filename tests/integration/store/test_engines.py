@@ -19,7 +19,7 @@ from pillarbox.errors import (
     TablesMissing,
     UsedAfterFork,
 )
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox

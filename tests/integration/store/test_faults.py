@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusy
-from pillarbox.ports.store import Delivery, Settled, Settlement, Span
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.store import Delivery, Settled, Settlement, Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from pillarbox_lab.conformance.store_world import event as message
 from tests.servers import DATABASES

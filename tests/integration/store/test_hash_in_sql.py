@@ -2,7 +2,7 @@
 
 from sqlalchemy import create_engine, text
 
-from pillarbox.policy.partitions import hash_of
+from pillarbox.events.partitions import hash_of
 from tests.unit.test_partitions import VECTORS
 
 MYSQL = "SELECT CONV(LEFT(SHA2(:key, 256), 15), 16, 10)"

@@ -13,9 +13,9 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
+from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops import held as ops
-from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.ports.store import EVERY_KEY, OrderingKey
+from pillarbox.relay.store import EVERY_KEY, OrderingKey
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import overview

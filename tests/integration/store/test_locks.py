@@ -10,7 +10,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES

@@ -10,10 +10,10 @@ from sqlalchemy import Connection
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.policy.partitions import hash_of
-from pillarbox.ports.store import Span
-from pillarbox.store.relay.holds import PAGE
-from pillarbox.store.relay.store import DatabaseStore
+from pillarbox.events.partitions import hash_of
+from pillarbox.relay.polling.holds import PAGE
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_world import event as message
 from tests.servers import DATABASES, fresh_database

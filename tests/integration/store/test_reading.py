@@ -7,8 +7,8 @@ import pytest
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.events.destination import Destination
-from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.ports.store import Span
+from pillarbox.events.partitions import hash_of, partition_of
+from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner, event
 from tests.sql_outbox import SqlOutbox
 

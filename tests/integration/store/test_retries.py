@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, DatabaseUnavailable
-from pillarbox.ports.store import Settled
+from pillarbox.relay.store import Settled
 from pillarbox_lab.conformance.store_world import event, park
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox

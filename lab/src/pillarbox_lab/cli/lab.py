@@ -160,7 +160,7 @@ def _each(ids: list[str] | None) -> tuple[str, ...]:
 def _url(database: str | None) -> str | None:
     """Refuse what cannot be a database of the lab's before anything is connected to."""
     from pillarbox.errors import BadUrl
-    from pillarbox.wiring import dialect_name
+    from pillarbox.relay_factory import dialect_name
 
     if database is not None and dialect_name(database) == "sqlite":
         raise BadUrl("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")

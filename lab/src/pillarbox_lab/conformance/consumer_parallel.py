@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Received
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_world import (
     WAIT,
     BrokerUnderTest,

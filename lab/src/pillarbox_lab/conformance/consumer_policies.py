@@ -13,7 +13,7 @@ from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
 from pillarbox.brokers.sources import open_dead_letters
 from pillarbox.consumer import Consumer, Received
 from pillarbox.errors import CannotDecode, UnknownEventType
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
 

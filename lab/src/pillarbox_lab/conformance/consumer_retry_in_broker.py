@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers import dead_letters
 from pillarbox.consumer import Received
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
 SHORT = RetryPolicy(base=0.5, cap=0.5, max_attempts=3, jitter=False)

@@ -20,7 +20,7 @@ from pillarbox.consumer import Broker, Consumer, Received
 from pillarbox.db.schema import inbox_event
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 
 class ConsumerCapabilities(NamedTuple):

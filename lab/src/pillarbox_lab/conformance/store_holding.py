@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pillarbox.ports.store import EVERY_KEY, Settled
+from pillarbox.relay.store import EVERY_KEY, Settled
 from pillarbox_lab.conformance.store_world import Owner, StoreWorld, event, hold_on, ordering_key_of, park
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from pillarbox.ports.store import Lease, Progress, Settlement
+from pillarbox.relay.store import Lease, Progress, Settlement
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner, StoreWorld, needs
 
 

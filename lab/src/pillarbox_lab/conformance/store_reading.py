@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from pillarbox.events.destination import Destination
-from pillarbox.policy.partitions import hash_of, partition_of
-from pillarbox.ports.store import EVERY_KEY, Span
+from pillarbox.events.partitions import hash_of, partition_of
+from pillarbox.relay.store import EVERY_KEY, Span
 from pillarbox_lab.conformance.store_world import StoreWorld, event, hold_on, needs, ordering_key_of, park
 
 

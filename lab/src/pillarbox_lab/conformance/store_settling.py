@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pillarbox.errors import PillarboxError
-from pillarbox.ports.store import Sent, Settled, Settlement
+from pillarbox.relay.store import Sent, Settled, Settlement
 from pillarbox_lab.conformance.store_world import StoredReceipt, StoreWorld, hold_on, ordering_key_of, park
 
 

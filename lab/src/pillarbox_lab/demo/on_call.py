@@ -23,10 +23,10 @@ from pillarbox.observe.server import ListenAddress
 from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.drafts import Routes
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.relay_factory import config_for
+from pillarbox.retry import RetryPolicy
 from pillarbox.web import PageOptions, User
 from pillarbox.web.standalone import serving
-from pillarbox.wiring import config_for
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.places import World, engine_for, new_world
 from pillarbox_lab.demo.services import Movement, PlacedOrder, ShopTables, StockTables

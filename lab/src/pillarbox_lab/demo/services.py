@@ -34,7 +34,7 @@ from pillarbox.events.ids import EventIds
 from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring import relay_for
+from pillarbox.relay_factory import relay_for
 from pillarbox_lab.demo.options import Way
 from pillarbox_lab.demo.places import engine_for
 

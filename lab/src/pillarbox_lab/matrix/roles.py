@@ -18,12 +18,12 @@ from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox import Outbox
-from pillarbox.policy.retry import RetryPolicy
-from pillarbox.ports.store import Reading
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay.store import Reading
+from pillarbox.relay_factory import new_relay_id
+from pillarbox.retry import RetryPolicy
 from pillarbox.store.log.store import LogStore
 from pillarbox.testing.faults import reach
-from pillarbox.wiring import new_relay_id
 from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.consumers import WAY, Consuming

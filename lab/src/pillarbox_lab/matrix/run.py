@@ -14,7 +14,7 @@ from typing import Final
 
 from pillarbox.errors import MissingDriver
 from pillarbox.masking import mask_whole_url
-from pillarbox.wiring import dialect_name
+from pillarbox.relay_factory import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
 from pillarbox_lab.consumers import WAYS
 from pillarbox_lab.matrix.cell import ServersSeen, run_cell

@@ -17,8 +17,8 @@ from typing import Final, Literal, NamedTuple
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.ports.store import EVERY_KEY, OrderingKey, WorkKey
+from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
+from pillarbox.relay.store import EVERY_KEY, OrderingKey, WorkKey
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
-from pillarbox.ports.store import Hold, OrderingKey, Parked, Sent, SentParked, Settled, Settlement, WorkKey
+from pillarbox.relay.store import Hold, OrderingKey, Parked, Sent, SentParked, Settled, Settlement, WorkKey
 from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from datetime import timedelta
 from typing import Literal, TypeVar
 
-from pillarbox.ports.store import (
+from pillarbox.relay.store import (
     SUSPICIOUS,
     Delivery,
     HasWork,

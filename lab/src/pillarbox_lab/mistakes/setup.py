@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 from pillarbox.consumer import Consumer, Received
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.errors import LabError
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring import relay_for
+from pillarbox.relay_factory import relay_for
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification, plain_engine
 from pillarbox_lab.model import Value
 from pillarbox_lab.processes.child import InjectedError

@@ -22,9 +22,9 @@ from pillarbox.events.ids import EventIds
 from pillarbox.events.types import event_type
 from pillarbox.logs import get_logger
 from pillarbox.outbox import Outbox
-from pillarbox.policy.retry import RetryPolicy
 from pillarbox.relay import RelaySettings
-from pillarbox.wiring import relay_for
+from pillarbox.relay_factory import relay_for
+from pillarbox.retry import RetryPolicy
 from pillarbox_lab.alarms import lab_alarm, lab_notification
 from pillarbox_lab.processes.child import LabConnection, Role, Task
 from pillarbox_lab.sandboxes import BrokerSandbox

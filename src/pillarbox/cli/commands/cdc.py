@@ -52,7 +52,7 @@ def print_config(
     """Print the connector's settings as Kafka Connect takes them, secrets masked; changes nothing."""
     from pillarbox.cdc.capture import identify
     from pillarbox.cdc.settings import connector_settings, masked
-    from pillarbox.wiring import broker_url, open_checked_engine
+    from pillarbox.relay_factory import broker_url, open_checked_engine
 
     choices, config = _choices(untuned, no_plugin, overrides), given.settings()
     with open_checked_engine(config) as engine, engine.connect() as connection:
@@ -73,7 +73,7 @@ def register(
     snapshot: Annotated[bool, option("--snapshot", "Give up the position; send all that has no receipt.")] = False,
 ) -> Result:
     """Start or restart the connector and hand the outbox over to it: relays stand by, `add` writes the event alone."""
-    from pillarbox.wiring import broker_url
+    from pillarbox.relay_factory import broker_url
 
     choices = _choices(untuned, no_plugin, overrides)
     with _capture(given, connect, name) as capture:
@@ -138,7 +138,7 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
     from pillarbox.cdc.capture import Capture
     from pillarbox.cdc.connect import Connect
     from pillarbox.db.engines import Timeouts
-    from pillarbox.wiring import open_checked_engine
+    from pillarbox.relay_factory import open_checked_engine
 
     connect = Connect(url)
     with open_checked_engine(given.settings(), timeouts=Timeouts(lock=1)) as engine:  # writers may queue behind it
@@ -148,7 +148,7 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
 def _open_browser(given: Given) -> Browser:
     from pillarbox.brokers.sources import browser_class
     from pillarbox.cdc.settings import bootstrap_servers
-    from pillarbox.wiring import broker_url
+    from pillarbox.relay_factory import broker_url
 
     url = broker_url(given.settings())
     bootstrap_servers(url)  # refuses brokers other than Kafka

@@ -32,7 +32,7 @@ def list_letters(
     from pillarbox.brokers.dead_letters import Choice, chosen
     from pillarbox.brokers.sources import open_dead_letters
     from pillarbox.events.identity import escape_invalid_bytes
-    from pillarbox.wiring import broker_to_read, broker_url
+    from pillarbox.relay_factory import broker_to_read, broker_url
 
     choice = Choice(event_type=type_, reason=error, limit=limit)
     with open_dead_letters(broker_to_read(broker_url(given.settings())), consumer, source) as queue:
@@ -81,7 +81,7 @@ def replay_letters(
     settings = given.settings()
     from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
     from pillarbox.brokers.sources import open_dead_letters
-    from pillarbox.wiring import broker_to_read, broker_url
+    from pillarbox.relay_factory import broker_to_read, broker_url
 
     choice = Choice(frozenset(event_ids or ()), type_, error, limit)
     with open_dead_letters(broker_to_read(broker_url(settings)), consumer, source) as queue:

@@ -38,7 +38,7 @@ def find(
     """Find events, the newest first, and say how far back the search went."""
     from pillarbox.errors import DatabaseUnavailable
     from pillarbox.ops import find as ops
-    from pillarbox.wiring import open_tables
+    from pillarbox.relay_factory import open_tables
 
     times = [None if text is None else when(text, name) for text, name in ((since, "--since"), (until, "--until"))]
     outboxes, found = given.each_outbox(), {}

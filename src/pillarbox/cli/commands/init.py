@@ -59,8 +59,8 @@ def init(
     from pillarbox.db.migrations.install import PARTS, ddl
     from pillarbox.db.migrations.target import LONG
     from pillarbox.masking import mask_whole_url
+    from pillarbox.relay_factory import database_of, database_url, dialect_name, open_engine
     from pillarbox.store.log.switching import use_log, use_polling
-    from pillarbox.wiring import database_of, database_url, dialect_name, open_engine
 
     if since is not None and not sql:
         raise typer.BadParameter("only together with --sql", param_hint="--since")

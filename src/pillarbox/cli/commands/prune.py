@@ -57,7 +57,7 @@ def prune(
 def _prune(config: Config, *, once: bool) -> Result:
     from pillarbox.cli.loading import load_archive
     from pillarbox.ops.prune import Pruner
-    from pillarbox.wiring import open_pruning_engine, prune_rules
+    from pillarbox.relay_factory import open_pruning_engine, prune_rules
 
     rules = prune_rules(config, load_archive(config.retention.archive))
     began = time.monotonic()
@@ -105,7 +105,7 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
 def _preview(config: Config) -> Result:
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.prune_preview import preview
-    from pillarbox.wiring import open_pruning_engine, prune_rules
+    from pillarbox.relay_factory import open_pruning_engine, prune_rules
 
     rules = prune_rules(config)
     with open_pruning_engine(config) as engine:
@@ -130,7 +130,7 @@ def _table(found: Preview) -> Group:
 
 def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
     from pillarbox.ops.prune_partitions import drop_partitions
-    from pillarbox.wiring import open_pruning_engine, prune_rules
+    from pillarbox.relay_factory import open_pruning_engine, prune_rules
 
     with open_pruning_engine(config) as engine:
         dropped = drop_partitions(engine, prune_rules(config).keep, dry_run=dry_run)
@@ -141,8 +141,8 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
 
 
 def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:
+    from pillarbox.relay_factory import open_checked_engine
     from pillarbox.store.log.facts import drop_slot_over
-    from pillarbox.wiring import open_checked_engine
 
     with open_checked_engine(config) as engine:
         said = drop_slot_over(engine, limit, dry_run=dry_run) or "No slot of this outbox is over the limit."

@@ -32,7 +32,7 @@ def status(
     ] = None,
 ) -> Result:
     """Say what is wrong, since when, why, and what to do. Then count the events by state."""
-    from pillarbox.wiring import open_monitor
+    from pillarbox.relay_factory import open_monitor
 
     with open_monitor(given.settings(), inbox or ()) as monitor:
         now = monitor.status()

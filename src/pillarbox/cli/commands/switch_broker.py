@@ -15,8 +15,8 @@ def switch_broker(given: Given, reason: Reason, by: By = "") -> Result:
     The new broker must be reachable. Events that were already published are not copied to it.
     """
     from pillarbox.relay.broker_guard import identify_broker
-    from pillarbox.store.relay import broker_registry
-    from pillarbox.wiring import broker_of, open_tables, publisher_for, relay_settings
+    from pillarbox.relay.polling import broker_registry
+    from pillarbox.relay_factory import broker_of, open_tables, publisher_for, relay_settings
 
     config = given.settings()
     with open_tables(config) as tables:

@@ -29,7 +29,7 @@ def watch(
     from pillarbox.config import of_outbox
     from pillarbox.observe.backlog import BacklogCache
     from pillarbox.observe.server import ListenAddress, serving
-    from pillarbox.wiring import look_at
+    from pillarbox.relay_factory import look_at
 
     config = given.load().config
     names = [given.outbox] if given.outbox else [] if given.database else [*config.outboxes]

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from pillarbox.config import Config, of_outbox
 from pillarbox.db.naming import check_prefix
 from pillarbox.errors import ConfigError
-from pillarbox.wiring import broker_url, database_of, database_url, dialect_name, new_relay_id
+from pillarbox.relay_factory import broker_url, database_of, database_url, dialect_name, new_relay_id
 
 DEFAULT: Final = "default"
 """The name of an outbox that has none, in metrics."""

@@ -15,7 +15,7 @@ from pillarbox.cli.loading import load_archive
 from pillarbox.config import Config
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.wiring import open_pruning_engine, prune_rules
+from pillarbox.relay_factory import open_pruning_engine, prune_rules
 
 if TYPE_CHECKING:
     from pillarbox.ops.prune import PruneRules

@@ -21,8 +21,8 @@ from pillarbox.observe.backlog import BacklogCache
 from pillarbox.observe.metrics import NO_COUNTERS
 from pillarbox.observe.snapshot import Snapshot, not_running
 from pillarbox.ports.facts import Backlog
+from pillarbox.relay_factory import broker_url, build_relay, database_of, database_url, look_at, open_tables
 from pillarbox.store.operator.backlog import backlog
-from pillarbox.wiring import broker_url, build_relay, database_of, database_url, look_at, open_tables
 
 log = get_logger("pillarbox.relay")
 

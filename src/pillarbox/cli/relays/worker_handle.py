@@ -13,7 +13,7 @@ from pillarbox.cli.relays.restarts import Restarts
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.logs import get_logger
 from pillarbox.observe.snapshot import Snapshot, not_running
-from pillarbox.policy.health import Health
+from pillarbox.relay.health_rules import Health
 
 log = get_logger("pillarbox.cli")
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, func, insert, select
 from pillarbox.db import modes
 from pillarbox.db.catalog import has_table
 from pillarbox.db.schema import SCHEMA_VERSION, outbox_log, outbox_meta, outbox_partition
-from pillarbox.policy.partitions import HASH_NAME, PARTITIONS
+from pillarbox.events.partitions import HASH_NAME, PARTITIONS
 
 
 def mend(connection: Connection, revision: str) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.policy.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
+from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
 
 COLUMNS: Final = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, occurred_at, headers, "

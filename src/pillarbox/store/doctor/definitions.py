@@ -8,10 +8,10 @@ from typing import NamedTuple
 from sqlalchemy import BindParameter, Connection, bindparam, inspect, text
 
 from pillarbox.db.naming import naming_of
-from pillarbox.ports.store import Span
-from pillarbox.store.relay.mysql import MysqlStatements
-from pillarbox.store.relay.postgres import PostgresStatements
-from pillarbox.store.relay.sqlite import SqliteStatements
+from pillarbox.relay.polling.mysql import MysqlStatements
+from pillarbox.relay.polling.postgres import PostgresStatements
+from pillarbox.relay.polling.sqlite import SqliteStatements
+from pillarbox.relay.store import Span
 
 
 def primary_key(connection: Connection, table: str) -> tuple[str, ...]:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from pillarbox.brokers.columns import Columns
 from pillarbox.errors import LogLost
 from pillarbox.policy.retention import within_bytes
-from pillarbox.ports.store import Delivery, OrphanWork, Reading, WorkKey
+from pillarbox.relay.store import Delivery, OrphanWork, Reading, WorkKey
 from pillarbox.store.log.feed import size_of
 from pillarbox.store.log.source import Logged
 from pillarbox.store.prune.ranges import Range, joined, ranges_of

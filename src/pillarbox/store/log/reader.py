@@ -18,7 +18,8 @@ from pillarbox.db.failures import connect_error
 from pillarbox.errors import DatabaseUnavailable, LogLost, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
-from pillarbox.ports.store import Reading
+from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.store import Reading
 from pillarbox.store.log import state
 from pillarbox.store.log.admission import Admission, log_skipped, missing
 from pillarbox.store.log.audit import Audit, Auditor
@@ -30,7 +31,6 @@ from pillarbox.store.log.state import Deposed, Fence
 from pillarbox.store.operator import notes
 from pillarbox.store.prune.dialect import PruneDialect
 from pillarbox.store.prune.ranges import Range
-from pillarbox.store.relay.connection import Database
 
 log = get_logger("pillarbox.store")
 

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, text
 from pillarbox.db import clock, modes
 from pillarbox.db.limits import storable_error
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.ports.store import Lease
+from pillarbox.relay.store import Lease
 from pillarbox.store.log.buffer import Mark
 from pillarbox.store.log.source import Logged
 from pillarbox.store.prune.events import destinations

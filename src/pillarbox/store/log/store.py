@@ -18,7 +18,11 @@ from sqlalchemy import Connection, Engine
 from pillarbox.brokers.columns import ids_of
 from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailable, WrongSource
-from pillarbox.ports.store import (
+from pillarbox.relay.polling import ownership
+from pillarbox.relay.polling.ownership import Wanted
+from pillarbox.relay.polling.statements import Renewal
+from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.store import (
     HasWork,
     Lease,
     Members,
@@ -36,10 +40,6 @@ from pillarbox.store.log.recovery import Recovery
 from pillarbox.store.log.state import Deposed, Fence, load, mode_of
 from pillarbox.store.operator.in_log import in_log
 from pillarbox.store.prune.dialect import dialect_of
-from pillarbox.store.relay import ownership
-from pillarbox.store.relay.ownership import Wanted
-from pillarbox.store.relay.statements import Renewal
-from pillarbox.store.relay.store import DatabaseStore
 
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}

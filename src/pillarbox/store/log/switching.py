@@ -24,6 +24,7 @@ from pillarbox.db.server import look_at
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
 from pillarbox.logs import get_logger
+from pillarbox.relay.polling.connection import KeptConnection
 from pillarbox.store.log import state
 from pillarbox.store.log.buffer import Mark
 from pillarbox.store.log.capture import forget_skipped
@@ -31,7 +32,6 @@ from pillarbox.store.log.sources import retained, source_of
 from pillarbox.store.operator import notes
 from pillarbox.store.prune.dialect import dialect_of
 from pillarbox.store.prune.ranges import drop_stale, waiting
-from pillarbox.store.relay.connection import KeptConnection
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 from pillarbox.db.catalog import has_table
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
-from pillarbox.policy.partitions import UNORDERED, hash_of
+from pillarbox.events.partitions import UNORDERED, hash_of
 from pillarbox.store.operator.indexes import one_of, using
 
 PAGE: Final = 500

@@ -18,7 +18,7 @@ from pillarbox.db.raw import fetch, in_parts
 from pillarbox.db.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
 from pillarbox.db.status_view import WITHOUT_ROWS, of_range
 from pillarbox.events.destination import Destination
-from pillarbox.policy.partitions import PARTITIONS
+from pillarbox.events.partitions import PARTITIONS
 from pillarbox.store.operator.events import PARKED, EventRow, first_from
 from pillarbox.store.operator.indexes import using
 

@@ -15,8 +15,8 @@ from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text,
 
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_event, outbox_lane, outbox_meta, outbox_parked
-from pillarbox.policy.partitions import UNORDERED, hash_of, is_ordered, partition_of
-from pillarbox.ports.store import EVERY_KEY, OrderingKey
+from pillarbox.events.partitions import UNORDERED, hash_of, is_ordered, partition_of
+from pillarbox.relay.store import EVERY_KEY, OrderingKey
 
 Heads = Mapping[OrderingKey, int]
 """Holds, and the row id of the event at the head of each."""

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, bindparam, insert, select, text
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked
 from pillarbox.events.destination import Destination
-from pillarbox.policy.partitions import hash_of, key_hash_of, partition_of
+from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.store.operator.dead import destination_of
 
 ERROR: Final = "orphan: its work row is missing (deleted by hand?)"

@@ -16,8 +16,8 @@ from pillarbox.db import clock
 from pillarbox.db.limits import storable
 from pillarbox.db.schema import outbox_parked, outbox_replay
 from pillarbox.errors import ConfigError
-from pillarbox.policy.partitions import hash_of
-from pillarbox.ports.store import OrderingKey
+from pillarbox.events.partitions import hash_of
+from pillarbox.relay.store import OrderingKey
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
 from pillarbox.store.operator.indexes import one_of, using

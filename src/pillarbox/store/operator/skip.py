@@ -9,7 +9,7 @@ from sqlalchemy import Connection, or_, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.limits import storable
 from pillarbox.db.schema import outbox_parked, outbox_replay
-from pillarbox.ports.store import OrderingKey
+from pillarbox.relay.store import OrderingKey
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.replay import BURIED, check_name
 

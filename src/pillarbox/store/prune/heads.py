@@ -11,7 +11,7 @@ from sqlalchemy import Connection, bindparam, text, update
 from pillarbox.db import clock
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.db.schema import outbox_lane
-from pillarbox.ports.store import EVERY_KEY
+from pillarbox.relay.store import EVERY_KEY
 from pillarbox.store.prune.dialect import PruneDialect
 from pillarbox.store.prune.lookups import LookUp
 from pillarbox.store.prune.unsent import UNFINISHED, quoted

@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
-from pillarbox.ports.store import WorkKey
+from pillarbox.relay.store import WorkKey
 
 _COLUMNS: Final = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, {moment}, headers, content_type,"

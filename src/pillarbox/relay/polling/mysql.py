@@ -13,9 +13,9 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_light_parts, in_parts
-from pillarbox.ports.store import Hold, Parked, Progress, Sent, Span
-from pillarbox.store.relay.ownership import lease_ms
-from pillarbox.store.relay.statements import Key, Keyed, Receipt, Renewal
+from pillarbox.relay.polling.ownership import lease_ms
+from pillarbox.relay.polling.statements import Key, Keyed, Receipt, Renewal
+from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
 
 KEYS_PER_STATEMENT: Final = 2_000
 """A usual batch. Beyond range_optimizer_max_mem_size (8 MiB; 1.4 MB for these) MySQL scans, with warning 3170."""

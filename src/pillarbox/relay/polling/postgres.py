@@ -12,9 +12,9 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, numbers
-from pillarbox.ports.store import Hold, Parked, Progress, Sent, Span
-from pillarbox.store.relay.ownership import lease_ms
-from pillarbox.store.relay.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
+from pillarbox.relay.polling.ownership import lease_ms
+from pillarbox.relay.polling.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
+from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
 
 _DUE: Final = "clock_timestamp() + k.due * interval '1 second'"
 _ADVANCE: Final = (

@@ -15,8 +15,22 @@ from pillarbox.db.server import Capabilities, look_at
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BadUrl, ConfigError, DatabaseUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.ports.journal import RelayState
-from pillarbox.ports.store import (
+from pillarbox.relay.journal import RelayState
+from pillarbox.relay.polling import has_work, holds, moving, ownership
+from pillarbox.relay.polling.broker_registry import DatabaseBrokerRegistry
+from pillarbox.relay.polling.connection import Check, Database, KeptConnection, LastWords, Run
+from pillarbox.relay.polling.holds import Place, Unheld
+from pillarbox.relay.polling.journal import DatabaseJournal
+from pillarbox.relay.polling.lost_commits import NewestRead
+from pillarbox.relay.polling.mysql import MysqlStatements
+from pillarbox.relay.polling.open_transactions import OpenTransactions
+from pillarbox.relay.polling.ownership import Registration, Wanted, add_missing_partitions
+from pillarbox.relay.polling.postgres import PostgresStatements
+from pillarbox.relay.polling.reading import RowReader
+from pillarbox.relay.polling.settling import Settling
+from pillarbox.relay.polling.sqlite import SqliteStatements
+from pillarbox.relay.polling.statements import Statements
+from pillarbox.relay.store import (
     HasWork,
     Hold,
     Lease,
@@ -31,20 +45,6 @@ from pillarbox.ports.store import (
     WorkKey,
 )
 from pillarbox.store.prune.with_settlement import AtOnce
-from pillarbox.store.relay import has_work, holds, moving, ownership
-from pillarbox.store.relay.broker_registry import DatabaseBrokerRegistry
-from pillarbox.store.relay.connection import Check, Database, KeptConnection, LastWords, Run
-from pillarbox.store.relay.holds import Place, Unheld
-from pillarbox.store.relay.journal import DatabaseJournal
-from pillarbox.store.relay.lost_commits import NewestRead
-from pillarbox.store.relay.mysql import MysqlStatements
-from pillarbox.store.relay.open_transactions import OpenTransactions
-from pillarbox.store.relay.ownership import Registration, Wanted, add_missing_partitions
-from pillarbox.store.relay.postgres import PostgresStatements
-from pillarbox.store.relay.reading import RowReader
-from pillarbox.store.relay.settling import Settling
-from pillarbox.store.relay.sqlite import SqliteStatements
-from pillarbox.store.relay.statements import Statements
 
 __all__ = ["DatabaseStore"]
 

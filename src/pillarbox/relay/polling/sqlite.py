@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.ports.store import Hold, Parked, Progress, Sent, Span
-from pillarbox.store.relay.ownership import lease_ms
-from pillarbox.store.relay.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
+from pillarbox.relay.polling.ownership import lease_ms
+from pillarbox.relay.polling.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
+from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
 
 _NOW: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
 _LATER: Final = "strftime('%Y-%m-%d %H:%M:%f', 'now', ?)"

@@ -16,12 +16,12 @@ from pillarbox.db.reconnect import Waiting
 from pillarbox.db.schema import outbox_attempt
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.logs import get_logger
-from pillarbox.ports.journal import Attempt, RelayState
+from pillarbox.relay.journal import Attempt, RelayState
+from pillarbox.relay.polling import lost_commits
+from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.polling.lost_commits import Landmark, NewestRead
 from pillarbox.store.operator import history, orphan_watch
 from pillarbox.store.operator.backlog import by_destination
-from pillarbox.store.relay import lost_commits
-from pillarbox.store.relay.connection import Database
-from pillarbox.store.relay.lost_commits import Landmark, NewestRead
 
 log = get_logger("pillarbox.store")
 

@@ -223,8 +223,8 @@ def _relay(
 
 def relay_settings(relay: RelayConfig) -> RelaySettings:
     """What the relay itself wants to know, out of the command line's tree."""
-    from pillarbox.policy.retry import RetryPolicy
     from pillarbox.relay import RelaySettings
+    from pillarbox.retry import RetryPolicy
 
     retry = RetryPolicy(**relay.retry.model_dump())
     return RelaySettings(

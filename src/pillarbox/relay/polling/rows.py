@@ -12,9 +12,9 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
-from pillarbox.ports.store import Delivery, OrphanWork, WorkKey
-from pillarbox.store.relay import events
-from pillarbox.store.relay.events import SEPARATOR, packed, part_count, unpacked_message
+from pillarbox.relay.polling import events
+from pillarbox.relay.polling.events import SEPARATOR, packed, part_count, unpacked_message
+from pillarbox.relay.store import Delivery, OrphanWork, WorkKey
 
 INLINE: Final = 16_384
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples

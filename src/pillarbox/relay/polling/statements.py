@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection
 
-from pillarbox.ports.store import Hold, Parked, Progress, Sent
-from pillarbox.store.relay.reading import Spans
+from pillarbox.relay.polling.reading import Spans
+from pillarbox.relay.store import Hold, Parked, Progress, Sent
 
 
 class Keyed(NamedTuple):

@@ -16,7 +16,10 @@ from sqlalchemy.exc import DataError, IntegrityError
 
 from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.ports.store import (
+from pillarbox.relay.polling import holds
+from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
+from pillarbox.relay.store import (
     Hold,
     Lease,
     OrderingKey,
@@ -29,9 +32,6 @@ from pillarbox.ports.store import (
     WorkKey,
 )
 from pillarbox.store.prune.with_settlement import AtOnce
-from pillarbox.store.relay import holds
-from pillarbox.store.relay.connection import Database
-from pillarbox.store.relay.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
 
 T = TypeVar("T")
 _IDS_PER_STATEMENT: Final = 1_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, assert_never
 
-from pillarbox.policy.retry import RetryPolicy
+from pillarbox.retry import RetryPolicy
 
 Kind = Literal[
     "confirmed", "permanent", "retryable", "unavailable", "unknown", "unknown-in-outage", "destination-outage"

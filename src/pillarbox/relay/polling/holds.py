@@ -12,8 +12,8 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db.clock import age, now
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.ports.store import EVERY_KEY, Hold, OrderingKey
-from pillarbox.store.relay.statements import HOLDS, Statements
+from pillarbox.relay.polling.statements import HOLDS, Statements
+from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 
 def of_partitions(connection: Connection, partition_nos: Sequence[int], *, drain_only: bool = False) -> list[Hold]:

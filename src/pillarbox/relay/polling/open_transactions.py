@@ -18,7 +18,7 @@ from sqlalchemy import Connection, exc
 
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.raw import fetch
-from pillarbox.store.relay.connection import Database
+from pillarbox.relay.polling.connection import Database
 
 # INSERT locks the table before it draws an id, and the lock lasts as long as the transaction, also a prepared one.
 # Transactions that never touched the table are not there. PREPARE changes the virtual name, but not the xid.

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db.clock import now
 from pillarbox.db.raw import fetch
-from pillarbox.ports.store import HasWork, Span
+from pillarbox.relay.store import HasWork, Span
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 

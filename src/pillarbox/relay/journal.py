@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, Protocol
 
-from pillarbox.ports.store import WorkKey
+from pillarbox.relay.store import WorkKey
 
 
 class RelayState(NamedTuple):

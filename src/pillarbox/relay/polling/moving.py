@@ -8,9 +8,9 @@ from typing import Any, Final
 from sqlalchemy import Connection, text
 
 from pillarbox.db.limits import MAX_ATTEMPTS
-from pillarbox.ports.store import Lease, WorkKey
-from pillarbox.store.relay.has_work import due_rows
-from pillarbox.store.relay.statements import PARKED, Statements
+from pillarbox.relay.polling.has_work import due_rows
+from pillarbox.relay.polling.statements import PARKED, Statements
+from pillarbox.relay.store import Lease, WorkKey
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 _LOCK: Final = {"postgresql": " FOR UPDATE", "sqlite": ""}

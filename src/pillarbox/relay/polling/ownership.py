@@ -19,8 +19,8 @@ from sqlalchemy.exc import OperationalError
 
 from pillarbox.db.clock import after, age, now
 from pillarbox.db.engines import check_schema
-from pillarbox.ports.store import SUSPICIOUS, Lease, Members, Partition, PartitionState, Progress
-from pillarbox.store.relay import holds
+from pillarbox.relay.polling import holds
+from pillarbox.relay.store import SUSPICIOUS, Lease, Members, Partition, PartitionState, Progress
 
 FORGOTTEN_AFTER: Final = 86_400.0  # seconds after its end that a registration is deleted
 

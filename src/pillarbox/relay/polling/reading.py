@@ -7,9 +7,9 @@ from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection
 
-from pillarbox.ports.store import EVERY_KEY, OrderingKey, Reading, Span
-from pillarbox.store.relay import events
-from pillarbox.store.relay.rows import Found, Rows, fit, rows_of
+from pillarbox.relay.polling import events
+from pillarbox.relay.polling.rows import Found, Rows, fit, rows_of
+from pillarbox.relay.store import EVERY_KEY, OrderingKey, Reading, Span
 
 _FIRST_GUESS: Final = 65_536  # bytes of an average payload, before any was read
 _WAITING: Final = "('HELD', 'RETRY')"
