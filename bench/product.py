@@ -11,11 +11,11 @@ from bench.job import Job, Stopwatch
 from pillarbox.brokers.outcomes import Confirmed, Outcome
 from pillarbox.brokers.publishing import PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
 from pillarbox.brokers.registry import make_publisher
+from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.memory_limit import collecting_less_often
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.store.log.store import LogStore
 
 RELAY_ID: Final = "bench"
 

@@ -18,9 +18,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 from sqlalchemy import create_engine
 
 from pillarbox.brokers.embedded.log import EmbeddedLog
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.store.log.switching import use_log
 from tests import servers
 
 DATABASES = ("sqlite", *servers.DATABASES)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from pillarbox.cdc import connect, plugin
+from pillarbox.cdc.debezium import connect, plugin
 from pillarbox_lab.connect_worker import LocalWorker
 from services import apt, maven
 from services.apt import Package

@@ -18,9 +18,9 @@ from sqlalchemy.orm import Session
 from bench import machine
 from bench.servers import NoServer, server_of, servers_of
 from pillarbox import Inbox, Outbox
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Topic
-from pillarbox.store.log.switching import use_log
 from pillarbox_lab.alarms import Alarm, lab_alarm, plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.clients.kafka import processor

@@ -201,8 +201,8 @@ def _relay(
     keep_sent: bool = True,
 ) -> Relay:
     from pillarbox.brokers.greenlets import beside_greenlets
+    from pillarbox.cdc.store import LogStore
     from pillarbox.relay import Relay
-    from pillarbox.store.log.store import LogStore
 
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))

@@ -9,12 +9,12 @@ from pathlib import Path
 from random import Random
 
 from pillarbox import faultpoints
+from pillarbox.cdc import reader
+from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine
 from pillarbox.relay import Relay, housekeeping, rebalancing, watermark
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.retry import RetryPolicy
-from pillarbox.store.log import reader
-from pillarbox.store.log.store import LogStore
 from pillarbox_lab.processes.child import LabConnection, Task
 from tests.property.broker import DicePublisher, odds_of
 from tests.property.fate import Fate

@@ -8,14 +8,14 @@ from random import Random
 
 from sqlalchemy import Connection
 
+from pillarbox.cdc.store import LogStore
+from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db import modes
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import OverCore, row_of
 from pillarbox.outbox.sql.writer import Writer
-from pillarbox.store.log.store import LogStore
-from pillarbox.store.log.switching import use_log, use_polling
 from tests.property.worlds import UNORDERED, Receipt, Rows, SqlWorld, Writing, _SqlWriting
 
 _steps = threading.local()

@@ -8,9 +8,9 @@ from dataclasses import asdict
 from random import Random
 from typing import cast
 
+from pillarbox.cdc.sources import source_of
 from pillarbox.errors import LabError
 from pillarbox.relay.settings import RelaySettings
-from pillarbox.store.log.sources import source_of
 from pillarbox_lab.processes.launcher import Launcher, modules_for
 from tests.property import child
 from tests.property.broker import Broker

@@ -4,9 +4,9 @@ import threading
 from collections import Counter
 from random import Random
 
+from pillarbox.cdc.store import LogStore
 from pillarbox.relay import Relay
 from pillarbox.relay.settings import RelaySettings
-from pillarbox.store.log.store import LogStore
 from tests.property.broker import Broker, DicePublisher, odds_of
 from tests.property.fate import Fate, FatefulStore, Sleeper
 from tests.property.rounds import Kind

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from pillarbox.cdc.checks import Status, problems
-from pillarbox.cdc.connect import State
-from pillarbox.cdc.settings import RECORDS
+from pillarbox.cdc.debezium.checks import Status, problems
+from pillarbox.cdc.debezium.connect import State
+from pillarbox.cdc.debezium.settings import RECORDS
+from pillarbox.cdc.debezium.sql import LogKept, position_of
 from pillarbox.errors import CannotDecode
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
-from pillarbox.store.log.capture import LogKept, position_of
 from pillarbox_lab.conformance.consumer_world import a_message
 
 WELL = Status("shop", "cdc", State("RUNNING", "RUNNING"), None, LogKept(), 0, {}, False, "")

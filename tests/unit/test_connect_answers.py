@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from pillarbox.cdc.connect import Connect
+from pillarbox.cdc.debezium.connect import Connect
 from pillarbox.errors import ConnectorFailed
 
 

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 
 from pillarbox.brokers.columns import AllSent, ids_of
 from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.cdc import feed
+from pillarbox.cdc.buffer import Buffer, Mark
+from pillarbox.cdc.ranges import Range, joined
+from pillarbox.cdc.source import Logged, Piece
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.errors import LogLost
 from pillarbox.events.message import Message
 from pillarbox.relay.store import Delivery, Sent, WorkKey
-from pillarbox.store.log import feed
-from pillarbox.store.log.buffer import Buffer, Mark
-from pillarbox.store.log.source import Logged, Piece
-from pillarbox.store.prune.ranges import Range, joined
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 START = Mark("0", 0)

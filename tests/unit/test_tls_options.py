@@ -12,7 +12,7 @@ from pillarbox.brokers.kafka.consumer_client import read_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.cdc.connect import Connect
+from pillarbox.cdc.debezium.connect import Connect
 from pillarbox.errors import BadUrl, ConnectUnavailable
 from tests.certificates import Authority
 

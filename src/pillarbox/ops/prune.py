@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.cdc.ranges import expand
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
@@ -34,7 +35,6 @@ from pillarbox.store.prune.dialect import PruneDialect, dialect_of
 from pillarbox.store.prune.events import EventRow
 from pillarbox.store.prune.heads import let_go
 from pillarbox.store.prune.lock import Turn, turn
-from pillarbox.store.prune.ranges import expand
 from pillarbox.store.prune.removal import remove_events, remove_receipts, small_row_image
 from pillarbox.store.prune.sent import Receipts, receipts_after, removable
 from pillarbox.store.prune.unsent import ENDED

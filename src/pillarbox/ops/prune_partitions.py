@@ -7,6 +7,7 @@ from functools import partial
 
 from sqlalchemy import Engine
 
+from pillarbox.cdc.ranges import drop_stale
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PartitionsUnfit, PrunerElsewhere
@@ -15,7 +16,6 @@ from pillarbox.store.prune.bounds import Bounds, bounds
 from pillarbox.store.prune.dialect import PruneDialect, dialect_of
 from pillarbox.store.prune.lock import turn
 from pillarbox.store.prune.partitions import EventPartition, drop, events_all_sent, has_work, in_use, partitions_of
-from pillarbox.store.prune.ranges import drop_stale
 
 __all__ = ["EventPartition", "drop_partitions"]
 

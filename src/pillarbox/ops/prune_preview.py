@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.cdc.ranges import old_events
 from pillarbox.db import clock
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
@@ -17,7 +18,6 @@ from pillarbox.store.operator import inspect
 from pillarbox.store.prune.bounds import Bounds, bounds
 from pillarbox.store.prune.dead import ended_after, removable_ended
 from pillarbox.store.prune.dialect import PruneDialect, dialect_of
-from pillarbox.store.prune.ranges import old_events
 from pillarbox.store.prune.sent import receipts_after, removable
 from pillarbox.store.prune.unsent import ENDED
 

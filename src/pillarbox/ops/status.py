@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.cdc import facts as log_facts
 from pillarbox.db import clock
 from pillarbox.db.engines import Timeouts, check_schema
 from pillarbox.db.failures import shown
@@ -19,7 +20,6 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusy, DatabaseUnavailable
 from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
 from pillarbox.ports.facts import Backlog, Facts, Finding, Note
-from pillarbox.store.log import facts as log_facts
 from pillarbox.store.operator import facts, history, inspect, notes
 from pillarbox.store.operator.backlog import backlog
 from pillarbox.store.operator.locks import LONG, locks

@@ -13,13 +13,13 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import Engine
 
 from pillarbox import relay_for
-from pillarbox.cdc.settings import NO_LOCK, Choices
+from pillarbox.cdc.debezium.settings import NO_LOCK, Choices
+from pillarbox.cdc.state import mode_of
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import insert, row_of
-from pillarbox.store.log.state import mode_of
-from pillarbox.store.log.switching import use_log
 from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_world import a_message
 from tests.conformance.test_consumer_kafka import Kafka

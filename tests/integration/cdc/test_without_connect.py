@@ -12,13 +12,13 @@ from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox, relay_for
 from pillarbox.brokers.kafka.browser import KafkaBrowser
-from pillarbox.cdc.receipts import missing_from_kafka, write_receipts
+from pillarbox.cdc.debezium import sql as capture
+from pillarbox.cdc.debezium.receipts import missing_from_kafka, write_receipts
+from pillarbox.cdc.switching import use_connector, use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import NotForDebezium, WrongSource
-from pillarbox.store.log import capture
-from pillarbox.store.log.switching import use_connector, use_log
 from tests.acceptance.processes import Inline
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic

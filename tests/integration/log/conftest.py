@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from pillarbox.cdc import reader, recovery
 from pillarbox.db import modes
 from pillarbox.outbox.sql import writer
 from pillarbox.relay import rebalancing
-from pillarbox.store.log import reader, recovery
 from tests.integration.log.world import World, world_at
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres

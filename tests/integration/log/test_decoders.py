@@ -12,14 +12,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from pillarbox.cdc import state
+from pillarbox.cdc.mysql.stream import Packets
+from pillarbox.cdc.source import Logged
+from pillarbox.cdc.sources import source_of
 from pillarbox.errors import LogLost
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import Row, insert, row_of
-from pillarbox.store.log import state
-from pillarbox.store.log.mysql.stream import Packets
-from pillarbox.store.log.source import Logged
-from pillarbox.store.log.sources import source_of
 from tests.integration.log.world import World
 from tests.servers import DATABASES
 

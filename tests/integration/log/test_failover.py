@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.store.log import reader
-from pillarbox.store.log.switching import use_log
+from pillarbox.cdc import reader
+from pillarbox.cdc.switching import use_log
 from services.mysql import MySQL, mariadb, mysql9, mysql57
 from services.place import Place
 from tests.integration.log.test_postgres import NEXT_SEGMENT, configure

@@ -8,11 +8,11 @@ import pytest
 from sqlalchemy import event
 
 from pillarbox import faultpoints
+from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db import modes
 from pillarbox.db.migrations.install import downgrade
 from pillarbox.errors import InitBusy, SchemaMismatch
 from pillarbox.ops.status import Monitor
-from pillarbox.store.log.switching import use_log, use_polling
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
 
 

@@ -6,11 +6,11 @@ import pytest
 from sqlalchemy import Engine, create_engine, exc
 
 from pillarbox import relay_for
+from pillarbox.cdc.mysql.login import by_pymysql
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.status_view import WITHOUT_ROWS
 from pillarbox.errors import LogUnfit
-from pillarbox.store.log.mysql.login import by_pymysql
-from pillarbox.store.log.switching import use_log
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
 
 

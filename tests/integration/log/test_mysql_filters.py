@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
+from pillarbox.cdc.switching import use_log
 from pillarbox.errors import LogUnfit
-from pillarbox.store.log.switching import use_log
 from services.mysql import MySQL, mariadb, mysql9
 from services.place import Place
 from tests.integration.log.world import world_at

@@ -3,8 +3,8 @@
 import pytest
 
 from pillarbox import Outbox
+from pillarbox.cdc.switching import use_log
 from pillarbox.db import modes
-from pillarbox.store.log.switching import use_log
 from tests.integration.log.world import World, until, world_at
 from tests.servers import fresh_database
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from pillarbox import faultpoints
+from pillarbox.cdc import reader
 from pillarbox.relay import rebalancing
-from pillarbox.store.log import reader
 from tests.property.hunt import play
 from tests.property.log_world import LogWorld, kill_init
 from tests.property.test_order_under_faults import report, seeds

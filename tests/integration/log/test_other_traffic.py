@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from pillarbox.store.log import state
-from pillarbox.store.log.sources import source_of
+from pillarbox.cdc import state
+from pillarbox.cdc.sources import source_of
 from tests.integration.log.world import World, until
 
 SIZE = 20_000_000  # more than one packet of the MySQL protocol

@@ -9,12 +9,12 @@ import pytest
 from sqlalchemy import create_engine, make_url
 
 from pillarbox import relay_for
+from pillarbox.cdc.facts import drop_slot_over
+from pillarbox.cdc.postgres import source
+from pillarbox.cdc.switching import use_log
 from pillarbox.db import status_view as view
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LogLost, LogUnfit
-from pillarbox.store.log.facts import drop_slot_over
-from pillarbox.store.log.postgres import source
-from pillarbox.store.log.switching import use_log
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, metric
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at

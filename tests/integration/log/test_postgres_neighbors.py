@@ -9,14 +9,14 @@ from contextlib import contextmanager
 import pytest
 from sqlalchemy import NullPool, create_engine
 
-from pillarbox.cdc.capture import Capture
-from pillarbox.cdc.checks import problems
-from pillarbox.cdc.connect import Connect, Connector
-from pillarbox.cdc.settings import Choices
+from pillarbox.cdc import reader
+from pillarbox.cdc.debezium.capture import Capture
+from pillarbox.cdc.debezium.checks import problems
+from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.settings import Choices
+from pillarbox.cdc.postgres import source, stream
+from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.errors import InitBusy, LogUnfit
-from pillarbox.store.log import reader
-from pillarbox.store.log.postgres import source, stream
-from pillarbox.store.log.switching import use_log, use_polling
 from tests.integration.doctor.patient import Patient
 from tests.integration.log.test_postgres import configure, world  # noqa: F401 - a fixture
 from tests.integration.log.world import World, findings, until, world_at

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from pillarbox import faultpoints
-from pillarbox.store.log import audit, switching
-from pillarbox.store.log.mysql.source import MysqlSource
-from pillarbox.store.log.postgres.source import PostgresSource
-from pillarbox.store.log.switching import use_polling
+from pillarbox.cdc import audit, switching
+from pillarbox.cdc.mysql.source import MysqlSource
+from pillarbox.cdc.postgres.source import PostgresSource
+from pillarbox.cdc.switching import use_polling
 from tests.integration.log.test_mysql import add_with
 from tests.integration.log.world import World, findings, until
 

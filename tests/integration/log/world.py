@@ -11,12 +11,12 @@ from sqlalchemy import Connection, create_engine
 
 from pillarbox import Event, Outbox, RelaySettings, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.relay import Relay
 from pillarbox.retry import RetryPolicy
-from pillarbox.store.log.switching import use_log
 
 QUICK: dict[str, Any] = {
     "poll_max": 0.05,

@@ -13,13 +13,13 @@ from sqlalchemy import Engine, create_engine, exc, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pillarbox import install, relay_for
-from pillarbox.cdc.capture import identify
-from pillarbox.cdc.settings import Choices, connector_settings
+from pillarbox.cdc.debezium.capture import identify
+from pillarbox.cdc.debezium.settings import Choices, connector_settings
+from pillarbox.cdc.mysql.login import by_pymysql
+from pillarbox.cdc.switching import use_log
 from pillarbox.consumer.engine import consumer_async_engine, consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import ConfigError
-from pillarbox.store.log.mysql.login import by_pymysql
-from pillarbox.store.log.switching import use_log
 from services.place import user_for
 from tests.certificates import Authority
 from tests.crash.relay_lab import wait_until

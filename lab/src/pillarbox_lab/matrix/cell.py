@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LogUnfit, PillarboxError
-from pillarbox.store.log.switching import use_log
 from pillarbox_lab.clients import sender_settings
 from pillarbox_lab.consumers import WAY
 from pillarbox_lab.matrix.application_faults import break_applications

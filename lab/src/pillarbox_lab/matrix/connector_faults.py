@@ -16,15 +16,15 @@ from typing import Final
 from sqlalchemy import Engine
 
 from pillarbox.brokers.sources import browser_class
-from pillarbox.cdc import plugin
-from pillarbox.cdc.capture import Capture
-from pillarbox.cdc.connect import Connect, Connector
-from pillarbox.cdc.receipts import write_receipts
-from pillarbox.cdc.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
+from pillarbox.cdc.debezium import plugin
+from pillarbox.cdc.debezium.capture import Capture
+from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.receipts import write_receipts
+from pillarbox.cdc.debezium.settings import CONNECTORS, NO_LOCK, NO_LOSS, Choices, bootstrap_servers
+from pillarbox.cdc.state import highest_id
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import LabError
-from pillarbox.store.log.state import highest_id
 from pillarbox_lab.connect_worker import LocalWorker
 from pillarbox_lab.links import Link
 from pillarbox_lab.matrix.application_faults import break_applications, serve

@@ -14,6 +14,7 @@ from pillarbox import __version__
 from pillarbox.brokers.outcomes import Outcome, Unknown
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import make_publisher
+from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -22,7 +23,6 @@ from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.store import Reading
 from pillarbox.relay_factory import new_relay_id
 from pillarbox.retry import RetryPolicy
-from pillarbox.store.log.store import LogStore
 from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender

@@ -10,10 +10,10 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LabError
 from pillarbox.masking import mask_whole_url
-from pillarbox.store.log.switching import use_log
 from pillarbox_lab.model import EventId, Record, Value
 from pillarbox_lab.processes import Launcher, modules_for
 from pillarbox_lab.sandboxes import (

@@ -18,8 +18,8 @@ from pillarbox.cli.output import counted, table
 
 if TYPE_CHECKING:
     from pillarbox.brokers.browsing import Browser
-    from pillarbox.cdc.capture import Capture
-    from pillarbox.cdc.settings import Choices
+    from pillarbox.cdc.debezium.capture import Capture
+    from pillarbox.cdc.debezium.settings import Choices
 
 app = group("Change data capture: let Debezium on Kafka Connect send the events, in place of a relay.")
 
@@ -38,7 +38,7 @@ def build_plugin(
     out: Annotated[Path, option("--out DIR", "A folder of the workers' plugin.path.")],
 ) -> Result:
     """Compile the transform that makes Debezium's headers those of the relay; needs a JDK."""
-    from pillarbox.cdc.plugin import build
+    from pillarbox.cdc.debezium.plugin import build
 
     jar = build(libs, out)
     return Result({"jar": jar}, lambda: f"Wrote {jar}; workers load it when they start.")
@@ -50,8 +50,8 @@ def print_config(
     given: Given, name: Name = None, untuned: Untuned = False, no_plugin: NoPlugin = False, overrides: Overrides = None
 ) -> Result:
     """Print the connector's settings as Kafka Connect takes them, secrets masked; changes nothing."""
-    from pillarbox.cdc.capture import identify
-    from pillarbox.cdc.settings import connector_settings, masked
+    from pillarbox.cdc.debezium.capture import identify
+    from pillarbox.cdc.debezium.settings import connector_settings, masked
     from pillarbox.relay_factory import broker_url, open_checked_engine
 
     choices, config = _choices(untuned, no_plugin, overrides), given.settings()
@@ -135,8 +135,8 @@ def remove(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
 
 @contextmanager
 def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Capture]:
-    from pillarbox.cdc.capture import Capture
-    from pillarbox.cdc.connect import Connect
+    from pillarbox.cdc.debezium.capture import Capture
+    from pillarbox.cdc.debezium.connect import Connect
     from pillarbox.db.engines import Timeouts
     from pillarbox.relay_factory import open_checked_engine
 
@@ -147,7 +147,7 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
 
 def _open_browser(given: Given) -> Browser:
     from pillarbox.brokers.sources import browser_class
-    from pillarbox.cdc.settings import bootstrap_servers
+    from pillarbox.cdc.debezium.settings import bootstrap_servers
     from pillarbox.relay_factory import broker_url
 
     url = broker_url(given.settings())
@@ -158,7 +158,7 @@ def _open_browser(given: Given) -> Browser:
 
 
 def _choices(untuned: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:
-    from pillarbox.cdc.settings import Choices
+    from pillarbox.cdc.debezium.settings import Choices
 
     pairs = [one.partition("=") for one in overrides or ()]
     if not all(key and equals for key, equals, _ in pairs):

@@ -54,13 +54,13 @@ def init(
     ] = None,
 ) -> Result:
     """Create the tables or migrate them to this release; running it again changes nothing."""
+    from pillarbox.cdc.switching import use_log, use_polling
     from pillarbox.db.engines import Timeouts
     from pillarbox.db.migrations import install as tables
     from pillarbox.db.migrations.install import PARTS, ddl
     from pillarbox.db.migrations.target import LONG
     from pillarbox.masking import mask_whole_url
     from pillarbox.relay_factory import database_of, database_url, dialect_name, open_engine
-    from pillarbox.store.log.switching import use_log, use_polling
 
     if since is not None and not sql:
         raise typer.BadParameter("only together with --sql", param_hint="--since")

@@ -141,8 +141,8 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
 
 
 def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:
+    from pillarbox.cdc.facts import drop_slot_over
     from pillarbox.relay_factory import open_checked_engine
-    from pillarbox.store.log.facts import drop_slot_over
 
     with open_checked_engine(config) as engine:
         said = drop_slot_over(engine, limit, dry_run=dry_run) or "No slot of this outbox is over the limit."

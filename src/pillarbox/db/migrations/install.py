@@ -10,6 +10,7 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 from sqlalchemy import ColumnElement, Connection, Engine, inspect, select, text
 
+from pillarbox.cdc import ranges
 from pillarbox.db import clock
 from pillarbox.db import status_view as view
 from pillarbox.db.archive_schema import archive_metadata
@@ -23,7 +24,6 @@ from pillarbox.db.migrations.target import Target, run_on
 from pillarbox.db.naming import PLAIN, Naming, naming_of
 from pillarbox.db.schema import SINCE, inbox_effect, outbox_ready, outbox_relay
 from pillarbox.errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
-from pillarbox.store.prune import ranges
 
 __all__ = ["PARTS", "Part", "ddl", "downgrade", "include_object", "install"]
 

@@ -10,11 +10,11 @@ from typing import Final, Literal
 from sqlalchemy import Connection
 
 from pillarbox.brokers.browsing import Browser
+from pillarbox.cdc.state import mode_of
 from pillarbox.db import clock, modes
 from pillarbox.db.engines import check_schema
 from pillarbox.errors import SourceMissing
 from pillarbox.ops.places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
-from pillarbox.store.log.state import mode_of
 from pillarbox.store.operator import events, marks, one_event
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
 from pillarbox.store.operator.events import EventRow, Query

@@ -7,12 +7,12 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
+from pillarbox.cdc.ranges import waiting
 from pillarbox.db import modes
 from pillarbox.db.catalog import has_table
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
 from pillarbox.store.prune.dialect import dialect_of
-from pillarbox.store.prune.ranges import waiting
 
 BEHIND: Final = 2_000
 AHEAD: Final = 20_000

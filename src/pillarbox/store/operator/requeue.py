@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text
 
+from pillarbox.cdc import ranges
 from pillarbox.db import clock
 from pillarbox.db.limits import LONGEST_RANGE, storable
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
@@ -21,7 +22,6 @@ from pillarbox.store.operator.events import numbered
 from pillarbox.store.operator.indexes import using, within
 from pillarbox.store.operator.orphans import ERROR
 from pillarbox.store.operator.replay import REQUEUED
-from pillarbox.store.prune import ranges
 
 
 def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from pillarbox.cdc.connect import State
+from pillarbox.cdc.debezium.connect import State
+from pillarbox.cdc.debezium.sql import LogKept, Offset, Skipped
 from pillarbox.db import modes
-from pillarbox.store.log.capture import LogKept, Offset, Skipped
 from pillarbox.wording import counted
 
 FAR_BEHIND: Final = 2**30

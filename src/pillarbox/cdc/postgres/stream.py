@@ -21,13 +21,13 @@ from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 from sqlalchemy import Connection
 
+from pillarbox.cdc.postgres.pgoutput import Decoder
+from pillarbox.cdc.source import PIECE, PIECE_BYTES, Logged, Piece
 from pillarbox.db import psycopg_connection
 from pillarbox.db.raw import fetch
 from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.errors import LogLost
 from pillarbox.logs import get_logger
-from pillarbox.store.log.postgres.pgoutput import Decoder
-from pillarbox.store.log.source import PIECE, PIECE_BYTES, Logged, Piece
 
 log = get_logger("pillarbox.store")
 

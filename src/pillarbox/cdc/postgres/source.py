@@ -10,15 +10,15 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, exc
 
+from pillarbox.cdc.postgres.pgoutput import Decoder
+from pillarbox.cdc.postgres.stream import APPLICATION, PostgresStream, lsn
+from pillarbox.cdc.source import COLUMNS, Logged, Retained
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.pooler import settings_of
 from pillarbox.db.raw import fetch, numbers
 from pillarbox.errors import DatabaseBusy, InitBusy, LogUnfit
 from pillarbox.logs import get_logger
-from pillarbox.store.log.postgres.pgoutput import Decoder
-from pillarbox.store.log.postgres.stream import APPLICATION, PostgresStream, lsn
-from pillarbox.store.log.source import COLUMNS, Logged, Retained
 
 log = get_logger("pillarbox.store")
 

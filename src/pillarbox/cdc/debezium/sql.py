@@ -14,6 +14,8 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.brokers.browsing import Stored
+from pillarbox.cdc import state
+from pillarbox.cdc.mysql.position import as_number
 from pillarbox.db import clock, modes
 from pillarbox.db.naming import naming_of, translated
 from pillarbox.db.raw import fetch
@@ -22,8 +24,6 @@ from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.db.status_view import of_range
 from pillarbox.db.tls import Tls, tls_in_use
 from pillarbox.errors import BadUrl, WrongSource
-from pillarbox.store.log import state
-from pillarbox.store.log.mysql.position import as_number
 from pillarbox.store.operator import notes
 
 HEARTBEAT: Final = "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')"

@@ -10,17 +10,17 @@ from typing import Final
 from pymysql import err
 from sqlalchemy import Connection, exc
 
+from pillarbox.cdc.mysql.binlog import Decoder
+from pillarbox.cdc.mysql.filters import check_database_is_logged, check_write_is_logged
+from pillarbox.cdc.mysql.login import by_pymysql
+from pillarbox.cdc.mysql.position import Position, as_number, current, is_mariadb
+from pillarbox.cdc.mysql.stream import MysqlStream
+from pillarbox.cdc.source import COLUMNS, Logged, Retained
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, InitBusy, LogUnfit
-from pillarbox.store.log.mysql.binlog import Decoder
-from pillarbox.store.log.mysql.filters import check_database_is_logged, check_write_is_logged
-from pillarbox.store.log.mysql.login import by_pymysql
-from pillarbox.store.log.mysql.position import Position, as_number, current, is_mariadb
-from pillarbox.store.log.mysql.stream import MysqlStream
-from pillarbox.store.log.source import COLUMNS, Logged, Retained
 
 _WANTED: Final = {
     "log_bin": ("ON", "put log_bin and server_id into the server's options, and restart it."),

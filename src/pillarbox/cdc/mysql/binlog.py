@@ -8,12 +8,12 @@ import zlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from pillarbox.cdc.mysql.rows import BROKEN, Layout
+from pillarbox.cdc.source import Logged
 from pillarbox.errors import LogLost
-from pillarbox.store.log.mysql.rows import BROKEN, Layout
-from pillarbox.store.log.source import Logged
 
 if TYPE_CHECKING:
-    from pillarbox.store.log.mysql.compressed import CompressedTransaction
+    from pillarbox.cdc.mysql.compressed import CompressedTransaction
 
 HEAD: Final = 1 << 16
 """Bytes at the start of a binary log event that are enough to tell whether it concerns the outbox."""
@@ -109,7 +109,7 @@ class Decoder:
     def _search(self, data: bytes) -> CompressedTransaction:
         """A compressed transaction has only row events, so it names each table that it changes in a table map."""
         try:
-            from pillarbox.store.log.mysql.compressed import CompressedTransaction
+            from pillarbox.cdc.mysql.compressed import CompressedTransaction
         except ImportError as error:
             raise LogLost(
                 f"A transaction after {self._place} is compressed, and {error.name} is not installed:"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from sqlalchemy import Connection
 
+from pillarbox.cdc.mysql.position import binlog_status
 from pillarbox.db import clock
 from pillarbox.db.raw import fetch
 from pillarbox.errors import LogUnfit
-from pillarbox.store.log.mysql.position import binlog_status
 
 
 def check_database_is_logged(connection: Connection) -> None:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from pillarbox.store.log.source import Logged, Piece, Stream
+from pillarbox.cdc.source import Logged, Piece, Stream
 
 AHEAD: Final = 8_000
 AHEAD_BYTES: Final = 4 << 20

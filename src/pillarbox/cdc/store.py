@@ -16,6 +16,10 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine
 
 from pillarbox.brokers.columns import ids_of
+from pillarbox.cdc.buffer import merged
+from pillarbox.cdc.reader import LogReader
+from pillarbox.cdc.recovery import Recovery
+from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailable, WrongSource
 from pillarbox.relay.polling import ownership
@@ -34,10 +38,6 @@ from pillarbox.relay.store import (
     Span,
     WorkKey,
 )
-from pillarbox.store.log.buffer import merged
-from pillarbox.store.log.reader import LogReader
-from pillarbox.store.log.recovery import Recovery
-from pillarbox.store.log.state import Deposed, Fence, load, mode_of
 from pillarbox.store.operator.in_log import in_log
 from pillarbox.store.prune.dialect import dialect_of
 

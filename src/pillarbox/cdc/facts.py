@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.cdc import state
+from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import modes
 from pillarbox.db.catalog import has_table
 from pillarbox.db.transactions import Transactions
 from pillarbox.ports.facts import LogFacts
-from pillarbox.store.log import state
-from pillarbox.store.log.sources import retained, source_of
 
 
 def stored(connection: Connection) -> LogFacts | None:

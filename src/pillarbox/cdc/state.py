@@ -8,14 +8,14 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, text
 
+from pillarbox.cdc.buffer import Mark
+from pillarbox.cdc.ranges import Range, unless_there
+from pillarbox.cdc.source import Logged
 from pillarbox.db import clock, modes
 from pillarbox.db.limits import storable_error
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.relay.store import Lease
-from pillarbox.store.log.buffer import Mark
-from pillarbox.store.log.source import Logged
 from pillarbox.store.prune.events import destinations
-from pillarbox.store.prune.ranges import Range, unless_there
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
 

@@ -10,12 +10,12 @@ from typing import Final
 
 from sqlalchemy import URL
 
-from pillarbox.cdc import plugin
-from pillarbox.cdc.tls import database_tls_settings, history_tls_settings
+from pillarbox.cdc.debezium import plugin
+from pillarbox.cdc.debezium.sql import HEARTBEAT, CapturedTable
+from pillarbox.cdc.debezium.tls import database_tls_settings, history_tls_settings
 from pillarbox.errors import BadUrl, ConfigError
 from pillarbox.events import message
 from pillarbox.masking import MASK, mask_whole_url
-from pillarbox.store.log.capture import HEARTBEAT, CapturedTable
 
 CONNECTORS: Final = {
     "PostgreSQL": "io.debezium.connector.postgresql.PostgresConnector",

@@ -13,11 +13,11 @@ from typing import Final
 
 from sqlalchemy import Engine
 
+from pillarbox.cdc.state import Fence
+from pillarbox.cdc.switching import recover
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.naming import naming_of
 from pillarbox.errors import DatabaseBusy, InitBusy
-from pillarbox.store.log.state import Fence
-from pillarbox.store.log.switching import recover
 
 MIN_INTERVAL: Final = 5.0
 """Seconds between two recoveries. A cause that persists must not make the relay scan the outbox without a pause."""

@@ -10,11 +10,11 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.cdc.ranges import alone, untouched, waiting
+from pillarbox.cdc.source import Source
+from pillarbox.cdc.state import highest_id
 from pillarbox.db.raw import fetch
-from pillarbox.store.log.source import Source
-from pillarbox.store.log.state import highest_id
 from pillarbox.store.prune.dialect import PruneDialect
-from pillarbox.store.prune.ranges import alone, untouched, waiting
 
 NEWEST: Final = 2_000
 """The ids that each audit looks at, beside the gaps between ranges."""

@@ -12,10 +12,10 @@ from typing import Any, Final
 from pymysql import err
 from sqlalchemy import Connection
 
+from pillarbox.cdc.mysql.binlog import HEAD, Decoder
+from pillarbox.cdc.mysql.position import Position, as_number, current, encoded
+from pillarbox.cdc.source import Logged, Piece
 from pillarbox.errors import LogLost
-from pillarbox.store.log.mysql.binlog import HEAD, Decoder
-from pillarbox.store.log.mysql.position import Position, as_number, current, encoded
-from pillarbox.store.log.source import Logged, Piece
 
 _SILENCE: Final = 20.0  # seconds; the server says something every second
 _DUMP, _DUMP_GTID = 0x12, 0x1E

@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final
 
+from pillarbox.cdc.short_text import LONGEST, Names, short_text
+from pillarbox.cdc.source import COLUMNS, Logged
 from pillarbox.errors import LogLost
 from pillarbox.events.message import Message
-from pillarbox.store.log.short_text import LONGEST, Names, short_text
-from pillarbox.store.log.source import COLUMNS, Logged
 
 _INSERT, _BEGIN, _COMMIT, _RELATION, _TRUNCATE = b"IBCRT"
 _NULL, _BINARY = b"nb"

@@ -14,23 +14,23 @@ from typing import Final
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.cdc import state
+from pillarbox.cdc.admission import Admission, log_skipped, missing
+from pillarbox.cdc.audit import Audit, Auditor
+from pillarbox.cdc.buffer import BYTES, Buffer, Mark
+from pillarbox.cdc.feed import Feed
+from pillarbox.cdc.ranges import Range
+from pillarbox.cdc.source import Logged, Piece
+from pillarbox.cdc.sources import source_of
+from pillarbox.cdc.state import Deposed, Fence
 from pillarbox.db.failures import connect_error
 from pillarbox.errors import DatabaseUnavailable, LogLost, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import Reading
-from pillarbox.store.log import state
-from pillarbox.store.log.admission import Admission, log_skipped, missing
-from pillarbox.store.log.audit import Audit, Auditor
-from pillarbox.store.log.buffer import BYTES, Buffer, Mark
-from pillarbox.store.log.feed import Feed
-from pillarbox.store.log.source import Logged, Piece
-from pillarbox.store.log.sources import source_of
-from pillarbox.store.log.state import Deposed, Fence
 from pillarbox.store.operator import notes
 from pillarbox.store.prune.dialect import PruneDialect
-from pillarbox.store.prune.ranges import Range
 
 log = get_logger("pillarbox.store")
 

@@ -9,10 +9,10 @@ from datetime import UTC, datetime
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from pillarbox.cdc.short_text import Names, short_text
+from pillarbox.cdc.source import COLUMNS, Logged
 from pillarbox.errors import LogLost
 from pillarbox.events.message import Message
-from pillarbox.store.log.short_text import Names, short_text
-from pillarbox.store.log.source import COLUMNS, Logged
 
 BROKEN: Final = (IndexError, KeyError, ValueError, TypeError, AttributeError, struct.error)
 

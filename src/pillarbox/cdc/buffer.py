@@ -13,12 +13,12 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.columns import Columns
+from pillarbox.cdc.feed import size_of
+from pillarbox.cdc.ranges import Range, joined, ranges_of
+from pillarbox.cdc.source import Logged
 from pillarbox.errors import LogLost
 from pillarbox.policy.retention import within_bytes
 from pillarbox.relay.store import Delivery, OrphanWork, Reading, WorkKey
-from pillarbox.store.log.feed import size_of
-from pillarbox.store.log.source import Logged
-from pillarbox.store.prune.ranges import Range, joined, ranges_of
 
 EVENTS: Final = 16_000
 BYTES: Final = 32 << 20

@@ -16,6 +16,11 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.cdc import state
+from pillarbox.cdc.buffer import Mark
+from pillarbox.cdc.debezium.sql import forget_skipped
+from pillarbox.cdc.ranges import drop_stale, waiting
+from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
 from pillarbox.db.catalog import columns
 from pillarbox.db.naming import naming_of
@@ -25,13 +30,8 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling.connection import KeptConnection
-from pillarbox.store.log import state
-from pillarbox.store.log.buffer import Mark
-from pillarbox.store.log.capture import forget_skipped
-from pillarbox.store.log.sources import retained, source_of
 from pillarbox.store.operator import notes
 from pillarbox.store.prune.dialect import dialect_of
-from pillarbox.store.prune.ranges import drop_stale, waiting
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

@@ -12,10 +12,10 @@ from functools import partial
 from typing import Final
 
 from pillarbox.brokers.browsing import Browser, Stored
+from pillarbox.cdc.debezium import sql as capture
+from pillarbox.cdc.debezium.sql import Skipped, Unsettled
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMissing
-from pillarbox.store.log import capture
-from pillarbox.store.log.capture import Skipped, Unsettled
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Connect worker may be behind the database's clock by this much."""

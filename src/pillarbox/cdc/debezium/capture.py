@@ -10,17 +10,26 @@ from functools import partial
 from sqlalchemy import Connection, Engine
 
 from pillarbox.brokers.browsing import Browser
-from pillarbox.cdc import plugin
-from pillarbox.cdc.checks import OVERDUE, SYNCHRONOUS_STANDBY, Problem, Status, events_overdue, events_skipped, problems
-from pillarbox.cdc.connect import Connect, Connector
-from pillarbox.cdc.receipts import missing_from_kafka, write_receipts
-from pillarbox.cdc.settings import Choices, connector_name, connector_settings, essential
+from pillarbox.cdc import state
+from pillarbox.cdc.debezium import plugin
+from pillarbox.cdc.debezium import sql as capture
+from pillarbox.cdc.debezium.checks import (
+    OVERDUE,
+    SYNCHRONOUS_STANDBY,
+    Problem,
+    Status,
+    events_overdue,
+    events_skipped,
+    problems,
+)
+from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.receipts import missing_from_kafka, write_receipts
+from pillarbox.cdc.debezium.settings import Choices, connector_name, connector_settings, essential
+from pillarbox.cdc.sources import source_of
+from pillarbox.cdc.switching import use_connector, use_polling
 from pillarbox.db import modes
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
-from pillarbox.store.log import capture, state
-from pillarbox.store.log.sources import source_of
-from pillarbox.store.log.switching import use_connector, use_polling
 
 
 def identify(connection: Connection, name: str | None) -> tuple[capture.CapturedTable, str]:

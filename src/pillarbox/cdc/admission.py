@@ -13,12 +13,12 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.cdc.ranges import runs_of, untouched
+from pillarbox.cdc.source import Logged, Source
+from pillarbox.cdc.state import Fence, highest_id
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.logs import get_logger
-from pillarbox.store.log.source import Logged, Source
-from pillarbox.store.log.state import Fence, highest_id
 from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.store.prune.ranges import runs_of, untouched
 
 log = get_logger("pillarbox.store")
 

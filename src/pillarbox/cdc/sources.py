@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from sqlalchemy import Connection, Engine
 
+from pillarbox.cdc import state
+from pillarbox.cdc.source import Retained, Source
 from pillarbox.db.failures import missing_driver, shown
 from pillarbox.errors import ConfigError
-from pillarbox.store.log import state
-from pillarbox.store.log.source import Retained, Source
 
 
 def source_of(engine: Engine) -> Source:
@@ -16,10 +16,10 @@ def source_of(engine: Engine) -> Source:
         raise ConfigError("SQLite has no log that a relay could read.", fix="Leave the source out: the relay polls.")
     try:
         if engine.dialect.name == "postgresql":
-            from pillarbox.store.log.postgres.source import PostgresSource
+            from pillarbox.cdc.postgres.source import PostgresSource
 
             return PostgresSource()
-        from pillarbox.store.log.mysql.source import MysqlSource
+        from pillarbox.cdc.mysql.source import MysqlSource
     except ImportError as error:
         raise missing_driver(error.name or "", shown(engine.url)) from error
     return MysqlSource()
