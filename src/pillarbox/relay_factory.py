@@ -25,10 +25,10 @@ from pillarbox.signatures import signature_of
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
     from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config, RelayConfig
-    from pillarbox.ops.prune import HandOver, PruneRules
     from pillarbox.ops.status import Monitor
     from pillarbox.ports.facts import Backlog
     from pillarbox.relay import Relay, RelaySettings
+    from pillarbox.retention.pruner import HandOver, PruneRules
 
 
 @contextmanager
@@ -100,8 +100,8 @@ def open_pruning_engine(config: Config) -> Iterator[Engine]:
 
 def prune_rules(config: Config, archive_function: HandOver | None = None) -> PruneRules:
     """The configured retention. ``archive_function`` is what ``retention.archive`` names, unless that is a table."""
-    from pillarbox.ops.prune import TO_TABLE, PruneRules
-    from pillarbox.policy.retention import Keep
+    from pillarbox.retention.policy import Keep
+    from pillarbox.retention.pruner import TO_TABLE, PruneRules
 
     found = config.retention
     archive = TO_TABLE if found.archive == TO_TABLE else archive_function

@@ -14,7 +14,7 @@ from pillarbox import Consumer, Event, Inbox, Outbox, Received, install, relay_f
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.wakeup import Listener
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.store.prune.lock import turn
+from pillarbox.retention.sql.lock import turn
 from tests.crash.relay_lab import wait_until
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
 

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.errors import ConfigError
-from pillarbox.policy.retention import Keep, Pace, stretches, within_bytes
+from pillarbox.retention.policy import Keep, Pace, stretches, within_bytes
 
 
 def test_a_batch_is_followed_by_a_rest_as_long_as_its_work() -> None:

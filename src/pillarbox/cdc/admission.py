@@ -18,7 +18,7 @@ from pillarbox.cdc.source import Logged, Source
 from pillarbox.cdc.state import Fence, highest_id
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.logs import get_logger
-from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
 
 log = get_logger("pillarbox.store")
 

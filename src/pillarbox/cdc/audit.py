@@ -14,7 +14,7 @@ from pillarbox.cdc.ranges import alone, untouched, waiting
 from pillarbox.cdc.source import Source
 from pillarbox.cdc.state import highest_id
 from pillarbox.db.raw import fetch
-from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.retention.sql.dialect import PruneDialect
 
 NEWEST: Final = 2_000
 """The ids that each audit looks at, beside the gaps between ranges."""

@@ -17,8 +17,8 @@ from pillarbox.cdc.feed import size_of
 from pillarbox.cdc.ranges import Range, joined, ranges_of
 from pillarbox.cdc.source import Logged
 from pillarbox.errors import LogLost
-from pillarbox.policy.retention import within_bytes
 from pillarbox.relay.store import Delivery, OrphanWork, Reading, WorkKey
+from pillarbox.retention.policy import within_bytes
 
 EVENTS: Final = 16_000
 BYTES: Final = 32 << 20

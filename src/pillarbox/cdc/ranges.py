@@ -16,10 +16,10 @@ from sqlalchemy import Connection
 
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.policy.retention import stretches
-from pillarbox.store.prune.bounds import Bounds
-from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.store.prune.unsent import with_work
+from pillarbox.retention.policy import stretches
+from pillarbox.retention.sql.bounds import Bounds
+from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.retention.sql.unsent import with_work
 
 _VALID: Final = "(SELECT e.event_id FROM outbox_event e WHERE e.id = g.last_id) = g.event_id"
 _OWN: Final = f"COALESCE({_VALID}, s.recorded_at <= g.sent_at)"

@@ -29,8 +29,8 @@ from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import Reading
+from pillarbox.retention.sql.dialect import PruneDialect
 from pillarbox.store.operator import notes
-from pillarbox.store.prune.dialect import PruneDialect
 
 log = get_logger("pillarbox.store")
 

@@ -15,7 +15,7 @@ from pillarbox.db import clock, modes
 from pillarbox.db.limits import storable_error
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.relay.store import Lease
-from pillarbox.store.prune.events import destinations
+from pillarbox.retention.sql.events import destinations
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
 

@@ -38,8 +38,8 @@ from pillarbox.relay.store import (
     Span,
     WorkKey,
 )
+from pillarbox.retention.sql.dialect import dialect_of
 from pillarbox.store.operator.in_log import in_log
-from pillarbox.store.prune.dialect import dialect_of
 
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}

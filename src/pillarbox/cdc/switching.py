@@ -30,8 +30,8 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling.connection import KeptConnection
+from pillarbox.retention.sql.dialect import dialect_of
 from pillarbox.store.operator import notes
-from pillarbox.store.prune.dialect import dialect_of
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

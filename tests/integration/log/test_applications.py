@@ -10,9 +10,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from pillarbox import AsyncOutbox, Event, relay_for
 from pillarbox.cdc.switching import use_connector, use_log
 from pillarbox.db.migrations.install import install
-from pillarbox.ops.prune_partitions import drop_partitions
 from pillarbox.ops.status import Monitor
-from pillarbox.policy.retention import Keep
+from pillarbox.retention.partitions import drop_partitions
+from pillarbox.retention.policy import Keep
 from tests.frameworks.serving import count
 from tests.frameworks.test_django import MANAGE, PLACE_THREE, Project
 from tests.integration.log.world import World, findings, until, world_at

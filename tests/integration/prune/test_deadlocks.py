@@ -15,11 +15,11 @@ from sqlalchemy import Engine, create_engine
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Topic
-from pillarbox.ops.prune import Pruner, PruneRules
 from pillarbox.outbox.sql import insert
-from pillarbox.policy.retention import Keep
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.pruner import Pruner, PruneRules
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox

@@ -12,7 +12,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import ConfigError
 from pillarbox.inbox.effects import Effects
 from pillarbox.inbox.sql.inbox import mark, mark_many
-from pillarbox.ops.prune_inbox import DAY, InboxPruner, InboxRules
+from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxRules
 
 OLD, YOUNG = "2020-01-01 00:00:00.000", "2099-01-01 00:00:00.000"
 

@@ -5,16 +5,16 @@ import sys
 
 import pytest
 
-from pillarbox.ops.prune import Pruner, PruneRules, run
-from pillarbox.policy.retention import Keep
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.pruner import Pruner, PruneRules, run
 from tests.integration.prune.mixture import DAY, Planned, event_ids, mixture, put, receipt_ids
 from tests.sql_outbox import SqlOutbox, wait_until
 
 CHILD = """
 import sys, threading
 from pillarbox import faultpoints
-from pillarbox.ops.prune import Pruner, PruneRules, run
-from pillarbox.policy.retention import Keep
+from pillarbox.retention.pruner import Pruner, PruneRules, run
+from pillarbox.retention.policy import Keep
 from pillarbox.db.engines import Timeouts, relay_engine
 
 url, point, times = sys.argv[1], sys.argv[2], int(sys.argv[3])

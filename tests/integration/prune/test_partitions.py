@@ -9,9 +9,9 @@ from sqlalchemy import Engine
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import DatabaseBusy, PartitionsUnfit
-from pillarbox.ops.prune import Pruner, PruneRules, run
-from pillarbox.ops.prune_partitions import drop_partitions
-from pillarbox.policy.retention import Keep
+from pillarbox.retention.partitions import drop_partitions
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.pruner import Pruner, PruneRules, run
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import DAY, Planned, event_ids, put, receipt_ids
 from tests.sql_outbox import SqlOutbox

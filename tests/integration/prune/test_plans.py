@@ -8,13 +8,13 @@ import pytest
 from sqlalchemy import Connection, event
 
 from pillarbox.db.server import detect
-from pillarbox.policy.retention import Keep
-from pillarbox.store.prune.bounds import Bounds, bounds
-from pillarbox.store.prune.dead import ended_after, removable_ended
-from pillarbox.store.prune.dialect import dialect_of
-from pillarbox.store.prune.removal import remove_events, remove_receipts
-from pillarbox.store.prune.sent import receipts_after, removable
-from pillarbox.store.prune.with_settlement import remove_sent
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.sql.bounds import Bounds, bounds
+from pillarbox.retention.sql.dead import ended_after, removable_ended
+from pillarbox.retention.sql.dialect import dialect_of
+from pillarbox.retention.sql.removal import remove_events, remove_receipts
+from pillarbox.retention.sql.sent import receipts_after, removable
+from pillarbox.retention.sql.with_settlement import remove_sent
 from tests.integration.store.test_plans import rows_in_plan
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need

@@ -12,11 +12,11 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailed
-from pillarbox.ops.prune import TO_TABLE, ArchivedEvent, Pruner, PruneRules, run
-from pillarbox.ops.prune_preview import preview
-from pillarbox.policy.retention import Keep
-from pillarbox.store.prune.bounds import bounds
-from pillarbox.store.prune.dialect import dialect_of
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.preview import preview
+from pillarbox.retention.pruner import TO_TABLE, ArchivedEvent, Pruner, PruneRules, run
+from pillarbox.retention.sql.bounds import bounds
+from pillarbox.retention.sql.dialect import dialect_of
 from tests.integration.prune.mixture import DAY, Planned, event_ids, everything, mixture, put, receipt_ids
 from tests.sql_outbox import SqlOutbox
 
@@ -210,7 +210,7 @@ def test_large_events_go_in_small_transactions(
     outbox: SqlOutbox, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(outbox, [Planned(["SENT"], [60]) for _ in range(10)])
-    monkeypatch.setattr("pillarbox.ops.prune.MAX_BYTES", 1)
+    monkeypatch.setattr("pillarbox.retention.pruner.MAX_BYTES", 1)
     pruner = Pruner(engine, PruneRules(WEEK))
     assert [pruner.step().removed for _ in range(9)] == [1] * 9
     pruner.close()

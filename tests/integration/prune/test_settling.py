@@ -11,8 +11,8 @@ from pillarbox.db.server import detect
 from pillarbox.events.destination import Topic
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.polling.store import DatabaseStore
-from pillarbox.store.prune.dialect import dialect_of
-from pillarbox.store.prune.with_settlement import remove_sent
+from pillarbox.retention.sql.dialect import dialect_of
+from pillarbox.retention.sql.with_settlement import remove_sent
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.prune.mixture import event_ids, receipt_ids
 from tests.servers import DATABASES

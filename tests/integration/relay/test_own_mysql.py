@@ -15,8 +15,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.inbox.sql import inbox
-from pillarbox.ops.prune import Pruner, PruneRules, run
-from pillarbox.policy.retention import Keep
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.pruner import Pruner, PruneRules, run
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab, wait_until
 from tests.integration.relay.test_late_commits import prepared

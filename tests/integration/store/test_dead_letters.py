@@ -8,9 +8,9 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.errors import ConfigError, DeadLetterNotFound
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ops.prune import Pruner, PruneRules, run
-from pillarbox.policy.retention import Keep
 from pillarbox.relay.store import Delivery, Settlement
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.pruner import Pruner, PruneRules, run
 from pillarbox.store.operator.dead import DeadFilter
 from pillarbox.store.operator.inspect import count_dead, dead_letter, dead_letters, overview
 from pillarbox.store.operator.replay import bury, replay

@@ -17,9 +17,9 @@ from pillarbox.ports.facts import OTHER, Finding
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.store import WorkKey
+from pillarbox.retention.sql.dialect import dialect_of
+from pillarbox.retention.sql.removal import remove_events
 from pillarbox.store.operator import backlog, history, locks, notes, orphan_watch
-from pillarbox.store.prune.dialect import dialect_of
-from pillarbox.store.prune.removal import remove_events
 from pillarbox_lab.conformance.store_world import event, park
 from tests.crash.relay_lab import wait_until
 from tests.sql_outbox import SqlOutbox

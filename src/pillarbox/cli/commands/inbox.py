@@ -29,7 +29,7 @@ def prune_marks(
 ) -> Result:
     """Remove marks, and effects that are done, older than anything the broker can still deliver, in small batches."""
     from pillarbox.config import KeepTime, Rate
-    from pillarbox.ops.prune_inbox import InboxPruner, InboxRules
+    from pillarbox.retention.inbox_pruner import InboxPruner, InboxRules
 
     times = _checked(KeepTime, keep, "--keep"), _checked(KeepTime, horizon, "--horizon")
     rules = InboxRules(*times, consumer, batch=batch, rate=_checked(Rate, rate, "--rate"))

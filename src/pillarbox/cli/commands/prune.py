@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from rich.console import Group
 
     from pillarbox.config import Config
-    from pillarbox.ops.prune import Pruner, Step
-    from pillarbox.ops.prune_inbox import InboxPruner
-    from pillarbox.ops.prune_preview import Preview
+    from pillarbox.retention.inbox_pruner import InboxPruner
+    from pillarbox.retention.preview import Preview
+    from pillarbox.retention.pruner import Pruner, Step
 
 log = get_logger("pillarbox.prune")
 
@@ -56,8 +56,8 @@ def prune(
 
 def _prune(config: Config, *, once: bool) -> Result:
     from pillarbox.cli.loading import load_archive
-    from pillarbox.ops.prune import Pruner
     from pillarbox.relay_factory import open_pruning_engine, prune_rules
+    from pillarbox.retention.pruner import Pruner
 
     rules = prune_rules(config, load_archive(config.retention.archive))
     began = time.monotonic()
@@ -104,8 +104,8 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
 
 def _preview(config: Config) -> Result:
     from pillarbox.db.transactions import Transactions
-    from pillarbox.ops.prune_preview import preview
     from pillarbox.relay_factory import open_pruning_engine, prune_rules
+    from pillarbox.retention.preview import preview
 
     rules = prune_rules(config)
     with open_pruning_engine(config) as engine:
@@ -129,8 +129,8 @@ def _table(found: Preview) -> Group:
 
 
 def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
-    from pillarbox.ops.prune_partitions import drop_partitions
     from pillarbox.relay_factory import open_pruning_engine, prune_rules
+    from pillarbox.retention.partitions import drop_partitions
 
     with open_pruning_engine(config) as engine:
         dropped = drop_partitions(engine, prune_rules(config).keep, dry_run=dry_run)

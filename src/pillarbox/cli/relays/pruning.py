@@ -18,7 +18,7 @@ from pillarbox.logs import get_logger
 from pillarbox.relay_factory import open_pruning_engine, prune_rules
 
 if TYPE_CHECKING:
-    from pillarbox.ops.prune import PruneRules
+    from pillarbox.retention.pruner import PruneRules
 
 log = get_logger("pillarbox.prune")
 
@@ -59,7 +59,7 @@ def _run(config: Config, rules: PruneRules, stopping: threading.Event, pruned: P
 
 
 def _prune(config: Config, rules: PruneRules, stopping: threading.Event, pruned: PrunedCount) -> None:
-    from pillarbox.ops.prune import Pruner
+    from pillarbox.retention.pruner import Pruner
 
     with open_pruning_engine(config) as engine:
         pruner = Pruner(engine, rules)

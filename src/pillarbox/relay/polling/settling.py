@@ -31,7 +31,7 @@ from pillarbox.relay.store import (
     Settlement,
     WorkKey,
 )
-from pillarbox.store.prune.with_settlement import AtOnce
+from pillarbox.retention.sql.with_settlement import AtOnce
 
 T = TypeVar("T")
 _IDS_PER_STATEMENT: Final = 1_000

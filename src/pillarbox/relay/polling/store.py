@@ -44,7 +44,7 @@ from pillarbox.relay.store import (
     Span,
     WorkKey,
 )
-from pillarbox.store.prune.with_settlement import AtOnce
+from pillarbox.retention.sql.with_settlement import AtOnce
 
 __all__ = ["DatabaseStore"]
 

@@ -12,7 +12,7 @@ from pillarbox.db import modes
 from pillarbox.db.catalog import has_table
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
-from pillarbox.store.prune.dialect import dialect_of
+from pillarbox.retention.sql.dialect import dialect_of
 
 BEHIND: Final = 2_000
 AHEAD: Final = 20_000

@@ -14,8 +14,8 @@ from pillarbox.db import clock
 from pillarbox.db.limits import LONGEST_RANGE, storable
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
-from pillarbox.policy.retention import stretches
 from pillarbox.relay.store import OrderingKey
+from pillarbox.retention.policy import stretches
 from pillarbox.store.operator import holds
 from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
 from pillarbox.store.operator.events import numbered

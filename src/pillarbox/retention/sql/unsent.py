@@ -11,8 +11,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.policy.retention import stretches
-from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.retention.policy import stretches
+from pillarbox.retention.sql.dialect import PruneDialect
 
 UNFINISHED: Final = ("RETRY", "SCHEDULED", "HELD")
 ENDED: Final = ("DEAD", "BURIED")

@@ -19,8 +19,8 @@ from pillarbox.db.catalog import has_table
 from pillarbox.db.raw import in_parts
 from pillarbox.db.schema import outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
-from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.store.prune.unsent import ENDED, quoted
+from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.retention.sql.unsent import ENDED, quoted
 
 _EVENT_COLUMNS: Final = ", ".join(column.name for column in outbox_event.c if column.name in outbox_archive.c)
 _DELIVERY_COLUMNS: Final = "event_id, dest, state, ended_at, relay, token, broker_partition, broker_offset, error"

@@ -18,10 +18,10 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
 from pillarbox.db.status_view import of_range
-from pillarbox.store.prune.bounds import Bounds
-from pillarbox.store.prune.dialect import PruneDialect
-from pillarbox.store.prune.events import destinations
-from pillarbox.store.prune.unsent import any_work
+from pillarbox.retention.sql.bounds import Bounds
+from pillarbox.retention.sql.dialect import PruneDialect
+from pillarbox.retention.sql.events import destinations
+from pillarbox.retention.sql.unsent import any_work
 
 _PAGE: Final = 5_000
 _RANGE: Final = re.compile(r"^FOR VALUES FROM \('?(\d+|MINVALUE)'?\) TO \('?(\d+)'?\)$")

@@ -8,10 +8,10 @@ from typing import NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
-from pillarbox.store.prune.bounds import Bounds
-from pillarbox.store.prune.dialect import PruneDialect
-from pillarbox.store.prune.events import EventRow, events, existing
-from pillarbox.store.prune.unsent import with_work
+from pillarbox.retention.sql.bounds import Bounds
+from pillarbox.retention.sql.dialect import PruneDialect
+from pillarbox.retention.sql.events import EventRow, events, existing
+from pillarbox.retention.sql.unsent import with_work
 
 
 class Receipts(NamedTuple):

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.retention.sql.dialect import PruneDialect
 
 Key = Sequence[int]
 

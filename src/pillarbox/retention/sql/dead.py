@@ -9,12 +9,12 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.store.prune.bounds import Bounds
-from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.store.prune.events import EventRow, events, existing
-from pillarbox.store.prune.heads import HoldKey, heads
-from pillarbox.store.prune.lookups import LookUp, alone
-from pillarbox.store.prune.unsent import ENDED, UNFINISHED, quoted, with_work
+from pillarbox.retention.sql.bounds import Bounds
+from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.retention.sql.events import EventRow, events, existing
+from pillarbox.retention.sql.heads import HoldKey, heads
+from pillarbox.retention.sql.lookups import LookUp, alone
+from pillarbox.retention.sql.unsent import ENDED, UNFINISHED, quoted, with_work
 
 _KEYS_PER_STATEMENT: Final = 250
 _KEY: Final = "partition_no, lane, id, dest"

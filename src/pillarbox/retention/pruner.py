@@ -21,23 +21,23 @@ from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailed, DatabaseBusy
 from pillarbox.logs import get_logger
-from pillarbox.policy.retention import Keep, Pace, within_bytes
-from pillarbox.store.prune.archive import (
+from pillarbox.retention.policy import Keep, Pace, within_bytes
+from pillarbox.retention.sql.archive import (
     ArchivedDelivery,
     ArchivedEvent,
     archived_events,
     copy_to_archive,
     create_archive,
 )
-from pillarbox.store.prune.bounds import Bounds, bounds
-from pillarbox.store.prune.dead import ended_after, removable_ended, remove_parked
-from pillarbox.store.prune.dialect import PruneDialect, dialect_of
-from pillarbox.store.prune.events import EventRow
-from pillarbox.store.prune.heads import let_go
-from pillarbox.store.prune.lock import Turn, turn
-from pillarbox.store.prune.removal import remove_events, remove_receipts, small_row_image
-from pillarbox.store.prune.sent import Receipts, receipts_after, removable
-from pillarbox.store.prune.unsent import ENDED
+from pillarbox.retention.sql.bounds import Bounds, bounds
+from pillarbox.retention.sql.dead import ended_after, removable_ended, remove_parked
+from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
+from pillarbox.retention.sql.events import EventRow
+from pillarbox.retention.sql.heads import let_go
+from pillarbox.retention.sql.lock import Turn, turn
+from pillarbox.retention.sql.removal import remove_events, remove_receipts, small_row_image
+from pillarbox.retention.sql.sent import Receipts, receipts_after, removable
+from pillarbox.retention.sql.unsent import ENDED
 
 __all__ = ["TO_TABLE", "ArchivedDelivery", "ArchivedEvent", "PruneRules", "Pruner", "Step"]
 

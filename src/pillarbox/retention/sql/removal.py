@@ -9,8 +9,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.store.prune.lookups import Key, LookUp, alone
+from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.retention.sql.lookups import Key, LookUp, alone
 
 _EVENT: Final = LookUp("id", "outbox_event", ("id",))
 _RECEIPT: Final = LookUp("id", "outbox_receipt", ("id", "dest"))

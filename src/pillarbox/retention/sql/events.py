@@ -9,8 +9,8 @@ from typing import NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.store.prune.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.store.prune.lookups import LookUp, alone
+from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.retention.sql.lookups import LookUp, alone
 
 
 class EventRow(NamedTuple):

@@ -12,9 +12,9 @@ from pillarbox.db import clock
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.db.schema import outbox_lane
 from pillarbox.relay.store import EVERY_KEY
-from pillarbox.store.prune.dialect import PruneDialect
-from pillarbox.store.prune.lookups import LookUp
-from pillarbox.store.prune.unsent import UNFINISHED, quoted
+from pillarbox.retention.sql.dialect import PruneDialect
+from pillarbox.retention.sql.lookups import LookUp
+from pillarbox.retention.sql.unsent import UNFINISHED, quoted
 
 _KEYS_PER_STATEMENT: Final = 250
 _BACKLOG: Final = 500

@@ -11,11 +11,11 @@ from pillarbox.cdc.ranges import drop_stale
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PartitionsUnfit, PrunerElsewhere
-from pillarbox.policy.retention import Keep
-from pillarbox.store.prune.bounds import Bounds, bounds
-from pillarbox.store.prune.dialect import PruneDialect, dialect_of
-from pillarbox.store.prune.lock import turn
-from pillarbox.store.prune.partitions import EventPartition, drop, events_all_sent, has_work, in_use, partitions_of
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.sql.bounds import Bounds, bounds
+from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
+from pillarbox.retention.sql.lock import turn
+from pillarbox.retention.sql.partitions import EventPartition, drop, events_all_sent, has_work, in_use, partitions_of
 
 __all__ = ["EventPartition", "drop_partitions"]
 

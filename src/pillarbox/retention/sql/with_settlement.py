@@ -13,10 +13,10 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
-from pillarbox.store.prune.dialect import PruneDialect, dialect_of
-from pillarbox.store.prune.events import events
-from pillarbox.store.prune.removal import remove_events, remove_receipts
-from pillarbox.store.prune.unsent import with_work
+from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
+from pillarbox.retention.sql.events import events
+from pillarbox.retention.sql.removal import remove_events, remove_receipts
+from pillarbox.retention.sql.unsent import with_work
 
 
 def remove_sent(

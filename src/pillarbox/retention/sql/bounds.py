@@ -8,8 +8,8 @@ from sqlalchemy import Connection
 
 from pillarbox.db.catalog import has_table
 from pillarbox.db.raw import fetch
-from pillarbox.policy.retention import Keep
-from pillarbox.store.prune.dialect import PruneDialect
+from pillarbox.retention.policy import Keep
+from pillarbox.retention.sql.dialect import PruneDialect
 
 
 class Bounds(NamedTuple):

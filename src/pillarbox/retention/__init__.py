@@ -1,0 +1,1 @@
+"""Deletes or archives published events and old inbox records."""
