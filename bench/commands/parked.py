@@ -18,7 +18,7 @@ from bench.servers import BROKERS, DATABASES, fresh_broker, fresh_database, inst
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops import replay
-from pillarbox.store.operator.dead import DeadFilter
+from pillarbox.ops.sql.dead import DeadFilter
 
 
 def add_parser(commands: Any) -> None:

@@ -25,8 +25,8 @@ from pillarbox.signatures import signature_of
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
     from pillarbox.brokers.publishing import Publisher
     from pillarbox.config import Config, RelayConfig
+    from pillarbox.ops.facts import Backlog
     from pillarbox.ops.status import Monitor
-    from pillarbox.ports.facts import Backlog
     from pillarbox.relay import Relay, RelaySettings
     from pillarbox.retention.pruner import HandOver, PruneRules
 
@@ -82,7 +82,7 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """One look for the metrics, with a new login. That the database does not answer is a finding, too."""
     from pillarbox.ops.diagnose.database import unreachable
-    from pillarbox.ports.facts import Backlog
+    from pillarbox.ops.facts import Backlog
 
     try:
         with open_monitor(config, inboxes) as monitor:

@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 from pillarbox import Inbox
 from pillarbox.config import Config
 from pillarbox.ops import windows
+from pillarbox.ops.open_systems import open_places
 from pillarbox.ops.reconcile import Scope, reconcile
-from pillarbox.places import open_places
-from pillarbox.store.operator import marks
+from pillarbox.ops.sql import marks
 
 from .events import Shop
 from .planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World

@@ -21,7 +21,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.db.wakeup import Listener
 from pillarbox.errors import UsedAfterFork
-from pillarbox.store.operator.backlog import backlog
+from pillarbox.ops.sql.backlog import backlog
 from tests.docs.test_documentation import ROOT, blocks
 
 pytestmark = [

@@ -14,10 +14,10 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
+from pillarbox.ops.sql.replay import replay
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.relay.store import OrderingKey, Store
-from pillarbox.store.operator.replay import replay
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction
 from pillarbox_lab.memory_store.store import MemoryStore
 

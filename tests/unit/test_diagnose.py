@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox.cli.output import printable
 from pillarbox.ops.diagnose import diagnose
-from pillarbox.ports.facts import Backlog, Facts, HoldFacts, Lock, Minute, Note, PartitionFacts, RelayFacts
+from pillarbox.ops.facts import Backlog, Facts, HoldFacts, Lock, Minute, Note, PartitionFacts, RelayFacts
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -10,10 +10,10 @@ import pytest
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
+from pillarbox.ops.sql.replay import replay
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.relay.store import Store
-from pillarbox.store.operator.replay import replay
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

@@ -13,7 +13,7 @@ from pillarbox.errors import DatabaseUnavailable
 from pillarbox.observe.backlog import BacklogCache, BacklogReading
 from pillarbox.observe.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
 from pillarbox.observe.snapshot import Snapshot, not_running
-from pillarbox.ports.facts import Backlog
+from pillarbox.ops.facts import Backlog
 from pillarbox.relay import RelayStats
 from pillarbox.relay.health_rules import Health
 from pillarbox.testing.clock import FakeClock

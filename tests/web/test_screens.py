@@ -13,8 +13,8 @@ from litestar import Litestar, asgi
 from litestar.testing import TestClient
 from sqlalchemy import Engine, event
 
+from pillarbox.ops.facts import Backlog, Facts, Finding, Minute
 from pillarbox.ops.status import Status
-from pillarbox.ports.facts import Backlog, Facts, Finding, Minute
 from pillarbox.web import Page, User, overview
 from pillarbox.web.language import Language
 from pillarbox.web.readings import Questions

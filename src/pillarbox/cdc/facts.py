@@ -9,7 +9,7 @@ from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import modes
 from pillarbox.db.catalog import has_table
 from pillarbox.db.transactions import Transactions
-from pillarbox.ports.facts import LogFacts
+from pillarbox.ops.facts import LogFacts
 
 
 def stored(connection: Connection) -> LogFacts | None:

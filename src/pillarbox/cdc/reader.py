@@ -27,10 +27,10 @@ from pillarbox.db.failures import connect_error
 from pillarbox.errors import DatabaseUnavailable, LogLost, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
+from pillarbox.ops.sql import notes
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import Reading
 from pillarbox.retention.sql.dialect import PruneDialect
-from pillarbox.store.operator import notes
 
 log = get_logger("pillarbox.store")
 

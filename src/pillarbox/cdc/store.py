@@ -22,6 +22,7 @@ from pillarbox.cdc.recovery import Recovery
 from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailable, WrongSource
+from pillarbox.ops.sql.in_log import in_log
 from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.ownership import Wanted
 from pillarbox.relay.polling.statements import Renewal
@@ -39,7 +40,6 @@ from pillarbox.relay.store import (
     WorkKey,
 )
 from pillarbox.retention.sql.dialect import dialect_of
-from pillarbox.store.operator.in_log import in_log
 
 _NOTHING: Final = Reading((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}

@@ -29,9 +29,9 @@ from pillarbox.db.server import look_at
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
 from pillarbox.logs import get_logger
+from pillarbox.ops.sql import notes
 from pillarbox.relay.polling.connection import KeptConnection
 from pillarbox.retention.sql.dialect import dialect_of
-from pillarbox.store.operator import notes
 
 log = get_logger("pillarbox.store")
 T = TypeVar("T")

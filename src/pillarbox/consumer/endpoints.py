@@ -14,8 +14,8 @@ from pillarbox.errors import DatabaseBusy, PillarboxError
 from pillarbox.inbox.sql.effects import IN_DOUBT
 from pillarbox.observe.consumers import ConsumerPages
 from pillarbox.observe.server import ListenAddress, serving_pages
+from pillarbox.ops.sql.effects import in_doubt
 from pillarbox.relay.health_rules import Health
-from pillarbox.store.operator.effects import in_doubt
 
 PACE: Final = 5.0
 """Seconds between two looks at the database."""

@@ -16,9 +16,9 @@ from django.utils.html import format_html
 from pillarbox.django import conf, page
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
 from pillarbox.django.shared_connection import joined
+from pillarbox.ops.sql.replay import replay
+from pillarbox.ops.sql.states import states_of
 from pillarbox.relay.store import EVERY_KEY
-from pillarbox.store.operator.replay import replay
-from pillarbox.store.operator.states import states_of
 
 NEWEST: Final = 10_000
 

@@ -10,7 +10,7 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.reconnect import LONGEST, Waiting
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.ports.facts import Backlog, Finding
+from pillarbox.ops.facts import Backlog, Finding
 
 log = get_logger("pillarbox.observe")
 

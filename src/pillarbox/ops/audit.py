@@ -19,9 +19,9 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db.transactions import Transactions
-from pillarbox.ports.facts import Note
-from pillarbox.store.operator import audit, notes
-from pillarbox.store.operator.replay import BURIED, REQUEUED
+from pillarbox.ops.facts import Note
+from pillarbox.ops.sql import audit, notes
+from pillarbox.ops.sql.replay import BURIED, REQUEUED
 
 MOST: Final = 100
 _DIGITS: Final = 8

@@ -19,7 +19,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import MetricsUnavailable
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.effects import Effect, in_doubt
-from pillarbox.store.operator import facts, marks, notes
+from pillarbox.ops.sql import facts, marks, notes
 
 MOST: Final = 50
 _SECONDS: Final = 3.0

@@ -17,13 +17,13 @@ from sqlalchemy import Connection
 from pillarbox.db.clock import aware
 from pillarbox.db.raw import in_parts
 from pillarbox.db.transactions import Transactions
+from pillarbox.ops.overview import DeadLetter
 from pillarbox.ops.replay import BATCH
-from pillarbox.ports.reading import DeadLetter
-from pillarbox.store.operator import events, inspect
-from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
-from pillarbox.store.operator.deliveries import deliveries_of
-from pillarbox.store.operator.inspect import DeadLetterDetails
-from pillarbox.store.operator.replay import bury as bury_in_transaction
+from pillarbox.ops.sql import events, inspect
+from pillarbox.ops.sql.dead import PAGE, DeadFilter, DeadRow, dead_rows
+from pillarbox.ops.sql.deliveries import deliveries_of
+from pillarbox.ops.sql.inspect import DeadLetterDetails
+from pillarbox.ops.sql.replay import bury as bury_in_transaction
 
 __all__ = [
     "DeadFilter",

@@ -12,8 +12,8 @@ from sqlalchemy import Connection
 
 from pillarbox.errors import ConfigError, EffectNotFound, InvalidEvent
 from pillarbox.inbox.sql.effects import IN_DOUBT
-from pillarbox.store.operator import effects
-from pillarbox.store.operator.effects import Effect, EffectDetails, Resolution
+from pillarbox.ops.sql import effects
+from pillarbox.ops.sql.effects import Effect, EffectDetails, Resolution
 
 __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "details", "in_doubt", "resolve"]
 

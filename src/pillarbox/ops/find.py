@@ -12,10 +12,10 @@ from sqlalchemy import Connection
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BadEventId, ConfigError, DatabaseUnavailable
+from pillarbox.ops.sql import events
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.events import EventRow, Query
 from pillarbox.ops.windows import newest_first
-from pillarbox.store.operator import events
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
-from pillarbox.store.operator.events import EventRow, Query
 
 __all__ = ["DeliveryState", "EventRow", "Found", "Query", "When", "event_id_of", "find", "moment_of"]
 

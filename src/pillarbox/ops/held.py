@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.transactions import Transactions
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.holds import HeldKey
+from pillarbox.ops.sql.skip import skip as skip_in_transaction
 from pillarbox.relay.store import OrderingKey
-from pillarbox.store.operator import holds
-from pillarbox.store.operator.holds import HeldKey
-from pillarbox.store.operator.skip import skip as skip_in_transaction
 
 BATCH: Final = 500
 """Holds in one transaction."""

@@ -13,14 +13,14 @@ from sqlalchemy import Connection
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.replay import Counted, count_rows
+from pillarbox.ops.sql import events, holds, one_event, waiting
+from pillarbox.ops.sql.dead import DeadFilter, DeadRow, dead_rows
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.holds import HeldKey
+from pillarbox.ops.sql.orphan_watch import known_orphans
+from pillarbox.ops.sql.replay import ordering_key_of
+from pillarbox.ops.sql.requeue import orphans_in
 from pillarbox.ops.windows import oldest_first
-from pillarbox.store.operator import events, holds, one_event, waiting
-from pillarbox.store.operator.dead import DeadFilter, DeadRow, dead_rows
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
-from pillarbox.store.operator.holds import HeldKey
-from pillarbox.store.operator.orphan_watch import known_orphans
-from pillarbox.store.operator.replay import ordering_key_of
-from pillarbox.store.operator.requeue import orphans_in
 
 MOST: Final = 2_000
 """Deliveries in one preview."""

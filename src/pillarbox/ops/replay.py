@@ -16,10 +16,10 @@ from sqlalchemy import Connection
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.clock import aware
 from pillarbox.db.transactions import Transactions
-from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows, may_have_arrived, numbered_rows
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
-from pillarbox.store.operator.events import numbered
-from pillarbox.store.operator.replay import bury_rows, check_name, replay_rows
+from pillarbox.ops.sql.dead import PAGE, DeadFilter, DeadRow, dead_rows, may_have_arrived, numbered_rows
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.events import numbered
+from pillarbox.ops.sql.replay import bury_rows, check_name, replay_rows
 
 BATCH: Final = 200
 """Deliveries in one transaction; fewer when the rate is lower, so that each second has its share."""

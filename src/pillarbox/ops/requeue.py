@@ -13,11 +13,11 @@ from sqlalchemy import Connection
 from pillarbox.db.raw import in_parts
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.discrepancies import Discrepancy
+from pillarbox.ops.sql import events
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.replay import check_name
+from pillarbox.ops.sql.requeue import orphans_in, put_back
 from pillarbox.ops.windows import oldest_first
-from pillarbox.store.operator import events
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
-from pillarbox.store.operator.replay import check_name
-from pillarbox.store.operator.requeue import orphans_in, put_back
 
 BATCH: Final = 200
 """Deliveries in one transaction."""

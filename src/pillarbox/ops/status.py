@@ -19,12 +19,12 @@ from pillarbox.db.failures import shown
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusy, DatabaseUnavailable
 from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
-from pillarbox.ports.facts import Backlog, Facts, Finding, Note
-from pillarbox.store.operator import facts, history, inspect, notes
-from pillarbox.store.operator.backlog import backlog
-from pillarbox.store.operator.locks import LONG, locks
-from pillarbox.store.operator.orphan_watch import known_orphans
-from pillarbox.store.operator.other_schemas import find_schemas_without_relay
+from pillarbox.ops.facts import Backlog, Facts, Finding, Note
+from pillarbox.ops.sql import facts, history, inspect, notes
+from pillarbox.ops.sql.backlog import backlog
+from pillarbox.ops.sql.locks import LONG, locks
+from pillarbox.ops.sql.orphan_watch import known_orphans
+from pillarbox.ops.sql.other_schemas import find_schemas_without_relay
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection
 
 from pillarbox.db.transactions import Transactions
-from pillarbox.store.operator.events import first_from, newest_below
+from pillarbox.ops.sql.events import first_from, newest_below
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from pillarbox.brokers.columns import messages_of
 from pillarbox.logs import get_logger
-from pillarbox.ports.facts import MOST_DESTINATIONS, OTHER
+from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.journal import Attempt, Journal, RelayState
 from pillarbox.relay.outcomes import Decided

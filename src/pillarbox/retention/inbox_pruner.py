@@ -14,10 +14,10 @@ from pillarbox.db.schema import inbox_effect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusy
 from pillarbox.logs import get_logger
+from pillarbox.ops.sql.effects import count_done, remove_done
 from pillarbox.retention.policy import Pace
 from pillarbox.retention.pruner import Step
 from pillarbox.retention.sql.inbox import MAX_BATCH, marks_after, next_consumer, remove
-from pillarbox.store.operator.effects import count_done, remove_done
 
 log = get_logger("pillarbox.inbox.inbox")
 

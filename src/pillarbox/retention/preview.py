@@ -13,13 +13,13 @@ from pillarbox.db import clock
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
+from pillarbox.ops.sql import inspect
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.sql.bounds import Bounds, bounds
 from pillarbox.retention.sql.dead import ended_after, removable_ended
 from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
 from pillarbox.retention.sql.sent import receipts_after, removable
 from pillarbox.retention.sql.unsent import ENDED
-from pillarbox.store.operator import inspect
 
 _PAGE: Final = 1_000
 

@@ -9,8 +9,8 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from pillarbox.ops.consumers import InboxFacts
+from pillarbox.ops.facts import Facts, Finding, Minute
 from pillarbox.ops.status import Status
-from pillarbox.ports.facts import Facts, Finding, Minute
 
 _MINUTE: Final = timedelta(minutes=1)
 _STOP_ALL: Final = ("no-relay", "broker-away", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")

@@ -17,11 +17,11 @@ from pillarbox.config import Config
 from pillarbox.errors import OutOfTime
 from pillarbox.ops import audit, consumers
 from pillarbox.ops.find import Found, Query, find
+from pillarbox.ops.open_systems import open_places
 from pillarbox.ops.places import InboxPlace, Places
 from pillarbox.ops.reconcile import Report, Scope, reconcile
 from pillarbox.ops.status import Status
 from pillarbox.ops.trace import Trace, trace
-from pillarbox.places import open_places
 from pillarbox.relay_factory import open_monitor
 from pillarbox.web.options import PageOptions
 from pillarbox.web.readings import PATIENCE, Question, Questions

@@ -9,13 +9,12 @@ import re
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, Final
 
-from pillarbox.ops import audit, places, trace
+from pillarbox.ops import audit, facts, places, trace
 from pillarbox.ops.consumers import GivenUp
+from pillarbox.ops.sql.effects import EffectDetails
+from pillarbox.ops.sql.marks import EffectRow
+from pillarbox.ops.sql.one_event import Content
 from pillarbox.ops.trace.story import timeline, verdict
-from pillarbox.ports import facts
-from pillarbox.store.operator.effects import EffectDetails
-from pillarbox.store.operator.marks import EffectRow
-from pillarbox.store.operator.one_event import Content
 from pillarbox.web.messages import User
 from pillarbox.web.options import PageOptions
 

@@ -7,9 +7,9 @@ from pillarbox.config import Config
 from pillarbox.ops import requeue
 from pillarbox.ops.discrepancies import read_file
 from pillarbox.ops.find import Query, find
+from pillarbox.ops.open_systems import open_places
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.trace import trace
-from pillarbox.places import open_places
 from tests.integration.log.world import World
 
 

@@ -11,11 +11,11 @@ from pillarbox.cdc import buffer, feed
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import WrongSource
+from pillarbox.ops.sql.dead import DeadFilter
+from pillarbox.ops.sql.replay import replay
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.preview import preview
 from pillarbox.retention.pruner import Pruner, PruneRules, run
-from pillarbox.store.operator.dead import DeadFilter
-from pillarbox.store.operator.replay import replay
 from tests.integration.log.world import World, until, world_at
 from tests.nats_server import Streams
 from tests.servers import DATABASES

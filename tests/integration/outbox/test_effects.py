@@ -13,7 +13,7 @@ from pillarbox import Event, Inbox, Outbox, faultpoints, sqlite_engine
 from pillarbox.errors import ConfigError, EffectNotFound, InvalidEvent, NotSerialisable
 from pillarbox.inbox.effects import SAME_KEY, EffectInDoubt, Effects, Lookup, NotDone, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, details, in_doubt, resolve
-from pillarbox.store.operator.effects import remove_done
+from pillarbox.ops.sql.effects import remove_done
 from tests.integration.outbox.shop import Order, events, new_name, orders, through
 from tests.payment_server import Bank, payment_server
 

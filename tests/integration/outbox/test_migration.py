@@ -23,10 +23,10 @@ from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import InitBusy, SchemaMismatch, TablesMissing
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
+from pillarbox.ops.sql.inspect import overview
 from pillarbox.outbox import Outbox
 from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import DatabaseStore
-from pillarbox.store.operator.inspect import overview
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from tests.integration.outbox.test_install import on, run_script
 

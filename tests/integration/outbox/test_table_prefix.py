@@ -22,11 +22,11 @@ from pillarbox.db.migrations.install import downgrade
 from pillarbox.db.naming import NAMES, prefixed
 from pillarbox.db.wakeup import listening
 from pillarbox.errors import AddFailed, ImplicitCommit, InitBusy, InvalidEvent, TablesMissing
+from pillarbox.ops.sql.inspect import overview
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import TO_TABLE, Pruner, PruneRules, run
 from pillarbox.retention.sql.lock import turn
-from pillarbox.store.operator.inspect import overview
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.test_install import run_script
 from tests.servers import DATABASES, fresh_database

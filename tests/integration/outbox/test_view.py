@@ -10,10 +10,10 @@ from sqlalchemy import Engine, text
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
+from pillarbox.ops.sql.inspect import overview
 from pillarbox.outbox import Outbox
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.relay.store import Settlement
-from pillarbox.store.operator.inspect import overview
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.outbox.shop import installed
 

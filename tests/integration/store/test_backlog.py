@@ -1,7 +1,7 @@
 """The figures that metrics show, on every database."""
 
 from pillarbox.db.transactions import Transactions
-from pillarbox.store.operator.backlog import backlog
+from pillarbox.ops.sql.backlog import backlog
 from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 

@@ -8,12 +8,12 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.errors import ConfigError, DeadLetterNotFound
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
+from pillarbox.ops.sql.dead import DeadFilter
+from pillarbox.ops.sql.inspect import count_dead, dead_letter, dead_letters, overview
+from pillarbox.ops.sql.replay import bury, replay
 from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import Pruner, PruneRules, run
-from pillarbox.store.operator.dead import DeadFilter
-from pillarbox.store.operator.inspect import count_dead, dead_letter, dead_letters, overview
-from pillarbox.store.operator.replay import bury, replay
 from pillarbox_lab.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 

@@ -12,14 +12,14 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailable
+from pillarbox.ops.facts import OTHER, Finding
+from pillarbox.ops.sql import backlog, history, locks, notes, orphan_watch
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
-from pillarbox.ports.facts import OTHER, Finding
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.store import WorkKey
 from pillarbox.retention.sql.dialect import dialect_of
 from pillarbox.retention.sql.removal import remove_events
-from pillarbox.store.operator import backlog, history, locks, notes, orphan_watch
 from pillarbox_lab.conformance.store_world import event, park
 from tests.crash.relay_lab import wait_until
 from tests.sql_outbox import SqlOutbox

@@ -7,10 +7,10 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.events.destination import Destination
+from pillarbox.ops.sql.dead import DeadFilter
+from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.replay import replay
 from pillarbox.relay.store import Settled
-from pillarbox.store.operator.dead import DeadFilter
-from pillarbox.store.operator.inspect import overview
-from pillarbox.store.operator.replay import replay
 from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 

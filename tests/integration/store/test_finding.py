@@ -16,11 +16,11 @@ from pillarbox.ops.dead_letters import DeadFilter
 from pillarbox.ops.find import Query, find
 from pillarbox.ops.places import InboxPlace, OutboxPlace, Places
 from pillarbox.ops.reconcile import Scope, reconcile
+from pillarbox.ops.sql import events, marks
+from pillarbox.ops.sql.dead import dead_rows
+from pillarbox.ops.sql.deliveries import deliveries_of
+from pillarbox.ops.sql.replay import replay_rows
 from pillarbox.ops.trace import trace
-from pillarbox.store.operator import events, marks
-from pillarbox.store.operator.dead import dead_rows
-from pillarbox.store.operator.deliveries import deliveries_of
-from pillarbox.store.operator.replay import replay_rows
 from pillarbox_lab.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 

@@ -15,12 +15,12 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops import held as ops
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.dead import DeadFilter
+from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.replay import bury, replay
+from pillarbox.ops.sql.skip import skip
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
-from pillarbox.store.operator import holds
-from pillarbox.store.operator.dead import DeadFilter
-from pillarbox.store.operator.inspect import overview
-from pillarbox.store.operator.replay import bury, replay
-from pillarbox.store.operator.skip import skip
 from pillarbox_lab.conformance.store_world import event
 from tests.sql_outbox import SqlOutbox
 

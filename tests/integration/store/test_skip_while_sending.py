@@ -2,8 +2,8 @@
 
 import pytest
 
+from pillarbox.ops.sql.skip import skip
 from pillarbox.relay.store import Settled
-from pillarbox.store.operator.skip import skip
 from pillarbox_lab.conformance.store_world import event, hold_on, ordering_key_of, park
 from tests.sql_outbox import SqlOutbox
 

@@ -20,7 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import DemoFailed
-from pillarbox.store.operator.inspect import overview
+from pillarbox.ops.sql.inspect import overview
 from pillarbox_lab.demo.options import DemoOptions, Way
 from pillarbox_lab.demo.places import World, engine_for, new_world
 from pillarbox_lab.demo.services import TASK_VARIABLE, Movement, PlacedOrder, ShopTables, StockTables

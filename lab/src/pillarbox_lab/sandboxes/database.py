@@ -19,7 +19,7 @@ from pillarbox.db.failures import Fault, connect_error, fault_of, parse_url
 from pillarbox.db.migrations.install import install
 from pillarbox.db.server import detect
 from pillarbox.errors import BadUrl
-from pillarbox.store.operator.inspect import overview
+from pillarbox.ops.sql.inspect import overview
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record

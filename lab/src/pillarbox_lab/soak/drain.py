@@ -11,8 +11,8 @@ from sqlalchemy import Connection
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.store.operator.inspect import dead_letters
-from pillarbox.store.operator.replay import replay
+from pillarbox.ops.sql.inspect import dead_letters
+from pillarbox.ops.sql.replay import replay
 from pillarbox_lab.soak.members import Members
 from pillarbox_lab.soak.reading import Gauge
 from pillarbox_lab.soak.roles import adding, device_names, engine_for

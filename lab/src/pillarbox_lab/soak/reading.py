@@ -16,7 +16,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.db.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
 from pillarbox.db.status_view import of_range
-from pillarbox.store.operator.in_log import in_log
+from pillarbox.ops.sql.in_log import in_log
 from pillarbox_lab.model import Record, Value
 from pillarbox_lab.soak.balance import KeyRecord, ServerRows
 from pillarbox_lab.soak.roles import KEY_HEADER, NUMBER_HEADER

@@ -24,7 +24,7 @@ from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.db.status_view import of_range
 from pillarbox.db.tls import Tls, tls_in_use
 from pillarbox.errors import BadUrl, WrongSource
-from pillarbox.store.operator import notes
+from pillarbox.ops.sql import notes
 
 HEARTBEAT: Final = "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')"
 

@@ -67,7 +67,7 @@ def reconcile(
     if resume and out is None:
         raise typer.BadParameter("it needs the --out of the run that was ended", param_hint="--resume")
     from pillarbox.ops import reconcile as ops
-    from pillarbox.places import open_places
+    from pillarbox.ops.open_systems import open_places
 
     scope = ops.Scope(when(since, "--since"), business, queries, tuple(topic or ()), grace)
     opened = open_places(_outboxes(given), inbox or (), sources_of(consumer), deadline=deadline)

@@ -17,8 +17,8 @@ from pillarbox.cli.output import Styled, age, counted, printable, show
 from pillarbox.errors import DatabaseUnavailable
 
 if TYPE_CHECKING:
+    from pillarbox.ops.facts import Facts, Finding
     from pillarbox.ops.status import Monitor, Status
-    from pillarbox.ports.facts import Facts, Finding
 
 _COLOURS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
 

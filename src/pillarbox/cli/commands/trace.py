@@ -36,8 +36,8 @@ def trace(
     deadline: Deadline = 5,
 ) -> Result:
     """Follow one event through outbox, broker and consumers, and say where it is and what to do."""
+    from pillarbox.ops.open_systems import open_places
     from pillarbox.ops.trace import trace as follow
-    from pillarbox.places import open_places
 
     with open_places(given.each_outbox(), inbox or (), sources_of(consumer), deadline=deadline) as places:
         found = follow(places, event_id)

@@ -20,9 +20,9 @@ from pillarbox.memory_limit import collecting_less_often, give_back_large_blocks
 from pillarbox.observe.backlog import BacklogCache
 from pillarbox.observe.metrics import NO_COUNTERS
 from pillarbox.observe.snapshot import Snapshot, not_running
-from pillarbox.ports.facts import Backlog
+from pillarbox.ops.facts import Backlog
+from pillarbox.ops.sql.backlog import backlog
 from pillarbox.relay_factory import broker_url, build_relay, database_of, database_url, look_at, open_tables
-from pillarbox.store.operator.backlog import backlog
 
 log = get_logger("pillarbox.relay")
 

@@ -8,7 +8,7 @@ from typing import Final, get_args
 
 from pillarbox.errors import ConfigError
 from pillarbox.ops.diagnose import database, events, log, relays
-from pillarbox.ports.facts import Facts, Finding, Severity
+from pillarbox.ops.facts import Facts, Finding, Severity
 
 RULES: Final = (
     database.unread,
@@ -63,14 +63,14 @@ def diagnose(facts: Facts) -> list[Finding]:
 
 def runbooks() -> list[str]:
     """The names of all runbooks: one for each cause, and some for planned work."""
-    return sorted(one.name.removesuffix(".md") for one in files("pillarbox").joinpath("runbooks").iterdir())
+    return sorted(one.name.removesuffix(".md") for one in files("pillarbox.ops").joinpath("runbooks").iterdir())
 
 
 def runbook(name: str) -> str:
     """As Markdown. ConfigError (PB-001) when there is none of this name."""
     if name not in runbooks():
         raise ConfigError(f"There is no runbook {name!r}.", fix=f"Choose from {', '.join(runbooks())}.")
-    return files("pillarbox").joinpath("runbooks").joinpath(f"{name}.md").read_text(encoding="utf-8")
+    return files("pillarbox.ops").joinpath("runbooks").joinpath(f"{name}.md").read_text(encoding="utf-8")
 
 
 def _acknowledged(finding: Finding, facts: Facts) -> Finding:

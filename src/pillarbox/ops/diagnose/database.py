@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from pillarbox.errors import StatementRejected
 from pillarbox.ops.diagnose.wording import REFUSED
-from pillarbox.ports.facts import Facts, Finding
+from pillarbox.ops.facts import Facts, Finding
 
 
 def unreachable(error: str) -> Finding:

@@ -8,7 +8,7 @@ from shlex import join
 from typing import Final
 
 from pillarbox.ops.diagnose.wording import LATE, REFUSED
-from pillarbox.ports.facts import Facts, Finding
+from pillarbox.ops.facts import Facts, Finding
 from pillarbox.wording import counted
 
 MOST: Final = 5

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Final
 
-from pillarbox.ports.facts import Facts, Finding
+from pillarbox.ops.facts import Facts, Finding
 
 MUCH: Final = 1 << 30
 """Bytes of WAL from which a slot is worth a warning; ten times as many are critical."""

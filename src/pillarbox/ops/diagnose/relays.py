@@ -9,7 +9,7 @@ from typing import Final
 
 from pillarbox.ops.diagnose.log import OF_LOG
 from pillarbox.ops.diagnose.wording import LATE, REFUSED, runs
-from pillarbox.ports.facts import Facts, Finding, RelayFacts
+from pillarbox.ops.facts import Facts, Finding, RelayFacts
 from pillarbox.wording import counted
 
 SILENT: Final = 7.0

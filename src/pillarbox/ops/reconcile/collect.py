@@ -17,11 +17,11 @@ from pillarbox.events.destination import Destination
 from pillarbox.ops.find import When
 from pillarbox.ops.places import InboxPlace
 from pillarbox.ops.reconcile.judge import Topic
+from pillarbox.ops.sql import events, marks
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.ledger import Ledger, Sighting
+from pillarbox.ops.sql.own_query import stream_ids
 from pillarbox.ops.windows import oldest_first
-from pillarbox.store.operator import events, marks
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
-from pillarbox.store.operator.ledger import Ledger, Sighting
-from pillarbox.store.operator.own_query import stream_ids
 
 SLACK: Final = timedelta(seconds=60)
 """The other places are read from so much earlier: a business row is older than its event, and clocks drift."""

@@ -14,8 +14,8 @@ from enum import StrEnum
 from uuid import UUID
 
 from pillarbox.ops.discrepancies import Discrepancy, Kind
-from pillarbox.store.operator.ledger import Sighting
-from pillarbox.store.operator.marks import DEAD
+from pillarbox.ops.sql.ledger import Sighting
+from pillarbox.ops.sql.marks import DEAD
 
 
 class Excuse(StrEnum):

@@ -21,8 +21,8 @@ from pillarbox.ops.places import Gap, Places, asking
 from pillarbox.ops.reconcile.collect import Collector, Scope
 from pillarbox.ops.reconcile.judge import Excuse, Judged, Known, judge, judge_stranger
 from pillarbox.ops.reconcile.survey import Survey
-from pillarbox.store.operator import events
-from pillarbox.store.operator.ledger import Ledger, Sighting, open_ledger
+from pillarbox.ops.sql import events
+from pillarbox.ops.sql.ledger import Ledger, Sighting, open_ledger
 
 _EXAMPLES: Final = 3
 _LOOKED_UP: Final = 500

@@ -16,9 +16,9 @@ from pillarbox.events.destination import Destination
 from pillarbox.ops.places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
 from pillarbox.ops.reconcile.collect import Collector, Scope
 from pillarbox.ops.reconcile.judge import Known, Reader, Topic
-from pillarbox.store.operator import events, marks
-from pillarbox.store.operator.deliveries import oldest_sent
-from pillarbox.store.operator.ledger import Ledger
+from pillarbox.ops.sql import events, marks
+from pillarbox.ops.sql.deliveries import oldest_sent
+from pillarbox.ops.sql.ledger import Ledger
 
 _SAMPLE: Final = 500
 """So many of the newest events, and of the oldest, tell which topics and consumers are this outbox's: after a restore

@@ -15,10 +15,10 @@ from pillarbox.db import clock, modes
 from pillarbox.db.engines import check_schema
 from pillarbox.errors import SourceMissing
 from pillarbox.ops.places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
-from pillarbox.store.operator import events, marks, one_event
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of
-from pillarbox.store.operator.events import EventRow, Query
-from pillarbox.store.operator.inspect import ReplayRecord
+from pillarbox.ops.sql import events, marks, one_event
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.events import EventRow, Query
+from pillarbox.ops.sql.inspect import ReplayRecord
 
 NEAR: Final = 20_000
 """Neighbours are looked for among so many rows before the event, and so many behind it."""

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal
 
+from pillarbox.ops.sql.deliveries import DeliveryState
+from pillarbox.ops.sql.marks import DEAD, IN_DOUBT
+from pillarbox.ops.sql.replay import BURIED, REQUEUED
 from pillarbox.ops.trace.facts import AtConsumer, Facts, InOutbox
-from pillarbox.store.operator.deliveries import DeliveryState
-from pillarbox.store.operator.marks import DEAD, IN_DOUBT
-from pillarbox.store.operator.replay import BURIED, REQUEUED
 
 Mood = Literal["good", "bad", "open", "person"]
 """A step went well, went wrong, is not over, or was somebody's decision."""

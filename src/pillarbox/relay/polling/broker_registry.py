@@ -13,10 +13,10 @@ from pillarbox.db import clock
 from pillarbox.db.schema import NEVER, outbox_note, outbox_partition
 from pillarbox.errors import WrongBroker
 from pillarbox.logs import get_logger
+from pillarbox.ops.sql import audit, notes
 from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.ownership import Registration
-from pillarbox.store.operator import audit, notes
 
 log = get_logger("pillarbox.store")
 

@@ -16,12 +16,12 @@ from pillarbox.db.reconnect import Waiting
 from pillarbox.db.schema import outbox_attempt
 from pillarbox.errors import DatabaseUnavailable
 from pillarbox.logs import get_logger
+from pillarbox.ops.sql import history, orphan_watch
+from pillarbox.ops.sql.backlog import by_destination
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import lost_commits
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.lost_commits import Landmark, NewestRead
-from pillarbox.store.operator import history, orphan_watch
-from pillarbox.store.operator.backlog import by_destination
 
 log = get_logger("pillarbox.store")
 

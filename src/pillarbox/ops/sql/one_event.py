@@ -11,7 +11,7 @@ from pillarbox.db.archive_schema import outbox_archive
 from pillarbox.db.catalog import has_table
 from pillarbox.db.clock import aware
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_replay
-from pillarbox.store.operator.inspect import ReplayRecord
+from pillarbox.ops.sql.inspect import ReplayRecord
 
 MOST: Final = 100
 """Attempts, and replays, that are read of one event: the latest."""

@@ -17,11 +17,11 @@ from pillarbox.db.limits import storable
 from pillarbox.db.schema import outbox_parked, outbox_replay
 from pillarbox.errors import ConfigError
 from pillarbox.events.partitions import hash_of
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.dead import PAGE, DeadFilter, DeadRow, dead_rows
+from pillarbox.ops.sql.indexes import one_of, using
+from pillarbox.ops.sql.orphans import take_in
 from pillarbox.relay.store import OrderingKey
-from pillarbox.store.operator import holds
-from pillarbox.store.operator.dead import PAGE, DeadFilter, DeadRow, dead_rows
-from pillarbox.store.operator.indexes import one_of, using
-from pillarbox.store.operator.orphans import take_in
 
 DEFAULT_LIMIT: Final = 1_000
 BURIED: Final = "buried: "

@@ -12,7 +12,7 @@ from pillarbox.db import clock
 from pillarbox.db.catalog import has_table
 from pillarbox.db.limits import storable
 from pillarbox.db.schema import inbox_resolution, outbox_note, outbox_replay
-from pillarbox.ports.facts import Note
+from pillarbox.ops.facts import Note
 
 ACTION: Final = "action"
 """The kind of note by which an action is claimed, and recorded."""

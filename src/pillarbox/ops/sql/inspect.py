@@ -13,10 +13,10 @@ from pillarbox.db import clock
 from pillarbox.db.schema import outbox_event, outbox_replay
 from pillarbox.errors import DeadLetterNotFound
 from pillarbox.events.message import Message
-from pillarbox.ports.reading import DeadLetter, Overview
-from pillarbox.store.operator.backlog import oldest_age
-from pillarbox.store.operator.dead import DeadFilter, DeadRow, dead_rows, ended_rows, row_number
-from pillarbox.store.operator.in_log import in_log, sent_in_ranges
+from pillarbox.ops.overview import DeadLetter, Overview
+from pillarbox.ops.sql.backlog import oldest_age
+from pillarbox.ops.sql.dead import DeadFilter, DeadRow, dead_rows, ended_rows, row_number
+from pillarbox.ops.sql.in_log import in_log, sent_in_ranges
 
 COUNTED: Final = 1_000_000
 """Receipts are counted up to here; beyond, the count is the server's own estimate."""

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, delete, insert, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.limits import storable
 from pillarbox.db.schema import outbox_note
-from pillarbox.ports.facts import Note
+from pillarbox.ops.facts import Note
 
 WENT_BACK: Final = "went-back"
 """Row ids that the database has lost; the subject is the moment from which to reconcile."""

@@ -8,7 +8,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, exc, text
 
 from pillarbox.logs import get_logger
-from pillarbox.ports.facts import Lock
+from pillarbox.ops.facts import Lock
 
 log = get_logger("pillarbox.store")
 

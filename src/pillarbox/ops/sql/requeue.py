@@ -14,14 +14,14 @@ from pillarbox.db import clock
 from pillarbox.db.limits import LONGEST_RANGE, storable
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
+from pillarbox.ops.sql.events import numbered
+from pillarbox.ops.sql.indexes import using, within
+from pillarbox.ops.sql.orphans import ERROR
+from pillarbox.ops.sql.replay import REQUEUED
 from pillarbox.relay.store import OrderingKey
 from pillarbox.retention.policy import stretches
-from pillarbox.store.operator import holds
-from pillarbox.store.operator.deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
-from pillarbox.store.operator.events import numbered
-from pillarbox.store.operator.indexes import using, within
-from pillarbox.store.operator.orphans import ERROR
-from pillarbox.store.operator.replay import REQUEUED
 
 
 def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:

@@ -18,8 +18,8 @@ from pillarbox.db.catalog import has_table
 from pillarbox.db.raw import in_parts
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
-from pillarbox.store.operator.dead import destination_of
-from pillarbox.store.operator.indexes import using, within
+from pillarbox.ops.sql.dead import destination_of
+from pillarbox.ops.sql.indexes import using, within
 
 PARKED: Final = ("RETRY", "SCHEDULED", "HELD", "DEAD", "BURIED")
 """All states of parked rows: named, they let the index (state, id) find an id."""

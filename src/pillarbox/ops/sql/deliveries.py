@@ -19,8 +19,8 @@ from pillarbox.db.schema import outbox_meta, outbox_parked, outbox_range, outbox
 from pillarbox.db.status_view import WITHOUT_ROWS, of_range
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.store.operator.events import PARKED, EventRow, first_from
-from pillarbox.store.operator.indexes import using
+from pillarbox.ops.sql.events import PARKED, EventRow, first_from
+from pillarbox.ops.sql.indexes import using
 
 _LISTED: Final = 200  # 16 partitions times so many ids: below the size at which MySQL scans
 _DENSE: Final = 8

@@ -9,9 +9,9 @@ from sqlalchemy import Connection, or_, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.limits import storable
 from pillarbox.db.schema import outbox_parked, outbox_replay
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.replay import BURIED, check_name
 from pillarbox.relay.store import OrderingKey
-from pillarbox.store.operator import holds
-from pillarbox.store.operator.replay import BURIED, check_name
 
 
 def skip(connection: Connection, ordering_keys: Sequence[OrderingKey], *, by: str, reason: str) -> int:

@@ -11,7 +11,7 @@ from pillarbox.db import clock
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
-from pillarbox.store.operator.dead import destination_of
+from pillarbox.ops.sql.dead import destination_of
 
 ERROR: Final = "orphan: its work row is missing (deleted by hand?)"
 

@@ -14,7 +14,7 @@ from pillarbox.db.catalog import has_table
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of
-from pillarbox.store.operator.indexes import one_of, using
+from pillarbox.ops.sql.indexes import one_of, using
 
 PAGE: Final = 500
 _LONGEST: Final = 8_000

@@ -8,8 +8,8 @@ from itertools import groupby
 from sqlalchemy import Connection, select
 
 from pillarbox.db.schema import outbox_parked
+from pillarbox.ops.sql.indexes import using
 from pillarbox.relay.store import OrderingKey
-from pillarbox.store.operator.indexes import using
 
 _p = outbox_parked.c
 

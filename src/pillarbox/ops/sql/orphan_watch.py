@@ -14,9 +14,9 @@ from pillarbox.cdc.ranges import covered
 from pillarbox.db import clock, modes
 from pillarbox.db.schema import outbox_event, outbox_meta
 from pillarbox.db.status_view import IN_LOG
-from pillarbox.ports.facts import Orphans
-from pillarbox.store.operator import notes
-from pillarbox.store.operator.backlog import first_ready, ranges
+from pillarbox.ops.facts import Orphans
+from pillarbox.ops.sql import notes
+from pillarbox.ops.sql.backlog import first_ready, ranges
 
 WINDOW: Final = 5_000
 """Row ids that one statement covers."""

@@ -11,7 +11,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_minute
-from pillarbox.ports.facts import DestinationFacts, Minute
+from pillarbox.ops.facts import DestinationFacts, Minute
 
 KEPT: Final = timedelta(days=14)
 _MOST: Final = 10_000
