@@ -21,13 +21,13 @@ from pillarbox.db import session_parts
 from pillarbox.db.endings import ends_transaction
 from pillarbox.db.failures import fault_of
 from pillarbox.db.limits import MAX_ERROR, storable_error
+from pillarbox.doctor.sql.grants import _like
 from pillarbox.errors import CannotDecode
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
-from pillarbox.store.doctor.grants import _like
 from pillarbox.web import language
 from pillarbox.web.payloads import masked
 from pillarbox_lab.report.chinese import said_in_chinese

@@ -14,9 +14,9 @@ from pillarbox.db.naming import naming_of
 from pillarbox.db.server import Capabilities, detect
 from pillarbox.doctor.check import DoesNotApply, NotVisible
 from pillarbox.doctor.patience import Patience
+from pillarbox.doctor.sql import activity, grants
 from pillarbox.errors import AccessRefused, DatabaseUnavailable, TablesMissing
 from pillarbox.relay_factory import refuse_missing_file
-from pillarbox.store.doctor import activity, grants
 
 T = TypeVar("T")
 More = TypeVarTuple("More")

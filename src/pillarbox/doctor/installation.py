@@ -14,10 +14,10 @@ from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, hidden
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.options import Options
 from pillarbox.doctor.patience import Patience
+from pillarbox.doctor.sql import activity, rows
 from pillarbox.errors import AccessRefused, BrokerUnavailable
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.relay_factory import broker_to_read
-from pillarbox.store.doctor import activity, rows
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from typing import Final
 from pillarbox.db.naming import NAMES
 from pillarbox.doctor.check import NotVisible, Seen, failed, passed, warned
 from pillarbox.doctor.database import Database
-from pillarbox.store.doctor import binlog, definitions, settings
+from pillarbox.doctor.sql import binlog, definitions, settings
 from pillarbox.wording import counted
 
 # What is written beside an event or a mark anyway. These two count for each other: a handler may only add an event.

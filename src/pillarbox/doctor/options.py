@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from pillarbox.db.logins import Database
+from pillarbox.doctor.sql.grants import NEEDS
 from pillarbox.errors import ConfigError
-from pillarbox.store.doctor.grants import NEEDS
 
 
 @dataclass(frozen=True, slots=True)

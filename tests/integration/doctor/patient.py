@@ -13,7 +13,7 @@ from sqlalchemy import Connection, create_engine, text
 from pillarbox import Event, Outbox, install
 from pillarbox.config import Config
 from pillarbox.doctor import Options, Result, examine
-from pillarbox.store.doctor import binlog
+from pillarbox.doctor.sql import binlog
 from tests.servers import unique
 
 OTHERS = [pytest.param(name, marks=pytest.mark.long) for name in ("mysql57", "mariadb", "mariadb102")]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pymysql.constants import COMMAND
 
-from pillarbox.store.doctor import binlog
+from pillarbox.doctor.sql import binlog
 from services.apt import unpack
 from services.place import Place, port_is_free
 from services.postgres import BINARIES

@@ -9,8 +9,8 @@ from sqlalchemy import Connection
 from pillarbox.db.id_allocation import check_id_allocation
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.sql import settings
 from pillarbox.errors import UnorderedIds
-from pillarbox.store.doctor import settings
 
 _STEP: Final = "auto_increment_increment"
 

@@ -6,8 +6,8 @@ from pillarbox.db import modes
 from pillarbox.doctor.check import Seen, check, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.prometheus import LATE, alert_on
+from pillarbox.doctor.sql import rows
 from pillarbox.ops.sql.backlog import oldest_age
-from pillarbox.store.doctor import rows
 from pillarbox.wording import age
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import rows, settings
+from pillarbox.doctor.sql import rows, settings
 from pillarbox.wording import age
 
 _APART: Final = 1.0  # seconds

@@ -6,7 +6,7 @@ from typing import Final
 
 from pillarbox.doctor.check import Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import settings
+from pillarbox.doctor.sql import settings
 
 _CROWDED: Final = 0.8
 

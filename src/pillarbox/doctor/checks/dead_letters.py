@@ -5,7 +5,7 @@ from __future__ import annotations
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.prometheus import DEAD, alert_on
-from pillarbox.store.doctor import rows
+from pillarbox.doctor.sql import rows
 from pillarbox.wording import counted
 
 

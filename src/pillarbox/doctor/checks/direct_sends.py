@@ -7,7 +7,7 @@ from typing import Final
 from pillarbox.db import modes
 from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import rows
+from pillarbox.doctor.sql import rows
 from pillarbox.wording import age, counted
 
 _FIX: Final = "outbox.add(session, event, to=...)  # instead of the client's own send"

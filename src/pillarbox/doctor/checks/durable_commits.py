@@ -6,7 +6,7 @@ from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.check import Seen, check, failed, passed
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import definitions, settings
+from pillarbox.doctor.sql import definitions, settings
 
 
 @check(

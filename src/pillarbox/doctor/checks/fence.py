@@ -6,7 +6,7 @@ from typing import Final
 
 from pillarbox.doctor.check import NotVisible, Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import definitions, grants
+from pillarbox.doctor.sql import definitions, grants
 
 _FENCED: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_lane", "outbox_receipt")
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from pillarbox.doctor.check import NotVisible, Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import rows
+from pillarbox.doctor.sql import rows
 from pillarbox.wording import age
 
 _DAY: Final = 86_400

@@ -6,7 +6,7 @@ from pillarbox.db import catalog
 from pillarbox.db.schema import outbox_parked, outbox_ready
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import definitions, settings
+from pillarbox.doctor.sql import definitions, settings
 from pillarbox.wording import counted
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import rows
+from pillarbox.doctor.sql import rows
 from pillarbox.wording import counted
 
 

@@ -9,7 +9,7 @@ from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.check import NotVisible, Seen, check, failed, hidden, passed, warned
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import grants, rows
+from pillarbox.doctor.sql import grants, rows
 from pillarbox.wording import counted
 
 _NAME_THEM: Final = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"

@@ -7,7 +7,7 @@ from typing import Final
 from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.logged_commits import written_together
-from pillarbox.store.doctor import rows, xmin
+from pillarbox.doctor.sql import rows, xmin
 from pillarbox.wording import counted
 
 _FIX: Final = "def handler(event: Received, session: Session): ...  # write through this session, and no other"

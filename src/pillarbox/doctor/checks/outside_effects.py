@@ -6,8 +6,8 @@ from typing import Final
 
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.sql import rows
 from pillarbox.ops.effects import in_doubt
-from pillarbox.store.doctor import rows
 from pillarbox.wording import age, counted
 
 _AT_WORK: Final = 300  # seconds for which a call may still be running, or be tried again

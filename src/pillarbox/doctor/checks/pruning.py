@@ -6,7 +6,7 @@ from typing import Final
 
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import rows
+from pillarbox.doctor.sql import rows
 from pillarbox.wording import age
 
 _GRACE: Final = 2 * 86_400  # a pruner may run once a night

@@ -6,7 +6,7 @@ from pillarbox.db import modes
 from pillarbox.doctor.check import Seen, check, hidden, passed, warned
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import rows, settings
+from pillarbox.doctor.sql import rows, settings
 
 
 @check(

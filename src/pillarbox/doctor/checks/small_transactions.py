@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pillarbox.doctor.check import Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.doctor.sql import xmin
 from pillarbox.outbox.outbox import MAX_EVENTS
-from pillarbox.store.doctor import xmin
 from pillarbox.wording import age, counted
 
 

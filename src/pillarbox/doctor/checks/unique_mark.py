@@ -6,7 +6,7 @@ from typing import Final
 
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.store.doctor import definitions
+from pillarbox.doctor.sql import definitions
 
 _KEY: Final = ("consumer", "event_id")
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, exc, inspect, text
 
-from pillarbox.store.doctor.rows import SAMPLE
+from pillarbox.doctor.sql.rows import SAMPLE
 
 _EVENTS: Final = 5_000
 _MARKS: Final = 100
