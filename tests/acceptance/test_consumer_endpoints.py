@@ -5,7 +5,7 @@ import signal
 import socket
 
 from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.observe.metrics import CONSUMER_COUNTERS, names
+from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, names
 
 from .events import Shop
 from .processes import Cli, Inline

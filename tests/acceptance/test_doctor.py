@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pillarbox.doctor.checks import CHECKS
 from pillarbox.doctor.prometheus import DEAD, LATE
-from pillarbox.observe.metrics import names
+from pillarbox.telemetry.metrics import names
 from pillarbox_lab.results import save_run
 from tests.unit.lab_samples import ghosts, sample_run, surprise
 

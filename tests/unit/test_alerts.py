@@ -8,8 +8,8 @@ import pytest
 import typer
 
 from pillarbox.cli.app import make_app
-from pillarbox.observe.metrics import names
 from pillarbox.ops.diagnose import CAUSES, runbook, runbooks
+from pillarbox.telemetry.metrics import names
 from tests.prometheus import DEPLOY, assert_rings, promtool
 
 

@@ -16,7 +16,7 @@ from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.relays.supervisor import _GRACE
 from pillarbox.config import RelayConfig
-from pillarbox.observe.server import ListenAddress, _pages
+from pillarbox.telemetry.server import ListenAddress, _pages
 
 FOLDER = Path(__file__).parents[2] / "deploy"
 UNIT = (FOLDER / "pillarbox-relay.service").read_text()

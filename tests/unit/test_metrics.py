@@ -10,12 +10,12 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from pillarbox.errors import DatabaseUnavailable
-from pillarbox.observe.backlog import BacklogCache, BacklogReading
-from pillarbox.observe.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
-from pillarbox.observe.snapshot import Snapshot, not_running
 from pillarbox.ops.facts import Backlog
 from pillarbox.relay import RelayStats
 from pillarbox.relay.health_rules import Health
+from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
+from pillarbox.telemetry.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
+from pillarbox.telemetry.snapshot import Snapshot, not_running
 from pillarbox.testing.clock import FakeClock
 from tests.crash.relay_lab import wait_until
 

@@ -16,8 +16,8 @@ from pillarbox.cli.relays.supervisor import Supervisor, worst
 from pillarbox.cli.relays.worker_handle import SILENT, WorkerHandle
 from pillarbox.config import Config, OutboxConfig, RelayConfig
 from pillarbox.errors import BadUrl, ConfigError
-from pillarbox.observe.snapshot import Snapshot
 from pillarbox.relay.health_rules import Health
+from pillarbox.telemetry.snapshot import Snapshot
 from pillarbox.testing.clock import FakeClock
 from tests.sql_outbox import wait_until
 

@@ -7,8 +7,8 @@ import httpx
 import pytest
 
 from pillarbox.errors import ConfigError, LoginMissing
-from pillarbox.observe.server import ListenAddress
 from pillarbox.relay_factory import config_for
+from pillarbox.telemetry.server import ListenAddress
 from pillarbox.web import Page, PageOptions, User
 from pillarbox.web.actions import ACTIONS
 from pillarbox.web.messages import Refused

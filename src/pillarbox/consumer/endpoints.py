@@ -12,10 +12,10 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusy, PillarboxError
 from pillarbox.inbox.sql.effects import IN_DOUBT
-from pillarbox.observe.consumers import ConsumerPages
-from pillarbox.observe.server import ListenAddress, serving_pages
 from pillarbox.ops.sql.effects import in_doubt
 from pillarbox.relay.health_rules import Health
+from pillarbox.telemetry.consumers import ConsumerPages
+from pillarbox.telemetry.server import ListenAddress, serving_pages
 
 PACE: Final = 5.0
 """Seconds between two looks at the database."""

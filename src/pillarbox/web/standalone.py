@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pillarbox.config import Config
 from pillarbox.errors import CannotListen, LoginMissing
-from pillarbox.observe.server import ListenAddress
+from pillarbox.telemetry.server import ListenAddress
 from pillarbox.web.asgi import Adapter, outgoing
 from pillarbox.web.messages import Response, User, redirect
 from pillarbox.web.options import PageOptions

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 import pytest
 
 from pillarbox.errors import CannotListen, ConfigError
-from pillarbox.observe import server
-from pillarbox.observe.backlog import BacklogReading
-from pillarbox.observe.server import ListenAddress, serving
-from pillarbox.observe.snapshot import Snapshot
 from pillarbox.relay.health_rules import Health
+from pillarbox.telemetry import server
+from pillarbox.telemetry.backlog import BacklogReading
+from pillarbox.telemetry.server import ListenAddress, serving
+from pillarbox.telemetry.snapshot import Snapshot
 
 ANY = ListenAddress("127.0.0.1", 0)
 

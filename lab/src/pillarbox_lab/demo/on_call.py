@@ -19,12 +19,12 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 from pillarbox.inbox.effects import Effects
 from pillarbox.logs import get_logger
-from pillarbox.observe.server import ListenAddress
 from pillarbox.ops.status import acknowledge
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay_factory import config_for
 from pillarbox.retry import RetryPolicy
+from pillarbox.telemetry.server import ListenAddress
 from pillarbox.web import PageOptions, User
 from pillarbox.web.standalone import serving
 from pillarbox_lab.demo.options import DemoOptions

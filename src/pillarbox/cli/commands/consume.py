@@ -45,7 +45,7 @@ def consume(
     from pillarbox.cli.loading import load_consumer
     from pillarbox.consumer.endpoints import serving
     from pillarbox.consumer.lifecycle import DrainInterrupted
-    from pillarbox.observe.server import ListenAddress
+    from pillarbox.telemetry.server import ListenAddress
 
     given.load()
     address = None if http is None else ListenAddress.parse(http)

@@ -41,7 +41,7 @@ def relay(
         config = alone(config, given.outbox)
     from pillarbox.cli.relays.group import RelayGroup, run_group
     from pillarbox.cli.relays.plan import RelayTask, planned_relays
-    from pillarbox.observe.server import ListenAddress
+    from pillarbox.telemetry.server import ListenAddress
 
     task = RelayTask(config, until_empty, timeout, database_given=given.database is not None)
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None

@@ -12,8 +12,8 @@ from pillarbox.cli.options import LOG, Inboxes, option
 from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
-    from pillarbox.observe.backlog import BacklogCache, BacklogReading
-    from pillarbox.observe.snapshot import Snapshot
+    from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
+    from pillarbox.telemetry.snapshot import Snapshot
 
 log = get_logger("pillarbox.watch")
 
@@ -27,9 +27,9 @@ def watch(
     """Serve the outbox's figures and findings as metrics, also while no relay lives. It only reads."""
     from pillarbox.cli.signals import run_until_signalled
     from pillarbox.config import of_outbox
-    from pillarbox.observe.backlog import BacklogCache
-    from pillarbox.observe.server import ListenAddress, serving
     from pillarbox.relay_factory import look_at
+    from pillarbox.telemetry.backlog import BacklogCache
+    from pillarbox.telemetry.server import ListenAddress, serving
 
     config = given.load().config
     names = [given.outbox] if given.outbox else [] if given.database else [*config.outboxes]

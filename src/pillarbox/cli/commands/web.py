@@ -29,7 +29,7 @@ def web(
 ) -> None:
     """Serve the page: what is wrong, since when, why, and what to do. Prints an address that works once."""
     from pillarbox.cli.signals import run_until_signalled
-    from pillarbox.observe.server import ListenAddress
+    from pillarbox.telemetry.server import ListenAddress
     from pillarbox.web import PageOptions, User
     from pillarbox.web.standalone import serving
 

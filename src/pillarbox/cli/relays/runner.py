@@ -17,12 +17,12 @@ from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import collecting_less_often, give_back_large_blocks
-from pillarbox.observe.backlog import BacklogCache
-from pillarbox.observe.metrics import NO_COUNTERS
-from pillarbox.observe.snapshot import Snapshot, not_running
 from pillarbox.ops.facts import Backlog
 from pillarbox.ops.sql.backlog import backlog
 from pillarbox.relay_factory import broker_url, build_relay, database_of, database_url, look_at, open_tables
+from pillarbox.telemetry.backlog import BacklogCache
+from pillarbox.telemetry.metrics import NO_COUNTERS
+from pillarbox.telemetry.snapshot import Snapshot, not_running
 
 log = get_logger("pillarbox.relay")
 

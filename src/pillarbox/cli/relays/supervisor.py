@@ -19,9 +19,9 @@ from pillarbox.cli.relays.restarts import Restarts
 from pillarbox.cli.relays.worker_handle import WorkerHandle
 from pillarbox.cli.signals import run_until_signalled
 from pillarbox.logs import get_logger
-from pillarbox.observe.backlog import BacklogReading
-from pillarbox.observe.server import ListenAddress, serving
-from pillarbox.observe.snapshot import Snapshot
+from pillarbox.telemetry.backlog import BacklogReading
+from pillarbox.telemetry.server import ListenAddress, serving
+from pillarbox.telemetry.snapshot import Snapshot
 
 log = get_logger("pillarbox.cli")
 

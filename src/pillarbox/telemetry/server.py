@@ -15,10 +15,10 @@ from typing import Any, Final, NamedTuple
 
 from pillarbox.errors import CannotListen, ConfigError
 from pillarbox.logs import get_logger
-from pillarbox.observe.metrics import Render, make_renderer
-from pillarbox.observe.snapshot import Observed, Snapshot
+from pillarbox.telemetry.metrics import Render, make_renderer
+from pillarbox.telemetry.snapshot import Observed, Snapshot
 
-log = get_logger("pillarbox.observe")
+log = get_logger("pillarbox.telemetry")
 
 DEADLINE: Final = 5.0
 """Seconds in which a request must be read and answered, from when its turn comes; then its connection is cut."""

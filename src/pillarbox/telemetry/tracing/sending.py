@@ -19,10 +19,10 @@ from opentelemetry.trace import Link, SpanKind
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Withheld
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
-from pillarbox.tracing.conventions import MOST_LINKS, Attributes, described, mark_failed, tracer
-from pillarbox.tracing.propagation import context_of, origin_of
+from pillarbox.telemetry.tracing.conventions import MOST_LINKS, Attributes, described, mark_failed, tracer
+from pillarbox.telemetry.tracing.propagation import context_of, origin_of
 
-log = get_logger("pillarbox.tracing")
+log = get_logger("pillarbox.telemetry.tracing")
 
 # In a second, at most.
 EVENTS: Final = 25

@@ -12,7 +12,7 @@ from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.ops.facts import Backlog, Finding
 
-log = get_logger("pillarbox.observe")
+log = get_logger("pillarbox.telemetry")
 
 PACE: Final = 5.0
 """Seconds between two looks, at least."""

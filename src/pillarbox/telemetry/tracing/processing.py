@@ -10,8 +10,8 @@ from typing import Protocol
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, Span, SpanKind
 
-from pillarbox.tracing.conventions import MOST_LINKS, described, tracer
-from pillarbox.tracing.propagation import context_of, origin_of
+from pillarbox.telemetry.tracing.conventions import MOST_LINKS, described, tracer
+from pillarbox.telemetry.tracing.propagation import context_of, origin_of
 
 
 class Arrived(Protocol):

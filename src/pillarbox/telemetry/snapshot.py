@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from pillarbox.observe.backlog import BacklogReading
 from pillarbox.relay.health_rules import Health
+from pillarbox.telemetry.backlog import BacklogReading
 
 
 class Snapshot(NamedTuple):

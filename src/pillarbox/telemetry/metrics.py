@@ -11,8 +11,8 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
 
 from pillarbox.errors import MissingDriver
-from pillarbox.observe.backlog import BacklogReading
-from pillarbox.observe.snapshot import Observed, Snapshot
+from pillarbox.telemetry.backlog import BacklogReading
+from pillarbox.telemetry.snapshot import Observed, Snapshot
 
 if TYPE_CHECKING:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
