@@ -13,9 +13,9 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.config import load
 from pillarbox.consumer.engine import consumer_engine
+from pillarbox.dashboard import PageOptions
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import BadUrl
-from pillarbox.web import PageOptions
 from tests.frameworks.serving import until
 
 from .events import Shop

@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from pillarbox.cli.logs import JsonLines
 from pillarbox.cli.output import print_lines, table
 from pillarbox.consumer.decisions import MAX_REASON, reason_of
+from pillarbox.dashboard import language
+from pillarbox.dashboard.payloads import masked
 from pillarbox.db import session_parts
 from pillarbox.db.endings import ends_transaction
 from pillarbox.db.failures import fault_of
@@ -28,8 +30,6 @@ from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
-from pillarbox.web import language
-from pillarbox.web.payloads import masked
 from pillarbox_lab.report.chinese import said_in_chinese
 
 SIZE = 2_000_000

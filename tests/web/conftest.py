@@ -14,9 +14,9 @@ from .office import Office
 def office(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
     """On SQLite, or on the server that is its parameter. The page waits for each answer, and keeps none."""
     for name in ("readings.PATIENCE", "readings.BRIEF", "screens.BRIEF", "site.BRIEF", "sources.PATIENCE"):
-        monkeypatch.setattr(f"pillarbox.web.{name}", 60)
-    monkeypatch.setattr("pillarbox.web.actions.FIRST_SECONDS", 60)
-    monkeypatch.setattr("pillarbox.web.readings.FRESH", 0)
+        monkeypatch.setattr(f"pillarbox.dashboard.{name}", 60)
+    monkeypatch.setattr("pillarbox.dashboard.actions.FIRST_SECONDS", 60)
+    monkeypatch.setattr("pillarbox.dashboard.readings.FRESH", 0)
     database = request.getfixturevalue(f"{getattr(request, 'param', 'sqlite')}_url")
     with ExitStack() as stack:
         yield Office(Shop.made(database, f"embedded:///{tmp_path / 'log.db'}"), stack)

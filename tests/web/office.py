@@ -15,9 +15,9 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, Outbox, Received, Relay, RetryPolicy, relay_for
+from pillarbox.dashboard import Page, PageOptions, User
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.effects import Effects
-from pillarbox.web import Page, PageOptions, User
 from tests.acceptance.events import Shop
 
 SECRET = "the same in all processes"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from pillarbox.web.standalone import running
+from pillarbox.dashboard.standalone import running
 from tests.acceptance.incidents import INCIDENTS, Incident, Scene, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE

@@ -6,15 +6,15 @@ import time
 import httpx
 import pytest
 
+from pillarbox.dashboard import Page, PageOptions, User
+from pillarbox.dashboard.actions import ACTIONS
+from pillarbox.dashboard.messages import Refused
+from pillarbox.dashboard.payloads import masked
+from pillarbox.dashboard.standalone import serving
+from pillarbox.dashboard.tickets import LASTS, Ticket, Tickets
 from pillarbox.errors import ConfigError, LoginMissing
 from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.web import Page, PageOptions, User
-from pillarbox.web.actions import ACTIONS
-from pillarbox.web.messages import Refused
-from pillarbox.web.payloads import masked
-from pillarbox.web.standalone import serving
-from pillarbox.web.tickets import LASTS, Ticket, Tickets
 from tests.acceptance.processes import Inline
 
 from .office import HOSTILE, SCREENS, SECRET, Office

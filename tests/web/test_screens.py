@@ -13,11 +13,11 @@ from litestar import Litestar, asgi
 from litestar.testing import TestClient
 from sqlalchemy import Engine, event
 
+from pillarbox.dashboard import Page, User, overview
+from pillarbox.dashboard.language import Language
+from pillarbox.dashboard.readings import Questions
 from pillarbox.ops.facts import Backlog, Facts, Finding, Minute
 from pillarbox.ops.status import Status
-from pillarbox.web import Page, User, overview
-from pillarbox.web.language import Language
-from pillarbox.web.readings import Questions
 from tests.acceptance.incidents import APPLICATION, until
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, address
@@ -43,8 +43,8 @@ def test_an_event_is_found_and_followed(office: Office) -> None:
 
 
 def test_ten_pages_cost_what_one_costs(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.web.readings.FRESH", 3600)
-    monkeypatch.setattr("pillarbox.web.sources._DOCTOR_EVERY", 3600)
+    monkeypatch.setattr("pillarbox.dashboard.readings.FRESH", 3600)
+    monkeypatch.setattr("pillarbox.dashboard.sources._DOCTOR_EVERY", 3600)
     first, asked = office.open(), []
 
     def count(connection, *_: object) -> None:
@@ -106,7 +106,7 @@ def test_findings_are_in_chinese_and_their_evidence_is_not(office: Office) -> No
 
 
 def test_each_sentence_of_the_page_has_its_chinese() -> None:
-    room = files("pillarbox.web")
+    room = files("pillarbox.dashboard")
     chinese = tomllib.loads((room / "zh.toml").read_text("utf-8"))["page"]
     sources = [*(room / "templates").iterdir(), *(one for one in room.iterdir() if one.name.endswith(".py"))]
     code = "".join(one.read_text("utf-8") for one in sources)

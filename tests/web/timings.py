@@ -11,10 +11,10 @@ import time
 from contextlib import closing
 from statistics import median
 
+from pillarbox.dashboard import PageOptions, User, readings, screens
+from pillarbox.dashboard.messages import Request
+from pillarbox.dashboard.site import Site
 from pillarbox.relay_factory import config_for
-from pillarbox.web import PageOptions, User, readings, screens
-from pillarbox.web.messages import Request
-from pillarbox.web.site import Site
 
 from .office import SCREENS
 

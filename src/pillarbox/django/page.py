@@ -15,7 +15,7 @@ from pillarbox.errors import ConfigError, MissingDriver
 from pillarbox.relay_factory import config_for
 
 if TYPE_CHECKING:
-    from pillarbox.web.site import Site
+    from pillarbox.dashboard.site import Site
 
 
 def first(request: HttpRequest) -> HttpResponse:
@@ -34,7 +34,7 @@ def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
         site = site_of(conf.current(), alias)
     except (MissingDriver, ConfigError) as error:
         return HttpResponse(str(error), status=500, content_type="text/plain; charset=utf-8")
-    from pillarbox.web.messages import Request, User
+    from pillarbox.dashboard.messages import Request, User
 
     user = User(
         request.user.get_username(), "operator" if request.user.has_perm("pillarbox.operate_outbox") else "viewer"
@@ -45,12 +45,14 @@ def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
 
 @lru_cache(maxsize=64)
 def site_of(settings: conf.Settings, alias: str) -> Site:
-    from pillarbox.web import PageOptions
-    from pillarbox.web.site import Site
+    from pillarbox.dashboard import PageOptions
+    from pillarbox.dashboard.site import Site
 
     try:
         options = PageOptions(**({"name": alias} if settings.databases[1:] else {}) | settings.values["PAGE"])
     except TypeError as error:
-        raise ConfigError(f'PILLARBOX["PAGE"]: {error}.', fix="Use the names of pillarbox.web.PageOptions.") from error
+        raise ConfigError(
+            f'PILLARBOX["PAGE"]: {error}.', fix="Use the names of pillarbox.dashboard.PageOptions."
+        ) from error
     config = config_for(engines.login_of(alias), settings.values["BROKER"] or None)
     return Site(config, options, salted_hmac(__name__, alias, algorithm="sha256").hexdigest())

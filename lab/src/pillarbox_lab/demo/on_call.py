@@ -15,6 +15,8 @@ from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Consumer, Received
+from pillarbox.dashboard import PageOptions, User
+from pillarbox.dashboard.standalone import serving
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
 from pillarbox.inbox.effects import Effects
@@ -25,8 +27,6 @@ from pillarbox.outbox.drafts import Routes
 from pillarbox.relay_factory import config_for
 from pillarbox.retry import RetryPolicy
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.web import PageOptions, User
-from pillarbox.web.standalone import serving
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.places import World, engine_for, new_world
 from pillarbox_lab.demo.services import Movement, PlacedOrder, ShopTables, StockTables

@@ -29,9 +29,9 @@ def web(
 ) -> None:
     """Serve the page: what is wrong, since when, why, and what to do. Prints an address that works once."""
     from pillarbox.cli.signals import run_until_signalled
+    from pillarbox.dashboard import PageOptions, User
+    from pillarbox.dashboard.standalone import serving
     from pillarbox.telemetry.server import ListenAddress
-    from pillarbox.web import PageOptions, User
-    from pillarbox.web.standalone import serving
 
     def announce(url: str) -> None:
         print(json.dumps({"url": url}) if given.json else f"This address lets one browser in: {url}", flush=True)

@@ -53,7 +53,7 @@ class Admin(TransactionTestCase):
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
 
-    @patch("pillarbox.web.readings.PATIENCE", 60)
+    @patch("pillarbox.dashboard.readings.PATIENCE", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
         self.addCleanup(clear_tables)
         self.addCleanup(page.site_of(conf.current(), "default").close)
@@ -80,7 +80,7 @@ class Admin(TransactionTestCase):
         user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
         assert visible(link) == ["teapot", "north"]
 
-    @patch("pillarbox.web.readings.PATIENCE", 60)
+    @patch("pillarbox.dashboard.readings.PATIENCE", 60)
     def test_the_page_is_behind_the_admins_login_and_permissions(self):
         self.addCleanup(clear_tables)
         self.addCleanup(page.site_of(conf.current(), "default").close)

@@ -8,15 +8,15 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from pillarbox.dashboard import overview
+from pillarbox.dashboard.messages import Fields, Refused
+from pillarbox.dashboard.readings import BRIEF, Question, Reading
+from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import BadEventId
 from pillarbox.ops import audit, dead_letters, held, previews
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import unreachable
 from pillarbox.ops.find import Query, event_id_of
-from pillarbox.web import overview
-from pillarbox.web.messages import Fields, Refused
-from pillarbox.web.readings import BRIEF, Question, Reading
-from pillarbox.web.sources import Sources
 
 T = TypeVar("T")
 Shown = dict[str, Any]

@@ -9,14 +9,14 @@ import re
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, Final
 
+from pillarbox.dashboard.messages import User
+from pillarbox.dashboard.options import PageOptions
 from pillarbox.ops import audit, facts, places, trace
 from pillarbox.ops.consumers import GivenUp
 from pillarbox.ops.sql.effects import EffectDetails
 from pillarbox.ops.sql.marks import EffectRow
 from pillarbox.ops.sql.one_event import Content
 from pillarbox.ops.trace.story import timeline, verdict
-from pillarbox.web.messages import User
-from pillarbox.web.options import PageOptions
 
 _ERROR_NAME: Final = re.compile(r"[\w.-]{1,80}(?:: \[PB-\d{3}\]|:|\Z)")
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
+from pillarbox.dashboard.messages import Refused
 from pillarbox.errors import ConfigError
-from pillarbox.web.messages import Refused
 
 LASTS: Final = 1_800
 
@@ -35,7 +35,7 @@ class Tickets:
         if not isinstance(secret, str) or len(secret) < 16:
             fix = "Give all its processes the same secret, made by secrets.token_hex()."
             raise ConfigError("The page's secret needs 16 characters or more.", fix=fix)
-        self._key = hmac.digest(secret.encode(), b"pillarbox.web.tickets", "sha256")
+        self._key = hmac.digest(secret.encode(), b"pillarbox.dashboard.tickets", "sha256")
         self._now = now
 
     def sign(self, ticket: Ticket, *scope: str) -> str:

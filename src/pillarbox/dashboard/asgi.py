@@ -12,12 +12,12 @@ from starlette import requests, responses
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Receive, Scope, Send
 
+from pillarbox.dashboard.messages import MOST_BYTES, Request, Response, User, redirect
+from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.site import Site
 from pillarbox.db.logins import Database
 from pillarbox.errors import LoginMissing
 from pillarbox.relay_factory import config_for
-from pillarbox.web.messages import MOST_BYTES, Request, Response, User, redirect
-from pillarbox.web.options import PageOptions
-from pillarbox.web.site import Site
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
 

@@ -13,15 +13,15 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markdown_it import MarkdownIt
 from markupsafe import Markup, escape
 
+from pillarbox.dashboard.language import Language
+from pillarbox.dashboard.messages import Response, link
+from pillarbox.dashboard.overview import obstacle
+from pillarbox.dashboard.payloads import harmless, masked, trace_id
 from pillarbox.ops import previews
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.diagnose import SETTLED_BY_HAND, runbook, runbooks
 from pillarbox.ops.diagnose.relays import is_silent
 from pillarbox.ops.diagnose.wording import LATE, runs
-from pillarbox.web.language import Language
-from pillarbox.web.messages import Response, link
-from pillarbox.web.overview import obstacle
-from pillarbox.web.payloads import harmless, masked, trace_id
 
 _TYPES: Final = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
 

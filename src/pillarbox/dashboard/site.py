@@ -7,22 +7,22 @@ from functools import partial
 from typing import Any, Final
 
 from pillarbox.config import Config
+from pillarbox.dashboard.actions import ACTIONS, Order, Outcome
+from pillarbox.dashboard.language import preferred
+from pillarbox.dashboard.messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
+from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.readings import BRIEF
+from pillarbox.dashboard.rendering import assets, render
+from pillarbox.dashboard.screens import SCREENS
+from pillarbox.dashboard.sources import Sources
+from pillarbox.dashboard.tickets import Ticket, Tickets
+from pillarbox.dashboard.visibility import visible_to
 from pillarbox.errors import BadEventId, BrokerUnavailable, DatabaseUnavailable, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.ops import audit
 from pillarbox.ops.find import Query, event_id_of
-from pillarbox.web.actions import ACTIONS, Order, Outcome
-from pillarbox.web.language import preferred
-from pillarbox.web.messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
-from pillarbox.web.options import PageOptions
-from pillarbox.web.readings import BRIEF
-from pillarbox.web.rendering import assets, render
-from pillarbox.web.screens import SCREENS
-from pillarbox.web.sources import Sources
-from pillarbox.web.tickets import Ticket, Tickets
-from pillarbox.web.visibility import visible_to
 
-log = get_logger("pillarbox.web")
+log = get_logger("pillarbox.dashboard")
 
 _NEWS: Final = ("done", "met")
 """Fields of a query that name an action to tell of: one's own, or the one that came first."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from markupsafe import Markup, escape
 
-from pillarbox.web.payloads import harmless
+from pillarbox.dashboard.payloads import harmless
 from pillarbox.wording import counted
 
 _ASKED: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.web")
+log = get_logger("pillarbox.dashboard")
 T = TypeVar("T")
 
 FRESH: Final = 4.5

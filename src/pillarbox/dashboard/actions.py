@@ -11,6 +11,8 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers import dead_letters as of_consumers
 from pillarbox.brokers.sources import open_dead_letters
+from pillarbox.dashboard.messages import Fields, Refused
+from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import PillarboxError
 from pillarbox.ops import consumers, effects, held, previews, replay, requeue
 from pillarbox.ops.dead_letters import DeadFilter
@@ -20,8 +22,6 @@ from pillarbox.ops.find import event_id_of, moment_of
 from pillarbox.ops.places import InboxPlace
 from pillarbox.ops.status import acknowledge
 from pillarbox.relay_factory import broker_to_read, broker_url
-from pillarbox.web.messages import Fields, Refused
-from pillarbox.web.sources import Sources
 
 FIRST_SECONDS: Final = 6.0
 """For the broker's word on the one that is sent first."""

@@ -14,6 +14,8 @@ from sqlalchemy import Connection
 
 from pillarbox import doctor
 from pillarbox.config import Config
+from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.readings import PATIENCE, Question, Questions
 from pillarbox.errors import OutOfTime
 from pillarbox.ops import audit, consumers
 from pillarbox.ops.find import Found, Query, find
@@ -23,8 +25,6 @@ from pillarbox.ops.reconcile import Report, Scope, reconcile
 from pillarbox.ops.status import Status
 from pillarbox.ops.trace import Trace, trace
 from pillarbox.relay_factory import open_monitor
-from pillarbox.web.options import PageOptions
-from pillarbox.web.readings import PATIENCE, Question, Questions
 
 T = TypeVar("T")
 

@@ -17,12 +17,12 @@ from starlette import requests, responses
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pillarbox.config import Config
+from pillarbox.dashboard.asgi import Adapter, outgoing
+from pillarbox.dashboard.messages import Response, User, redirect
+from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.site import Site
 from pillarbox.errors import CannotListen, LoginMissing
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.web.asgi import Adapter, outgoing
-from pillarbox.web.messages import Response, User, redirect
-from pillarbox.web.options import PageOptions
-from pillarbox.web.site import Site
 
 SESSION_SECONDS: Final = 8 * 3600
 _MOST_SESSIONS: Final = 50

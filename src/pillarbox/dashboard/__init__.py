@@ -10,8 +10,8 @@ from pillarbox.errors import MissingDriver
 if missing := [name for name in ("jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
     raise MissingDriver(f"The page needs {', '.join(missing)}.", fix="pip install 'pillarbox[web]'")
 
-from pillarbox.web.asgi import Page
-from pillarbox.web.messages import User
-from pillarbox.web.options import PageOptions
+from pillarbox.dashboard.asgi import Page
+from pillarbox.dashboard.messages import User
+from pillarbox.dashboard.options import PageOptions
 
 __all__ = ["Page", "PageOptions", "User"]
