@@ -61,10 +61,10 @@ clean:  ## stop the servers; delete their data, .venv and caches (downloads stay
 
 # Two stamps: the demo needs the packages of run.txt alone, and `make test` adds those of dev.txt to the same folder.
 # A stamp that is older than its lock means packages of another version: then the folder is made anew.
-$(VENV)/.run: requirements/run.txt pyproject.toml requirements/venv
+$(VENV)/.run: requirements/run.txt pyproject.toml lab/pyproject.toml requirements/venv
 	@PYTHON="$(PYTHON)" requirements/venv $(VENV) run
 
-$(VENV)/.dev: requirements/dev.txt pyproject.toml requirements/venv
+$(VENV)/.dev: requirements/dev.txt pyproject.toml lab/pyproject.toml requirements/venv
 	@PYTHON="$(PYTHON)" requirements/venv $(VENV) dev
 
 $(VENV)/.browser: requirements/browser.txt $(VENV)/.dev

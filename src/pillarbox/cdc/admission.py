@@ -20,7 +20,7 @@ from pillarbox.db.raw import fetch, in_parts
 from pillarbox.logs import get_logger
 from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 _MOST_RUNS: Final = 20
 

@@ -32,7 +32,7 @@ from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import Reading
 from pillarbox.retention.sql.dialect import PruneDialect
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 CHECKPOINT_SECONDS: Final = 0.25
 """While events flow: what was sent in so long is sent again after a crash, beside what was in memory."""

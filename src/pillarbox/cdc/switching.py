@@ -33,7 +33,7 @@ from pillarbox.ops.sql import notes
 from pillarbox.relay.polling.connection import KeptConnection
 from pillarbox.retention.sql.dialect import dialect_of
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 T = TypeVar("T")
 
 _PAGE: Final = 10_000

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib import import_module
+from importlib.metadata import entry_points
 from typing import Annotated, Final
 
 import typer
@@ -12,7 +13,7 @@ from pillarbox.cli.command import CommandGroup
 COMMANDS: Final = (
     *("init", "relay", "consume", "status", "dead", "held", "prune"),
     *("find", "trace", "reconcile", "requeue", "watch", "ack", "runbook", "web"),
-    *("inbox", "effects", "dead-letters", "doctor", "switch-broker", "cdc", "demo", "lab", "config"),
+    *("inbox", "effects", "dead-letters", "doctor", "switch-broker", "cdc", "config"),
 )
 """In the order of the help. Each is a file in ``commands/``, with a function of its name or a group called ``app``."""
 
@@ -38,6 +39,13 @@ def make_app(wanted: str | None = None) -> typer.Typer:
             app.add_typer(module.app, name=name)
         else:
             app.command(name)(getattr(module, file))
+    if wanted not in COMMANDS:
+        for entry_point in entry_points(group="pillarbox.commands"):
+            command = entry_point.load()
+            if isinstance(command, typer.Typer):
+                app.add_typer(command, name=entry_point.name)
+            else:
+                app.command(entry_point.name)(command)
     return app
 
 

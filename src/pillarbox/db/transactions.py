@@ -15,7 +15,7 @@ from pillarbox.db.failures import Fault, connect_error, fault_of
 from pillarbox.errors import UsedAfterFork
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 T = TypeVar("T")
 
 MAX_TRIES: Final = 6

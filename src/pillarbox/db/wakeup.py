@@ -27,7 +27,7 @@ from pillarbox.logs import get_logger
 if TYPE_CHECKING:
     import psycopg
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 CHANNEL: Final = "pillarbox_outbox"
 """One for a database and table prefix. Outboxes in several schemas share it: a relay that is woken for another looks

@@ -95,7 +95,7 @@ def test_an_inbox_that_already_forgot_finds_its_marks_again(
     assert twice > 0, "this is what the old order does"
     if large:
         monkeypatch.setattr(bytewise, "LARGE", 0)
-    with caplog.at_level(logging.WARNING, "pillarbox.store"):
+    with caplog.at_level(logging.WARNING, "pillarbox.db"):
         assert install(engine, ["inbox"]) == ["Migrated the inbox from 0002 to 0003."]
     assert f"inbox_event had {twice} rows whose key was there already" in caplog.text
     assert apply(engine, *CONSUMERS) == 0

@@ -22,7 +22,7 @@ LOCKED = [key for key in KEYS if partition_of(hash_of(key)) < 8]
 def test_partitions_of_a_frozen_relay_are_taken_when_the_server_ends_its_session(
     lab: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.WARNING, "pillarbox.store")
+    caplog.set_level(logging.WARNING, "pillarbox.db")
     monkeypatch.setattr(engines, "SILENT_FOR_MORE", 0)
     frozen = relay_engine(lab.url, timeouts=Timeouts(statement=10))
     assert 0 < len(LOCKED) < len(KEYS)

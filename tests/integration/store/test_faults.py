@@ -222,7 +222,7 @@ def test_a_lost_partition_is_told_with_both_tokens(outbox: SqlOutbox, caplog: py
     (found,) = stale.read()
     outbox.pass_time(61)
     outbox.relay("owner")
-    with caplog.at_level(logging.WARNING, "pillarbox.store"):
+    with caplog.at_level(logging.WARNING, "pillarbox.db"):
         stale.settle(sent=[found])
     (told,) = [record.getMessage() for record in caplog.records if "lost" in record.getMessage()]
     assert "token 1" in told

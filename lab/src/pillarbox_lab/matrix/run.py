@@ -87,7 +87,7 @@ def check_rocketmq(url: str) -> None:
     """Raise MissingDriver (PB-003), BrokerUnavailable (PB-005) or LabError (PB-100) where S7 cannot run there."""
     refuse_foreign(None, url)
     if find_spec("rocketmq") is None:
-        raise MissingDriver("--rocketmq needs RocketMQ's client.", fix="pip install 'pillarbox[rocketmq]'")
+        raise MissingDriver("--rocketmq needs RocketMQ's client.", fix="pip install 'pillarbox-lab[rocketmq]'")
 
 
 def matrix(options: LabOptions) -> dict[CellKey, Plan]:

@@ -20,7 +20,7 @@ from pillarbox.db.raw import fetch, numbers
 from pillarbox.errors import DatabaseBusy, InitBusy, LogUnfit
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 _PATIENCE: Final = 5.0
 _REPORT_AFTER: Final = 2.0  # seconds

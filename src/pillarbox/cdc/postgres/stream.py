@@ -29,7 +29,7 @@ from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.errors import LogLost
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 APPLICATION: Final = "pillarbox-log"
 

@@ -26,7 +26,7 @@ from pillarbox.db.pooler import is_pooled
 from pillarbox.errors import InitBusy, SchemaMismatch
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 LARGE: Final = 64 * 1024 * 1024
 """Bytes of a table, for which an index takes about a second."""

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, exc, text
 from pillarbox.logs import get_logger
 from pillarbox.ops.facts import Lock
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 LONG: Final = 2
 """Seconds from which a lock counts."""

@@ -18,7 +18,7 @@ from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.ownership import Registration
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 _BODY: Final = select(outbox_note.c.body).where(outbox_note.c.note_id == notes.BROKER)
 

@@ -14,7 +14,7 @@ from pillarbox.db.pooler import settings_of
 from pillarbox.db.transactions import Transactions
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 T = TypeVar("T")
 
 FRESH: Final = 60.0

@@ -23,7 +23,7 @@ from pillarbox.relay.polling import lost_commits
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.lost_commits import Landmark, NewestRead
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 _RESTORE: Final = 900.0
 """Seconds for which a loss is reported again and again: a restore that is still running replaces the notes, too."""

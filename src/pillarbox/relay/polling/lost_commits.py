@@ -22,7 +22,7 @@ from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.connection import Run
 from pillarbox.relay.store import Reading, WorkKey
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 
 
 class Landmark(NamedTuple):

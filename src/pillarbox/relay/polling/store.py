@@ -48,7 +48,7 @@ from pillarbox.retention.sql.with_settlement import AtOnce
 
 __all__ = ["DatabaseStore"]
 
-log = get_logger("pillarbox.store")
+log = get_logger("pillarbox.db")
 T = TypeVar("T")
 
 _STATEMENTS: Final[dict[str, Callable[[], Statements]]] = {
