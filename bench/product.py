@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from bench.job import Job, Stopwatch
 from pillarbox.brokers.outcomes import Confirmed, Outcome
-from pillarbox.brokers.publishing import PipelinesBatches, Publisher, PublisherCapabilities, UnderWay
+from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher, PublisherCapabilities
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine
@@ -121,7 +121,7 @@ class WatchedPublisher:
 class WatchedPipeline(WatchedPublisher):
     """One that has the next batch while it waits for the one before: the time in which its thread does nothing else."""
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         with self._measure():
             wait = self._publisher.begin(messages, unordered)
         return lambda seconds: self._ended(messages, partial(wait, seconds))

@@ -22,7 +22,7 @@ from pillarbox.consumer.hints import ConsumerOptions
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.db.failures import shown
 from pillarbox.db.logins import Database, url_of
-from pillarbox.errors import BadConsumer, ConfigError
+from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
 from pillarbox.logs import get_logger
@@ -150,13 +150,13 @@ class Pillarbox:
         return self._outbox_for(session).add_all(session, events, to, available_at=available_at)
 
     def consumer(self, name: str, *, sources: Sequence[str], **settings: Unpack[ConsumerOptions]) -> Consumer:
-        """A :class:`.Consumer` on this database and broker. BadConsumer (PB-041) for a name that is taken."""
+        """A :class:`.Consumer` on this database and broker. InvalidConsumerError (PB-041) for a name that is taken."""
         if name in self.consumers:
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"There is a consumer {name!r} already.", fix="Give each its own name, or add the handler to the first."
             )
         if not isinstance(self.broker, str) and "broker" not in settings:
-            raise BadConsumer(f"The consumer {name!r} cannot read from a publisher.", fix="Pass broker=URL.")
+            raise InvalidConsumerError(f"The consumer {name!r} cannot read from a publisher.", fix="Pass broker=URL.")
         ours: dict[str, Any] = {"database": self._consumers_database, "broker": self.broker}
         if self._options and "config" in self._options and "broker" not in settings:
             ours["options"] = {"config": self._options["config"]}  # how Kafka's client logs in

@@ -17,7 +17,7 @@ from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
 from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.application import AsyncTarget, Target
-from pillarbox.errors import BadConsumer, InvalidEvent, NotSerialisable
+from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
 from pillarbox.events.amqp import AmqpProperties
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Exchange
@@ -52,7 +52,7 @@ def _setup() -> _Setup:
     for one in reversed(dramatiq.get_broker().middleware):
         if isinstance(one, _Setup):
             return one
-    raise BadConsumer(
+    raise InvalidConsumerError(
         "Dramatiq's broker does not know Pillarbox.",
         fix="Call pillarbox.dramatiq.configure(broker, sessions) beside dramatiq.set_broker(broker).",
     )
@@ -72,7 +72,7 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
     elif isinstance(actor, (dramatiq.Message, dramatiq.pipeline)) and not (args or kwargs):
         message = actor if isinstance(actor, dramatiq.Message) else actor.messages[0]
     else:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"send() takes an actor with its arguments, or a message or pipeline without; got {type(actor).__name__}.",
             fix="Write send(session, actor, *args).",
         )
@@ -88,7 +88,7 @@ def _outgoing(message: dramatiq.Message[Any]) -> Outgoing:
     try:
         body = message.encode()
     except (TypeError, ValueError) as error:
-        raise NotSerialisable(
+        raise SerializationError(
             f"The call of {message.actor_name} cannot be written: {error}.",
             fix="Pass ids and plain values, not objects.",
         ) from error
@@ -134,7 +134,7 @@ def _check_not_piped(message: dramatiq.Message[Any]) -> None:
     if target := message.options.get("pipe_target"):
         options = dramatiq.get_broker().get_actor(message.actor_name).options
         if not (target["options"].get("pipe_ignore") or options.get("pipe_ignore")):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"{message.actor_name} passes its result down a pipeline, and after a crash nothing would remember it.",
                 fix="Return nothing, and send(session, next_actor, result) in the actor.",
             )

@@ -37,7 +37,7 @@ class PillarboxWarning(UserWarning):
 
 # Configuration and connections ------------------------------------------------------------------------------------
 #
-# What may pass without a change of the program is a DatabaseUnavailable or a BrokerUnavailable: relays and consumers
+# What may pass without a change of the program is a DatabaseUnavailableError or a BrokerUnavailableError: relays and consumers
 # wait for its end. That is a server that is away, and also a login, a table or a topic that is not there yet.
 
 
@@ -47,57 +47,57 @@ class ConfigError(PillarboxError, code="PB-001"):
     fix = "Correct the setting; `pillarbox config show` prints each value and where it came from."
 
 
-class UntrustedConfigFile(ConfigError, code="PB-150"):
+class UntrustedConfigFileError(ConfigError, code="PB-150"):
     """The ``pillarbox.toml`` in the working directory would run code, or another user can change it."""
 
     fix = "If you trust the file, name it: pass --config pillarbox.toml, or set PILLARBOX_CONFIG=pillarbox.toml."
 
 
-class BadUrl(PillarboxError, code="PB-002"):
+class InvalidUrlError(PillarboxError, code="PB-002"):
     """A database or broker URL cannot be understood."""
 
     fix = "Use e.g. mysql+pymysql://user:pw@host/db, postgresql+psycopg://…, kafka://host:9092, amqp://…, embedded:///path."
 
 
-class MissingDriver(PillarboxError, code="PB-003"):
+class MissingDependencyError(PillarboxError, code="PB-003"):
     """The client library for this database or broker is not installed."""
 
 
-class DatabaseUnavailable(PillarboxError, code="PB-004"):
+class DatabaseUnavailableError(PillarboxError, code="PB-004"):
     """The database does not answer."""
 
     fix = "Check that the server runs and that host and port are right; nothing was lost, the command can be run again."
 
 
-class BrokerUnavailable(PillarboxError, code="PB-005"):
+class BrokerUnavailableError(PillarboxError, code="PB-005"):
     """The broker does not answer."""
 
     fix = "Check that the broker runs and that host and port are right; committed events wait in the outbox."
 
 
-class TablesMissing(DatabaseUnavailable, code="PB-006"):
+class TablesMissingError(DatabaseUnavailableError, code="PB-006"):
     """The database has no Pillarbox tables."""
 
     fix = "Run `pillarbox init --database URL` (or `init --sql` and have the DDL applied)."
 
 
-class SchemaMismatch(DatabaseUnavailable, code="PB-007"):
+class SchemaMismatchError(DatabaseUnavailableError, code="PB-007"):
     """The tables were made by another schema version than this release works with."""
 
     fix = "Run `pillarbox init --database URL` with the newest release in use; it migrates in place."
 
 
-class AccessRefused(DatabaseUnavailable, BrokerUnavailable, code="PB-008"):
+class AccessDeniedError(DatabaseUnavailableError, BrokerUnavailableError, code="PB-008"):
     """The database or broker refused the user name, the password or the permission."""
 
     fix = "Check user, password and grants of the URL that the message names."
 
 
-class UnorderedIds(DatabaseUnavailable, code="PB-156"):
+class UnorderedIdsError(DatabaseUnavailableError, code="PB-156"):
     """The database allocates event row IDs in blocks, so events would be published out of order."""
 
 
-class StatementRejected(DatabaseUnavailable, code="PB-157"):
+class StatementRejectedError(DatabaseUnavailableError, code="PB-157"):
     """The database is reachable, but it rejected one of Pillarbox's statements."""
 
     fix = (
@@ -106,7 +106,7 @@ class StatementRejected(DatabaseUnavailable, code="PB-157"):
     )
 
 
-class InitBusy(PillarboxError, code="PB-009"):
+class MigrationLockedError(PillarboxError, code="PB-009"):
     """Another process is creating or migrating the tables right now."""
 
     fix = "Wait for the other `pillarbox init` to finish and run it again."
@@ -115,11 +115,11 @@ class InitBusy(PillarboxError, code="PB-009"):
 # Events -----------------------------------------------------------------------------------------------------------
 
 
-class InvalidEvent(PillarboxError, code="PB-010"):
+class InvalidEventError(PillarboxError, code="PB-010"):
     """A field of the event has the wrong type, is empty, too long or holds characters that cannot travel."""
 
 
-class NotSerialisable(PillarboxError, code="PB-011"):
+class SerializationError(PillarboxError, code="PB-011"):
     """The payload cannot be written as JSON without loss."""
 
     fix = (
@@ -128,37 +128,37 @@ class NotSerialisable(PillarboxError, code="PB-011"):
     )
 
 
-class PayloadTooLarge(PillarboxError, code="PB-012"):
+class PayloadTooLargeError(PillarboxError, code="PB-012"):
     """The encoded payload is larger than the outbox accepts."""
 
     fix = "Store the body elsewhere and send a reference, or raise max_payload_bytes (and the broker's own limit)."
 
 
-class AggregateIdMissing(PillarboxError, code="PB-013"):
+class AggregateIdMissingError(PillarboxError, code="PB-013"):
     """The aggregate id is None: the row has no primary key yet."""
 
     fix = "Call session.flush() after session.add(row) and before outbox.add(...): it gives the row its id."
 
 
-class NoDestination(PillarboxError, code="PB-014"):
+class NoDestinationError(PillarboxError, code="PB-014"):
     """The event has no destination, or an empty one."""
 
     fix = "Pass to='topic' (or Exchange(name, routing_key)), or give routes: {event type: destination}."
 
 
-class NotAnEventType(PillarboxError, code="PB-015"):
+class UndeclaredEventTypeError(PillarboxError, code="PB-015"):
     """The class carries no event type name."""
 
     fix = "Decorate it with @event_type('name', version=1), or give Event(..., type='name')."
 
 
-class CannotDecode(PillarboxError, code="PB-016"):
+class DeserializationError(PillarboxError, code="PB-016"):
     """The received body does not fit the declared type."""
 
     fix = "Compare the producer's type and schema version with the class the handler was registered for."
 
 
-class NewerSchemaVersion(CannotDecode, code="PB-017"):
+class NewerSchemaVersionError(DeserializationError, code="PB-017"):
     """The event has a higher schema version than the consumer knows."""
 
     fix = "Deploy the consumer that knows it and replay the dead letter, or set Consumer(newer=...)."
@@ -167,31 +167,31 @@ class NewerSchemaVersion(CannotDecode, code="PB-017"):
 # Writing to the outbox --------------------------------------------------------------------------------------------
 
 
-class NoTransaction(PillarboxError, code="PB-020"):
+class NoTransactionError(PillarboxError, code="PB-020"):
     """The connection is in AUTOCOMMIT: the event would not commit together with the business row."""
 
     fix = "Use any isolation level but AUTOCOMMIT for the engine, connection or session that adds events."
 
 
-class ForeignEngine(PillarboxError, code="PB-021"):
+class EngineMismatchError(PillarboxError, code="PB-021"):
     """The event or inbox mark would be in another transaction than the business rows: another engine writes them."""
 
     fix = "Add the event through a session of the engine given to Outbox(bind=...): both rows must be in one database."
 
 
-class SessionClosed(PillarboxError, code="PB-022"):
+class SessionClosedError(PillarboxError, code="PB-022"):
     """The session or connection was closed."""
 
     fix = "Add events while the session is open, inside its transaction."
 
 
-class ImplicitCommit(PillarboxError, code="PB-023"):
+class ImplicitCommitError(PillarboxError, code="PB-023"):
     """The server committed in the middle of the transaction (DDL, LOCK TABLES and the like do that on MySQL)."""
 
     fix = "Keep DDL and other implicitly committing statements out of the transaction that adds events."
 
 
-class SavepointTrap(PillarboxError, code="PB-024"):
+class UnsafeSavepointError(PillarboxError, code="PB-024"):
     """SQLite's driver has not begun the transaction that SQLAlchemy believes in; a SAVEPOINT would commit alone."""
 
     fix = (
@@ -199,29 +199,29 @@ class SavepointTrap(PillarboxError, code="PB-024"):
     )
 
 
-class TransactionTooLarge(PillarboxError, code="PB-025"):
+class TransactionTooLargeError(PillarboxError, code="PB-025"):
     """Too many events, or too many bytes of them, in one transaction."""
 
     fix = "Split the work into several transactions, or raise max_events / max_bytes of the Outbox."
 
 
-class NotAwaited(PillarboxError, code="PB-026"):
+class NotAwaitedError(PillarboxError, code="PB-026"):
     """AsyncOutbox.add() was called but never awaited, so the event was not written; the commit is refused."""
 
     fix = "Write `await outbox.add(session, event, ...)`."
 
 
-class WrongColour(PillarboxError, code="PB-027"):
+class SessionTypeError(PillarboxError, code="PB-027"):
     """A sync outbox was given an async session, or the other way round."""
 
 
-class UsedAfterFork(PillarboxError, code="PB-028"):
+class UsedAfterForkError(PillarboxError, code="PB-028"):
     """A connection, relay or publisher opened before os.fork() was used in the child process."""
 
     fix = "Create engines, relays and consumers after the fork, or call engine.dispose(close=False) in the child."
 
 
-class AddFailed(PillarboxError, code="PB-029"):
+class AddFailedError(PillarboxError, code="PB-029"):
     """An add or a statement beside it failed, its error was swallowed, and the transaction cannot commit as a whole."""
 
     fix = "Let the error of add() end the transaction, or wrap the call in session.begin_nested() to undo just that."
@@ -230,31 +230,31 @@ class AddFailed(PillarboxError, code="PB-029"):
 # Relay, consumer, operations --------------------------------------------------------------------------------------
 
 
-class DeadlineTooLong(PillarboxError, code="PB-030"):
+class DeadlineTooLongError(PillarboxError, code="PB-030"):
     """The broker deadline is half the lease or more, so a slow send could outlive its claim."""
 
     fix = "Keep broker_deadline below lease / 2 (defaults: 20 s and 60 s)."
 
 
-class DatabaseBusy(DatabaseUnavailable, code="PB-031"):
+class DatabaseBusyError(DatabaseUnavailableError, code="PB-031"):
     """The database refused a transaction again and again with deadlocks or lock time-outs."""
 
     fix = "Look for a transaction that holds locks on the outbox tables (a purge, an open session, DDL)."
 
 
-class BadTablePrefix(PillarboxError, code="PB-033"):
+class InvalidTablePrefixError(PillarboxError, code="PB-033"):
     """The text before the names of the tables has letters that not every server takes as they are, or is too long."""
 
     fix = 'Use a-z, 0-9 and _, a letter first, at most 32 characters: table_prefix = "shop_".'
 
 
-class RelayIdTaken(PillarboxError, code="PB-034"):
+class DuplicateRelayIdError(PillarboxError, code="PB-034"):
     """Another relay with the same ``relay.id`` is alive: what both own under one name cannot be told apart."""
 
     fix = "Give each relay its own relay.id, or none: then it is made of host, process and chance."
 
 
-class WrongBroker(PillarboxError, code="PB-155"):
+class BrokerMismatchError(PillarboxError, code="PB-155"):
     """The relay is configured for a different broker than the one that the outbox publishes to."""
 
     fix = (
@@ -263,17 +263,17 @@ class WrongBroker(PillarboxError, code="PB-155"):
     )
 
 
-class BadHandler(PillarboxError, code="PB-040"):
+class InvalidHandlerError(PillarboxError, code="PB-040"):
     """A handler's parameters cannot be resolved."""
 
     fix = "Annotate one parameter Received[T] and, if wanted, one Session or Connection; the names must be importable."
 
 
-class BadConsumer(PillarboxError, code="PB-041"):
+class InvalidConsumerError(PillarboxError, code="PB-041"):
     """The consumer cannot run as it is configured."""
 
 
-class DeliveryLimitSet(BadConsumer, code="PB-140"):
+class DeliveryLimitError(InvalidConsumerError, code="PB-140"):
     """A RabbitMQ queue has a delivery limit, so reading from it could lose events."""
 
     fix = (
@@ -283,13 +283,13 @@ class DeliveryLimitSet(BadConsumer, code="PB-140"):
     )
 
 
-class SourceMissing(BrokerUnavailable, code="PB-042"):
+class SourceMissingError(BrokerUnavailableError, code="PB-042"):
     """A topic or queue that the consumer reads does not exist."""
 
     fix = "Create the topic or queue, or correct `sources`."
 
 
-class HandlerEndedTransaction(PillarboxError, code="PB-043"):
+class HandlerEndedTransactionError(PillarboxError, code="PB-043"):
     """The handler committed, rolled back or closed the session that belongs to the consumer."""
 
     fix = (
@@ -298,25 +298,25 @@ class HandlerEndedTransaction(PillarboxError, code="PB-043"):
     )
 
 
-class EffectInDoubt(PillarboxError, code="PB-044"):
+class EffectInDoubtError(PillarboxError, code="PB-044"):
     """A call outside was begun before, and whether it was done is not known."""
 
     fix = "Find out, `pillarbox effects resolve` it, and let the event come again (replay its dead letter)."
 
 
-class EffectNotDone(PillarboxError, code="PB-045"):
+class EffectNotDoneError(PillarboxError, code="PB-045"):
     """A call outside was not done, and may be tried again."""
 
     fix = "Nothing to do: the next delivery of the event calls again."
 
 
-class EffectRefused(PillarboxError, code="PB-046"):
+class EffectRefusedError(PillarboxError, code="PB-046"):
     """A call outside was refused for good; what was done before it for the same event is undone."""
 
     fix = "Catch it in the handler and do what the business wants then; uncaught, it sets the event aside."
 
 
-class EffectPending(EffectInDoubt, code="PB-052"):
+class EffectPendingError(EffectInDoubtError, code="PB-052"):
     """Whether a call outside was done is not known yet, and will be: the next delivery of the event looks again."""
 
     fix = "Nothing to do: the next delivery of the event looks again."
@@ -327,67 +327,67 @@ class EffectPending(EffectInDoubt, code="PB-052"):
         """How long to wait before it is worth a look."""
 
 
-class EventTypeTwice(PillarboxError, code="PB-053"):
+class DuplicateEventTypeError(PillarboxError, code="PB-053"):
     """Two classes of one consumer are the same event type in the same version."""
 
     fix = "Keep one class for both handlers, or let the second take Received[Any]."
 
 
-class EffectNotFound(PillarboxError, code="PB-047"):
+class EffectNotFoundError(PillarboxError, code="PB-047"):
     """No effect in doubt has this id."""
 
     fix = "`pillarbox effects list` shows what is in doubt."
 
 
-class UnknownEventType(PillarboxError, code="PB-048"):
+class UnknownEventTypeError(PillarboxError, code="PB-048"):
     """The consumer has no handler for the type of an event, and was not told to skip such events."""
 
     fix = "Register a handler for it; or leave such events to others: Consumer(unknown='skip')."
 
 
-class HandlerTimedOut(PillarboxError, code="PB-049"):
+class HandlerTimeoutError(PillarboxError, code="PB-049"):
     """A handler took longer than the consumer's ``handler_timeout``, and was interrupted."""
 
     fix = "The log has its stack. Give what it waits for a time-out of its own, or allow it more time."
 
 
-class DeadLetterNotFound(PillarboxError, code="PB-050"):
+class DeadLetterNotFoundError(PillarboxError, code="PB-050"):
     """No dead letter has this event id."""
 
     fix = "`pillarbox dead list` shows what there is."
 
 
-class NotImportable(PillarboxError, code="PB-051"):
+class ObjectImportError(PillarboxError, code="PB-051"):
     """The object named as module:attribute cannot be imported or is not what the command needs."""
 
     fix = "Name it as package.module:attribute and run the command where that module can be imported."
 
 
-class ReadOnlyModel(PillarboxError, code="PB-054"):
+class ReadOnlyModelError(PillarboxError, code="PB-054"):
     """A Django model of Pillarbox's tables was to be saved, changed or deleted."""
 
     fix = "Use outbox.add(), `manage.py pillarbox dead | held | prune`, or in tests clear_tables()."
 
 
-class DemoFailed(PillarboxError, code="PB-060"):
+class DemoFailedError(PillarboxError, code="PB-060"):
     """The demo's own processes did not do their work in time."""
 
     fix = "Read the log that the message quotes; on a slow machine, run it with fewer --orders."
 
 
-class LoginMissing(PillarboxError, code="PB-082"):
+class AuthenticationMissingError(PillarboxError, code="PB-082"):
     """The page would be open to people whom nobody has logged in."""
 
     fix = "Keep it on 127.0.0.1 and come by `ssh -L`, or mount it in your application: Page(…, login=function)."
 
 
-class MetricsUnavailable(PillarboxError, code="PB-083"):
+class MetricsUnavailableError(PillarboxError, code="PB-083"):
     """A consumer's metrics cannot be read."""
 
     fix = "Run it with `pillarbox consume --http HOST:PORT`, and name http://HOST:PORT/metrics."
 
 
-class CannotListen(PillarboxError, code="PB-080"):
+class ListenError(PillarboxError, code="PB-080"):
     """An address cannot be listened on: that of the health and metrics endpoints, or of a proxy of the lab."""
 
     fix = "Give a free port and an address of this machine: --http 127.0.0.1:9464."
@@ -396,25 +396,25 @@ class CannotListen(PillarboxError, code="PB-080"):
 # Retention --------------------------------------------------------------------------------------------------------
 
 
-class PrunerElsewhere(PillarboxError, code="PB-070"):
+class PruneLockedError(PillarboxError, code="PB-070"):
     """Another pruner is at work on this database."""
 
     fix = "Nothing to do: it removes what this one would have. If it hangs, its database session holds the lock."
 
 
-class ArchiveFailed(PillarboxError, code="PB-071"):
+class ArchiveFailedError(PillarboxError, code="PB-071"):
     """The function that archives events raised an error; nothing that it was given has been removed."""
 
     fix = "Correct the function; the next run gives it the same events again."
 
 
-class PartitionsUnfit(PillarboxError, code="PB-072"):
+class UnsupportedPartitioningError(PillarboxError, code="PB-072"):
     """The tables are not partitioned in a way that lets whole partitions be dropped."""
 
     fix = "Partition outbox_event and outbox_receipt by RANGE (id), see the retention chapter of docs/operations.md."
 
 
-class OutOfTime(PillarboxError, code="PB-075"):
+class DeadlineExceededError(PillarboxError, code="PB-075"):
     """The doctor's time was over before every server had been asked."""
 
     fix = "Raise --deadline, or run fewer checks with --only."
@@ -426,7 +426,7 @@ class CheckError(PillarboxError, code="PB-158"):
     fix = "Run `pillarbox doctor --only CHECK` with PILLARBOX_LOG__LEVEL=debug, and report the traceback."
 
 
-class PrometheusUnavailable(PillarboxError, code="PB-076"):
+class PrometheusUnavailableError(PillarboxError, code="PB-076"):
     """Prometheus does not answer the doctor."""
 
     fix = "Give the address of Prometheus itself, as in --prometheus http://host:9090."
@@ -435,43 +435,43 @@ class PrometheusUnavailable(PillarboxError, code="PB-076"):
 # The database's log -----------------------------------------------------------------------------------------------
 
 
-class LogUnfit(DatabaseUnavailable, code="PB-101"):
+class LogMisconfiguredError(DatabaseUnavailableError, code="PB-101"):
     """The database's log cannot be read with these settings or rights."""
 
     @classmethod
-    def lacking(cls, needs: dict[str, str]) -> LogUnfit:
+    def lacking(cls, needs: dict[str, str]) -> LogMisconfiguredError:
         """From what is wrong, each with what cures it."""
         return cls(
             f"The log cannot be read: {'; '.join(needs)}.", fix=f"As an administrator: {' '.join(needs.values())}"
         )
 
 
-class LogLost(DatabaseUnavailable, code="PB-102"):
+class LogPositionLostError(DatabaseUnavailableError, code="PB-102"):
     """The log cannot be read on from the stored position without leaving events out."""
 
     fix = "Run `pillarbox init --source log`: it queues every unsent event from the table, and takes a new position."
 
 
-class WrongSource(DatabaseUnavailable, code="PB-103"):
+class SourceMismatchError(DatabaseUnavailableError, code="PB-103"):
     """The relay was told to use one source, and the outbox is set to another."""
 
 
 # Finding and reconciling ------------------------------------------------------------------------------------------
 
 
-class BadEventId(PillarboxError, code="PB-077"):
+class InvalidEventIdError(PillarboxError, code="PB-077"):
     """What was given as an event id is not a UUID."""
 
     fix = "Give the whole UUID; `pillarbox find --aggregate ID` or `--key KEY` finds it."
 
 
-class BadFile(PillarboxError, code="PB-078"):
+class InvalidFileError(PillarboxError, code="PB-078"):
     """A file of `reconcile` cannot be read or written."""
 
     fix = "Check the path, its rights and the room on its disk; `pillarbox reconcile --out FILE` writes a new one."
 
 
-class BadQuery(PillarboxError, code="PB-079"):
+class InvalidQueryError(PillarboxError, code="PB-079"):
     """The database refused a query that was given to `reconcile`."""
 
     fix = "Give one SELECT whose first column is an event id; :since is its only parameter."
@@ -480,25 +480,25 @@ class BadQuery(PillarboxError, code="PB-079"):
 # Debezium ---------------------------------------------------------------------------------------------------------
 
 
-class ConnectUnavailable(PillarboxError, code="PB-112"):
+class ConnectUnavailableError(PillarboxError, code="PB-112"):
     """Kafka Connect does not answer."""
 
     fix = "Check --connect: the URL of a worker's REST interface, such as http://connect:8083."
 
 
-class ConnectorFailed(PillarboxError, code="PB-113"):
+class ConnectorFailedError(PillarboxError, code="PB-113"):
     """Kafka Connect refused the connector, or its task has failed."""
 
     fix = "`pillarbox cdc check` names the usual causes; the worker's log has the rest."
 
 
-class NotForDebezium(PillarboxError, code="PB-114"):
+class UnsupportedWithDebeziumError(PillarboxError, code="PB-114"):
     """This takes a relay: Debezium sends each event at once, to one topic."""
 
     fix = "Add one event for each topic, when it is due; or keep such events in a second outbox, with a relay."
 
 
-class EventsSkipped(PillarboxError, code="PB-135"):
+class EventsSkippedError(PillarboxError, code="PB-135"):
     """Debezium has read past events in the database's log, but these events are not in Kafka."""
 
     fix = "Remove the cause, then run `pillarbox cdc register --snapshot` and `pillarbox cdc settle`."
@@ -513,13 +513,13 @@ class LabError(PillarboxError, code="PB-100"):
     fix = "The message names what is in the way; the lab has touched nothing that it did not make itself."
 
 
-class ProxyClosed(PillarboxError, code="PB-110"):
+class ProxyClosedError(PillarboxError, code="PB-110"):
     """A fault was asked of a proxy that is closed, or that does not come round to it."""
 
     fix = "Use the proxy inside its `with` block, or before its close()."
 
 
-class PointNotReached(PillarboxError, code="PB-111"):
+class FaultPointNotReachedError(PillarboxError, code="PB-111"):
     """A fault was to strike at a named point, and the point was never reached."""
 
     fix = "Check the point's name (pillarbox.faultpoints.POINTS), and that the code comes past it in the block."

@@ -17,7 +17,7 @@ from pillarbox.db.engines import Timeouts, check_schema, connect_error, relay_en
 from pillarbox.db.failures import parse_url
 from pillarbox.db.logins import Database, url_of
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseUnavailable, NotImportable, TablesMissing
+from pillarbox.errors import ConfigError, DatabaseUnavailableError, ObjectImportError, TablesMissingError
 from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import within_memory
 from pillarbox.signatures import signature_of
@@ -51,7 +51,7 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
 
 @contextmanager
 def open_checked_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None = None) -> Iterator[Engine]:
-    """`open_engine`, tables checked: TablesMissing (PB-006) or SchemaMismatch (PB-007) when they do not fit."""
+    """`open_engine`, tables checked: TablesMissingError (PB-006) or SchemaMismatchError (PB-007) when they do not fit."""
     refuse_missing_file(url_of(database_of(config)))
     with open_engine(config, pool_size=pool_size, timeouts=timeouts) as engine:
         Transactions(engine).read(check_schema)
@@ -87,7 +87,7 @@ def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     try:
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
-    except DatabaseUnavailable as error:
+    except DatabaseUnavailableError as error:
         return Backlog({}, {}, None, 0, 0, findings=[unreachable(str(error))])
 
 
@@ -149,7 +149,7 @@ def relay_for(
     ``keep_sent`` False deletes each event with its settlement, but never the highest id.
     ``table_prefix`` is the Outbox's. It has its own pool of connections and its own threads, so that requests do not
     wait for it. Nothing is connected yet, and nothing that is away keeps the application from starting: see
-    :meth:`.Relay.run`. Raises BadUrl, MissingDriver or BadTablePrefix.
+    :meth:`.Relay.run`. Raises InvalidUrlError, MissingDependencyError or InvalidTablePrefixError.
     """
     from pillarbox.relay import RelaySettings
 
@@ -271,7 +271,7 @@ def config_for(database: Database, broker: str | None = None, table_prefix: str 
 
 
 def database_of(config: Config) -> Database:
-    """The configured database: its URL, or what ``module:attribute`` names. ConfigError (PB-001), NotImportable
+    """The configured database: its URL, or what ``module:attribute`` names. ConfigError (PB-001), ObjectImportError
     (PB-051)."""
     from pillarbox.config.named import is_name
 
@@ -310,7 +310,7 @@ def _named(name: str, what: str, fits: Callable[[object], bool]) -> object:
     if isinstance(found, type) or (callable(found) and not fits(found)):
         found = found()
     if not isinstance(found, str) and not fits(found):
-        raise NotImportable(
+        raise ObjectImportError(
             f"{name} is a {type(found).__name__}, not {what}.", fix=f"Name {what}, or a function for it."
         )
     return found
@@ -347,4 +347,4 @@ def refuse_missing_file(url: str | URL) -> None:
     name = make_url(url).database
     # Not Path.exists, which raises for a name that is too long.
     if name and name != ":memory:" and not name.startswith("file:") and not os.path.exists(name):
-        raise TablesMissing(f"There is no SQLite file {name}.")
+        raise TablesMissingError(f"There is no SQLite file {name}.")

@@ -130,7 +130,7 @@ def test_surprises_have_a_line_each(inline: Inline) -> None:
     results.save_run(inline.folder / "kept", run)
     said = inline.run("lab", "report", "kept").out
     assert f"unexpected: {lossy}: not expected, and seen: loss (1 of 20 events)" in said
-    assert "not finished: W4-C1: BrokerUnavailable" in said
+    assert "not finished: W4-C1: BrokerUnavailableError" in said
 
 
 def test_a_folder_without_a_run_has_no_report(inline: Inline) -> None:

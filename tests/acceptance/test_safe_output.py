@@ -15,7 +15,7 @@ from pillarbox.config import load
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.dashboard import PageOptions
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from tests.frameworks.serving import until
 
 from .events import Shop
@@ -55,7 +55,7 @@ def test_config_show_prints_no_secret(url: str, inline: Inline) -> None:
 def test_a_malformed_database_url_is_refused_without_quoting_its_password(url: str, inline: Inline) -> None:
     assert SECRET not in inline.run("status", env={"PILLARBOX_DATABASE": url}).says("PB-002").err
     for make_engine in (relay_engine, consumer_engine):
-        with pytest.raises(BadUrl) as refused:
+        with pytest.raises(InvalidUrlError) as refused:
             make_engine(url)
         assert SECRET not in "".join(traceback.format_exception(refused.value))
 

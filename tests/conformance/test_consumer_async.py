@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from pillarbox import Consumer, Received
 from pillarbox.consumer.engine import consumer_async_engine
-from pillarbox.errors import BadHandler, TablesMissing
+from pillarbox.errors import InvalidHandlerError, TablesMissingError
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
@@ -179,7 +179,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
 
     def test_sync_handlers_and_sync_sessions_are_refused_where_they_are_written(self, world: AsyncWorld) -> None:
         consumer = self.consumer(world)
-        with pytest.raises(BadHandler, match="not async"):
+        with pytest.raises(InvalidHandlerError, match="not async"):
 
             @consumer.on("thing.happened")
             def handle(event: Received[Thing], session: AsyncSession) -> None: ...
@@ -194,5 +194,5 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
         @consumer.on("thing.happened")
         async def handle(event: Received[Thing]) -> None: ...
 
-        with pytest.raises(TablesMissing, match=r"PB-006.*init --part inbox"):
+        with pytest.raises(TablesMissingError, match=r"PB-006.*init --part inbox"):
             consumer.start()

@@ -16,7 +16,7 @@ from pillarbox import Event
 from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.brokers.sources import make_source
-from pillarbox.errors import BadUrl, BrokerUnavailable, LabError
+from pillarbox.errors import BrokerUnavailableError, InvalidUrlError, LabError
 from pillarbox.events.event import to_message
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab import sandboxes
@@ -301,14 +301,14 @@ def test_what_a_consumer_makes_on_rabbitmq_is_removed_also_where_no_names_can_be
 
 def test_a_server_that_does_not_answer_leaves_nothing_to_be_removed() -> None:
     before = claimed_here()
-    with pytest.raises(BrokerUnavailable), broker_sandbox("amqp://127.0.0.1:1/", "W3-S1"):
+    with pytest.raises(BrokerUnavailableError), broker_sandbox("amqp://127.0.0.1:1/", "W3-S1"):
         pass
     assert claimed_here() == before
 
 
 @pytest.mark.parametrize("url", ["embedded:///tmp/events.log", "nats://127.0.0.1"])
 def test_a_broker_that_the_lab_does_not_make_places_on_is_refused(url: str) -> None:
-    with pytest.raises(BadUrl), broker_sandbox(url, "W3-S1"):
+    with pytest.raises(InvalidUrlError), broker_sandbox(url, "W3-S1"):
         pass
 
 

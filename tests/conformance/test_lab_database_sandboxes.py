@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine, create_engine, insert, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, relay_for
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.alarms import lab_alarm, lab_notification, plain_engine
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record, Row
@@ -277,7 +277,7 @@ class TestNames:
 
 
 def test_sqlite_files_are_made_by_the_lab_alone() -> None:
-    with pytest.raises(BadUrl, match="its own SQLite files"), database_sandbox("sqlite:///shop.db", "W1-S1"):
+    with pytest.raises(InvalidUrlError, match="its own SQLite files"), database_sandbox("sqlite:///shop.db", "W1-S1"):
         pass
 
 

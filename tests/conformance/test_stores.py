@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.relay.store import Delivery, OrderingKey, WorkKey
@@ -78,12 +78,12 @@ class InMemory:
 
     @contextmanager
     def broken_receipts(self) -> Iterator[None]:
-        raise DatabaseUnavailable("not in memory")
+        raise DatabaseUnavailableError("not in memory")
         yield
 
     @contextmanager
     def claiming(self, relay_id: str, numbers: Sequence[int]) -> Iterator[list[int]]:
-        raise DatabaseUnavailable("not in memory")
+        raise DatabaseUnavailableError("not in memory")
         yield
 
 

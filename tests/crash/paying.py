@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox.effects import ASK, SAME_KEY, EffectInDoubt, Effects, InDoubt, Lookup
+from pillarbox.inbox.effects import ASK, SAME_KEY, EffectInDoubtError, Effects, InDoubt, Lookup
 from pillarbox.inbox.inbox import Inbox
 from tests.payment_server import Bank
 
@@ -64,7 +64,7 @@ def deliver(delivery: Delivery) -> int:
             row = {"event": delivery.event_id, "receipt": receipt["id"]}
             session.execute(text("INSERT INTO paid (event_id, receipt) VALUES (:event, :receipt)"), row)
             faultpoints.reach("consumer.after-handler")
-    except EffectInDoubt:
+    except EffectInDoubtError:
         return SET_ASIDE
     faultpoints.reach("consumer.after-commit")
     return 0

@@ -19,7 +19,7 @@ from starlette.testclient import TestClient
 
 from pillarbox import Event, Outbox, Pillarbox, PillarboxError, application, install, sqlite_engine
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import RelaySettings
 from tests.deadlines import FOREVER
 
@@ -157,7 +157,7 @@ def test_a_broker_that_never_answers_is_not_waited_for(
 
         def connect_until_the_test_is_over() -> None:
             while not test_is_over.is_set():
-                with suppress(BrokerUnavailable):
+                with suppress(BrokerUnavailableError):
                     connect()
 
         monkeypatch.setattr(publisher, "open", connect_until_the_test_is_over)

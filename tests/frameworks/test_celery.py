@@ -133,7 +133,7 @@ def test_an_eta_is_waited_for_in_the_database(app):
 
 def test_the_configured_outbox_is_used(app, engine):
     configure(app, outbox=Outbox(max_payload_bytes=10))
-    with Session(engine) as session, pytest.raises(errors.PayloadTooLarge):
+    with Session(engine) as session, pytest.raises(errors.PayloadTooLargeError):
         delay(session, app.tasks["double"], 1)
 
 
@@ -144,7 +144,7 @@ def test_with_an_async_session_it_has_to_be_awaited(app, engine, pillarbox_outbo
             task_id = await delay(session, app.tasks["double"], 1)
             await session.commit()
             delay(session, app.tasks["double"], 2)
-            with pytest.raises(errors.NotAwaited, match="delay"):
+            with pytest.raises(errors.NotAwaitedError, match="delay"):
                 await session.commit()
         await own.dispose()
         return task_id
@@ -181,7 +181,7 @@ def as_in_a_worker(task, *args, **request):
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
 def test_a_result_that_a_crash_would_lose_is_not_passed_on(app, engine):
     double = app.tasks["double"]
-    with pytest.raises(errors.BadConsumer, match="result_backend"):
+    with pytest.raises(errors.InvalidConsumerError, match="result_backend"):
         as_in_a_worker(double, 1, chain=[double.s()])
     assert noted(engine) == []
 
@@ -207,7 +207,7 @@ def test_a_task_that_ends_its_transaction_leaves_nothing_and_can_run_again(app, 
             end(session)
 
         for end in (Session.commit, Session.rollback, lambda one: one.connection().commit(), swallow_an_error):
-            with pytest.raises(errors.HandlerEndedTransaction):
+            with pytest.raises(errors.HandlerEndedTransactionError):
                 rude.apply([end], task_id="t-1", throw=True)
             assert noted(engine) == []
         rude.apply([Session.flush], task_id="t-1", throw=True)
@@ -228,25 +228,25 @@ def test_task_ids_that_the_inbox_cannot_store_each_run_once(app, engine):
 def test_mistakes_are_told_with_their_fix(app, engine):
     double = app.tasks["double"]
     with Session(engine) as session:
-        with pytest.raises(errors.InvalidEvent, match="without calling it"):
+        with pytest.raises(errors.InvalidEventError, match="without calling it"):
             delay(session, None)
-        with pytest.raises(errors.InvalidEvent, match="chain without arguments"):
+        with pytest.raises(errors.InvalidEventError, match="chain without arguments"):
             delay(session, double.s() | double.s(), 1)
-        with pytest.raises(errors.NotSerialisable, match="Pass ids"):
+        with pytest.raises(errors.SerializationError, match="Pass ids"):
             delay(session, double, object())
         with pytest.raises(TypeError, match="missing 1 required positional argument: 'n'"):
             delay(session, double)
-        with pytest.raises(errors.NoTransaction):
+        with pytest.raises(errors.NoTransactionError):
             delay(engine, double, 1)
         app.conf.task_protocol = 1
         with pytest.raises(errors.ConfigError, match="task_protocol"):
             delay(session, double, 1)
-    with pytest.raises(errors.BadHandler, match="below"):
+    with pytest.raises(errors.InvalidHandlerError, match="below"):
         once("maths")(double)
-    with pytest.raises(errors.BadHandler, match="plain function"):
+    with pytest.raises(errors.InvalidHandlerError, match="plain function"):
         once("maths")(asyncio.sleep)
     configure(app)
-    with pytest.raises(errors.BadConsumer, match="sessionmaker"):
+    with pytest.raises(errors.InvalidConsumerError, match="sessionmaker"):
         double(1)
 
 
@@ -270,7 +270,7 @@ def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(eng
 
 
 def test_the_publisher_names_a_broker_that_is_away(app):
-    with pytest.raises(errors.BrokerUnavailable, match=r"127\.0\.0\.1:1"):
+    with pytest.raises(errors.BrokerUnavailableError, match=r"127\.0\.0\.1:1"):
         CeleryPublisher(app).open()
 
 
@@ -325,5 +325,5 @@ def test_once_refuses_a_sharded_session(engine):
     @once("stock", sessionmaker(class_=ShardedSession, shards={"first": engine}, **choosers))
     def reserve(session): ...
 
-    with pytest.raises(errors.BadConsumer, match="cannot choose a shard"):
+    with pytest.raises(errors.InvalidConsumerError, match="cannot choose a shard"):
         reserve()

@@ -64,7 +64,7 @@ def test_a_broken_consumers_module_stops_only_consumers_that_may_need_it(sqlite_
     script = """
         from pathlib import Path
         from pillarbox.django.consumer import discover
-        from pillarbox.errors import NotImportable
+        from pillarbox.errors import ObjectImportError
 
         call_command("migrate", skip_checks=False)
         print("found", list(discover()))
@@ -74,7 +74,7 @@ def test_a_broken_consumers_module_stops_only_consumers_that_may_need_it(sqlite_
             call_command("check")
             try:
                 discover()
-            except NotImportable as error:
+            except ObjectImportError as error:
                 print("refused:", error)
     """
     output = run_script(project, script)
@@ -109,12 +109,12 @@ def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: s
     }
     script = """
         import pytest
-        from pillarbox.errors import BadConsumer
+        from pillarbox.errors import InvalidConsumerError
         from reports.consumers import report, too_many
         from shop.orders import place_order
 
         call_command("migrate", skip_checks=False)
-        with pytest.raises(BadConsumer, match='"max_size": 8'), too_many.start():
+        with pytest.raises(InvalidConsumerError, match='"max_size": 8'), too_many.start():
             pass
 
         place_order(1), place_order(2)

@@ -91,7 +91,7 @@ def test_a_result_that_a_crash_would_lose_is_not_passed_on(engine):
         return session.execute(note("counted")).rowcount
 
     (count.message() | reserve.message()).run()
-    with pytest.raises(errors.BadConsumer, match="pipeline"):
+    with pytest.raises(errors.InvalidConsumerError, match="pipeline"):
         work_off(reserve.broker)
     assert noted(engine) == []
 
@@ -113,12 +113,12 @@ def test_message_ids_that_the_inbox_cannot_store_each_run_once(engine):
 def test_mistakes_are_told_with_their_fix(engine):
     reserve = actor_on(StubBroker(), engine)
     with Session(engine) as session:
-        with pytest.raises(errors.InvalidEvent, match="takes an actor"):
+        with pytest.raises(errors.InvalidEventError, match="takes an actor"):
             send(session, reserve.message(), 1)
-        with pytest.raises(errors.NotSerialisable, match="Pass ids"):
+        with pytest.raises(errors.SerializationError, match="Pass ids"):
             send(session, reserve, object())
         dramatiq.set_broker(StubBroker())
-        with pytest.raises(errors.BadConsumer, match="configure"):
+        with pytest.raises(errors.InvalidConsumerError, match="configure"):
             send(session, reserve, 1)
 
 

@@ -134,7 +134,7 @@ async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
     async with rabbit.TestRabbitBroker(broker):
         for number, headers in [*enumerate(identities)] * 2:
             await broker.publish(Order(id=number), "orders", headers=headers)
-        with pytest.raises(errors.CannotDecode, match="not valid UTF-8"):
+        with pytest.raises(errors.DeserializationError, match="not valid UTF-8"):
             await broker.publish(Order(id=9), "orders", headers={"id": "m\ufffdller"})
     assert noted(engine) == [str(number) for number in range(len(identities))]
 
@@ -215,7 +215,7 @@ async def test_a_broker_that_acknowledges_first_does_not_start(sessions, kafka_u
     broker = kafka.KafkaBroker(kafka_url.removeprefix("kafka://").split(","))
     broker.subscriber("orders", group_id="stock")(once("stock", sessions)(plain))
     async with broker:
-        with pytest.raises(errors.BadConsumer, match="NACK_ON_ERROR"):
+        with pytest.raises(errors.InvalidConsumerError, match="NACK_ON_ERROR"):
             await broker.start()
 
 
@@ -227,14 +227,14 @@ async def test_mistakes_are_told_with_their_fix(engine, sessions):
     handler = broker.subscriber("sync")(once("stock", sessionmaker(engine))(plain))
     broker.subscriber("two")(once("stock", sessions)(other_name))
     for given, function, said in ((sessions, handler, "below"), (None, plain, "no sess"), (sessions, injected, "two")):
-        with pytest.raises(errors.BadHandler, match=said):
+        with pytest.raises(errors.InvalidHandlerError, match=said):
             once("stock", given)(function)
     async with nats.TestNatsBroker(broker):
-        with pytest.raises(errors.CannotDecode, match="no header 'id'"):
+        with pytest.raises(errors.DeserializationError, match="no header 'id'"):
             await broker.publish(Order(id=1), "sync")
-        with pytest.raises(errors.WrongColour, match="async_sessionmaker"):
+        with pytest.raises(errors.SessionTypeError, match="async_sessionmaker"):
             await broker.publish(Order(id=1), "sync", headers={"id": "e-1"})
-        with pytest.raises(errors.BadHandler, match="two sessions"):
+        with pytest.raises(errors.InvalidHandlerError, match="two sessions"):
             await broker.publish(Order(id=1), "two", headers={"id": "e-1"})
 
 
@@ -254,5 +254,5 @@ async def test_a_decorator_between_subscriber_and_once_keeps_the_broker_from_sta
             pass
 
     for mistake in (start, lambda: bill(Order(id=1))):
-        with pytest.raises(errors.BadHandler, match="directly below"):
+        with pytest.raises(errors.InvalidHandlerError, match="directly below"):
             await mistake()

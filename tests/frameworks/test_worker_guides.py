@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import inspect, text
 
 from pillarbox import relay_for
-from pillarbox.errors import MissingDriver
+from pillarbox.errors import MissingDependencyError
 from tests.docs.test_documentation import blocks
 from tests.frameworks.workers import ROOT, prepared, worker
 from tests.sql_outbox import wait_until
@@ -51,5 +51,5 @@ def test_an_integration_without_its_framework_gives_the_install_line(framework, 
     for name in [name for name in sys.modules if name.startswith(f"pillarbox.{framework}")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, framework, None)
-    with pytest.raises(MissingDriver, match=rf"PB-003.*pip install 'pillarbox\[{framework}\]'"):
+    with pytest.raises(MissingDependencyError, match=rf"PB-003.*pip install 'pillarbox\[{framework}\]'"):
         importlib.import_module(f"pillarbox.{framework}")

@@ -18,7 +18,7 @@ from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
 from pillarbox.brokers.embedded.records import NewRecord, Record
 from pillarbox.brokers.outcomes import Confirmed, Unavailable
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_world import message, messages
 
@@ -53,7 +53,7 @@ def test_a_batch_is_appended_whole_or_not_at_all(path: Path) -> None:
     with EmbeddedLog(path) as log:
         fill(log, 10)
         bad = NewRecord("t", "k", [], "no bytes")  # type: ignore[arg-type]
-        with pytest.raises((TypeError, BrokerUnavailable)):
+        with pytest.raises((TypeError, BrokerUnavailableError)):
             log.append([NewRecord("t", "k", [], b"x"), bad._replace(body=object())])  # type: ignore[arg-type]
         assert log.topics() == {"t": 10}
         assert len(log.records("t")) == 10
@@ -245,7 +245,7 @@ def test_a_bad_path_is_named_with_its_fix(tmp_path: Path) -> None:
         (garbage, "no Pillarbox log"),
         (foreign, "a file of its own"),
     ):
-        with pytest.raises(BadUrl) as caught:
+        with pytest.raises(InvalidUrlError) as caught:
             open_publisher(f"embedded://{where}")
         assert word in str(caught.value)
         assert str(where.parent) in str(caught.value)
@@ -257,7 +257,7 @@ def test_a_log_of_a_newer_release_is_refused(path: Path) -> None:
         pass
     with sqlite3.connect(path) as connection:
         connection.execute("PRAGMA user_version = 99")
-    with pytest.raises(BadUrl, match="format 99"):
+    with pytest.raises(InvalidUrlError, match="format 99"):
         EmbeddedLog(path).open()
 
 
@@ -268,7 +268,7 @@ def test_a_file_that_may_only_be_read_is_access_refused(path: Path) -> None:
     with pytest.raises(sqlite3.OperationalError) as caught:
         read_only.execute("DELETE FROM topic")
     read_only.close()
-    assert isinstance(explain(caught.value, path), AccessRefused)
+    assert isinstance(explain(caught.value, path), AccessDeniedError)
 
 
 def test_a_full_disk_holds_events_back_and_loses_none(path: Path) -> None:

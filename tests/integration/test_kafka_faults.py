@@ -11,7 +11,7 @@ from confluent_kafka import Consumer, TopicPartition
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import message, messages
@@ -176,7 +176,7 @@ def test_an_impossible_topic_name_is_refused_for_good(broker: KafkaBroker) -> No
 
 
 def test_PB_008_a_wrong_password_is_refused_before_the_deadline(broker: KafkaBroker) -> None:
-    with pytest.raises(AccessRefused) as caught:
+    with pytest.raises(AccessDeniedError) as caught:
         open_publisher(alice(broker, "s3cret"), deadline=FOREVER)
     assert "s3cret" not in str(caught.value)
 
@@ -184,19 +184,19 @@ def test_PB_008_a_wrong_password_is_refused_before_the_deadline(broker: KafkaBro
 def test_PB_005_a_broker_that_is_away_or_frozen_at_start_is_named(broker: KafkaBroker) -> None:
     for trouble in (broker.proxy.refuse, broker.proxy.freeze):
         trouble()
-        with pytest.raises(BrokerUnavailable) as caught:
+        with pytest.raises(BrokerUnavailableError) as caught:
             open_publisher(broker.url, deadline=3)
         assert f"127.0.0.1:{broker.proxy.port}" in str(caught.value)
         broker.proxy.heal()
 
 
 def test_PB_005_TLS_spoken_to_a_plain_port_says_so(broker: KafkaBroker) -> None:
-    with pytest.raises(BrokerUnavailable, match="TLS"):
+    with pytest.raises(BrokerUnavailableError, match="TLS"):
         open_publisher(f"{broker.url}?security.protocol=SSL", deadline=5)
 
 
 def test_PB_002_an_option_that_the_client_does_not_know_is_a_bad_URL(broker: KafkaBroker) -> None:
-    with pytest.raises(BadUrl, match=r"no\.such\.option"):
+    with pytest.raises(InvalidUrlError, match=r"no\.such\.option"):
         open_publisher(f"{broker.url}?no.such.option=1", deadline=5)
 
 

@@ -15,7 +15,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.replication import TopicReplication, observe_topics
 from pillarbox.brokers.outcomes import Confirmed
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox.relay_factory import relay_for
 from pillarbox_lab.conformance.publisher_world import message
@@ -96,7 +96,7 @@ def test_who_may_not_ask_for_the_configuration_still_learns_the_rest(lone_kafka:
 
 def test_PB_005_a_cluster_that_is_away_is_named(lone_kafka: KafkaBroker) -> None:
     lone_kafka.proxy.refuse()
-    with pytest.raises(BrokerUnavailable, match=str(lone_kafka.proxy.port)):
+    with pytest.raises(BrokerUnavailableError, match=str(lone_kafka.proxy.port)):
         observe_topics(lone_kafka.url, ["t"], deadline=1)
 
 

@@ -14,7 +14,7 @@ from pillarbox.brokers.kafka import source
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
@@ -115,7 +115,7 @@ def test_PB_008_a_password_opens_and_a_wrong_one_is_refused_before_the_deadline(
     broker.allow_alice(topic)
     with closing(open_publisher(f"kafka://alice:wonderland@{address}?{options}", deadline=10)) as publisher:
         assert kinds(publisher.publish([message(Topic(topic))])) == [Confirmed]
-    with pytest.raises(AccessRefused) as caught:
+    with pytest.raises(AccessDeniedError) as caught:
         open_publisher(f"kafka://alice:s3cret@{address}?{options}", deadline=FOREVER)
     assert "s3cret" not in str(caught.value)
 
@@ -225,7 +225,7 @@ def publish_one(broker: KafkaBroker, url: str) -> None:
 
 
 def refused_by_tls(url: str, text: str) -> None:
-    with pytest.raises(BrokerUnavailable) as caught:
+    with pytest.raises(BrokerUnavailableError) as caught:
         open_publisher(url, deadline=4)
     assert "TLS" in str(caught.value)
     assert text in str(caught.value)

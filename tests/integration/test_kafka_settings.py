@@ -7,7 +7,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
@@ -35,7 +35,7 @@ def test_what_is_compressed_lies_small_on_the_broker_and_is_read_as_it_was(lone_
 
 
 def test_PB_002_a_codec_that_does_not_exist_is_a_bad_URL(lone_kafka: KafkaBroker) -> None:
-    with pytest.raises(BadUrl, match="zip"):
+    with pytest.raises(InvalidUrlError, match="zip"):
         open_publisher(f"{lone_kafka.url}?compression.type=zip", deadline=5)
 
 

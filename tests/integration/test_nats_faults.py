@@ -17,7 +17,7 @@ from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
@@ -178,9 +178,9 @@ def test_an_event_for_two_subjects_of_one_stream_is_no_duplicate(streams: Stream
 def test_users_tokens_and_permissions() -> None:
     with own_nats(USERS, ready=_listens) as server:
         place = server.url.removeprefix("nats://")
-        with pytest.raises(AccessRefused, match="PB-008"):
+        with pytest.raises(AccessDeniedError, match="PB-008"):
             open_publisher(f"nats://all:wrong@{place}", deadline=5)
-        with pytest.raises(AccessRefused):
+        with pytest.raises(AccessDeniedError):
             open_publisher(server.url, deadline=5)
         streams = Streams(f"nats://all:p%3Fss%20w%2Frd@{place}")
         streams.make(name="Orders")
@@ -229,9 +229,9 @@ def test_tls_with_the_right_authority_and_a_client_certificate(tmp_path: Path) -
                 authority.ca.write_bytes(ca)  # renewed on disk: it counts for the next connection
                 publisher.close()
                 assert isinstance(publisher.publish([message(there)])[0], outcome)
-        with pytest.raises(BrokerUnavailable, match="TLS handshake failed"):
+        with pytest.raises(BrokerUnavailableError, match="TLS handshake failed"):
             open_publisher(f"nats://localhost:{server.port}?ca={strange.ca}{own}", deadline=5)
-        with pytest.raises(BrokerUnavailable):
+        with pytest.raises(BrokerUnavailableError):
             open_publisher(f"nats://localhost:{server.port}?ca={folder}/ca.pem", deadline=5)
 
 
@@ -251,7 +251,7 @@ def test_no_password_goes_to_a_server_that_offers_no_tls(shared: OwnNats) -> Non
         thread = threading.Thread(target=serve)
         thread.start()
         port = listening.getsockname()[1]
-        with pytest.raises(BrokerUnavailable, match="offers no TLS"):
+        with pytest.raises(BrokerUnavailableError, match="offers no TLS"):
             open_publisher(f"nats://relay:secret@127.0.0.1:{port}?tls=yes", deadline=5)
         thread.join(10)
     assert b"secret" not in b"".join(heard)

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Event, Inbox, Outbox, Received, install, relay_for
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.wakeup import Listener
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.retention.sql.lock import turn
 from tests.crash.relay_lab import wait_until
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
@@ -124,7 +124,7 @@ def test_an_engine_that_prepares_what_others_have_prepared_is_told_of_the_pooler
     @consumer.on("order.created")
     async def apply(event: Received, session: AsyncSession) -> None: ...
 
-    with pytest.raises(DatabaseUnavailable, match="A pooler gives each transaction another connection"):
+    with pytest.raises(DatabaseUnavailableError, match="A pooler gives each transaction another connection"):
         consumer.start()
 
 

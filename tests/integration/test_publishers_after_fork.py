@@ -12,7 +12,7 @@ import pytest
 from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import UsedAfterFork
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_world import message
 from tests.nats_server import Streams
@@ -75,7 +75,7 @@ def check(publisher: Publisher, there: Destination, *, confirmed: bool = True) -
         try:
             publisher.publish([message(there)])
             status = WORKED
-        except UsedAfterFork:
+        except UsedAfterForkError:
             publisher.close()  # must neither hang nor harm the parent's connection
             status = REFUSED
         finally:

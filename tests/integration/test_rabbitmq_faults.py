@@ -14,7 +14,7 @@ from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
 from pillarbox.brokers.registry import make_publisher, open_publisher
-from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import message, messages
@@ -290,24 +290,24 @@ def test_a_name_too_long_for_AMQP_is_refused_alone(broker: RabbitBroker) -> None
 
 def test_PB_005_a_broker_that_is_away_at_start_is_named_without_the_password(broker: RabbitBroker) -> None:
     broker.proxy.refuse()
-    with pytest.raises(BrokerUnavailable) as caught:
+    with pytest.raises(BrokerUnavailableError) as caught:
         broker.publisher(deadline=2)
     assert f"127.0.0.1:{broker.proxy.port}" in str(caught.value)
     assert "guest" not in str(caught.value)
-    with pytest.raises(BrokerUnavailable):
+    with pytest.raises(BrokerUnavailableError):
         open_publisher("amqp://nobody:s3cret@127.0.0.1:1/", deadline=2)
 
 
 def test_PB_005_a_frozen_broker_at_start_is_reported_as_unavailable(broker: RabbitBroker) -> None:
     broker.proxy.freeze()
-    with pytest.raises(BrokerUnavailable):
+    with pytest.raises(BrokerUnavailableError):
         broker.publisher(deadline=2)
 
 
 def test_PB_008_a_wrong_password_and_a_foreign_virtual_host_are_refused(broker: RabbitBroker) -> None:
     url = make_url(broker.direct)
     for wrong in (url.set(password="s3cret"), url.set(database="no-such-vhost")):
-        with pytest.raises(AccessRefused) as caught:
+        with pytest.raises(AccessDeniedError) as caught:
             open_publisher(wrong.render_as_string(hide_password=False), deadline=5)
         assert "s3cret" not in str(caught.value)
 

@@ -16,7 +16,7 @@ import pytest
 
 from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
 from pillarbox_lab.conformance.publisher_world import Arrived, message, messages
 from tests.certificates import Authority
@@ -119,7 +119,7 @@ def test_a_node_that_restarts_in_order_under_load_costs_waiting_and_nothing_else
 
 def refused(url: str, *says: str) -> None:
     """The connection fails without waiting for the deadline. The error contains these words and no password."""
-    with pytest.raises(BrokerUnavailable) as caught:
+    with pytest.raises(BrokerUnavailableError) as caught:
         open_publisher(url, deadline=FOREVER)
     for part in says:
         assert part in str(caught.value)

@@ -12,7 +12,7 @@ from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.rabbitmq.inspection import DestinationFacts, inspect
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.management import Management, with_api
@@ -111,9 +111,9 @@ def test_a_queue_in_the_way_is_told_and_stops_no_other_exchange(broker: RabbitBr
 
 
 def test_PB_002_an_unknown_type_of_queue_is_refused() -> None:
-    with pytest.raises(BadUrl, match="declare"):
+    with pytest.raises(InvalidUrlError, match="declare"):
         parse_rabbitmq_url("amqp://localhost/?declare=mirrored", connect_timeout=1)
-    with pytest.raises(BadUrl, match="management"):
+    with pytest.raises(InvalidUrlError, match="management"):
         parse_rabbitmq_url("amqp://localhost/?management=localhost:15672", connect_timeout=1)
 
 
@@ -176,10 +176,10 @@ def test_an_exchange_that_loses_events_is_warned_of(broker: RabbitBroker) -> Non
 
 
 def test_PB_005_and_PB_008_an_API_that_is_away_or_refuses_is_told(broker: RabbitBroker) -> None:
-    with pytest.raises(BrokerUnavailable, match="rabbitmq_management"):
+    with pytest.raises(BrokerUnavailableError, match="rabbitmq_management"):
         inspect(f"{broker.direct}?management=http://127.0.0.1:1", [QUEUE])
     wrong = make_url(broker.direct).set(password="s3cret").render_as_string(hide_password=False)
-    with pytest.raises(AccessRefused, match="management API") as caught:
+    with pytest.raises(AccessDeniedError, match="management API") as caught:
         inspect(with_api(wrong), [QUEUE])
     assert "s3cret" not in str(caught.value)
 

@@ -20,7 +20,7 @@ from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.db.wakeup import Listener
-from pillarbox.errors import UsedAfterFork
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.sql.backlog import backlog
 from tests.docs.test_documentation import ROOT, blocks
 
@@ -40,7 +40,7 @@ def in_child(use: Callable[[], object]) -> int:
         try:
             use()
             status = WORKED
-        except UsedAfterFork as error:
+        except UsedAfterForkError as error:
             status = REFUSED if "PB-028" in str(error) else OTHER
         finally:
             os._exit(status)

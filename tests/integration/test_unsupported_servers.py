@@ -16,7 +16,7 @@ from pillarbox.config import Config
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.doctor import Options, Verdict, examine
-from pillarbox.errors import AccessRefused, DatabaseUnavailable, ImplicitCommit
+from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, ImplicitCommitError
 from pillarbox.relay.polling import connection as relay_connection
 from tests.integration.log.world import until, world_at
 
@@ -39,7 +39,9 @@ def rewrite_sql() -> Iterator[dict[str, str]]:
 @pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
 def test_a_rejected_statement_is_not_reported_as_an_unreachable_server(database_url: str) -> None:
     engine = relay_engine(database_url)
-    with pytest.raises(DatabaseUnavailable, match=r"PB-157.*`SELECT unsupported\(\)` with error.*unsupported") as error:
+    with pytest.raises(
+        DatabaseUnavailableError, match=r"PB-157.*`SELECT unsupported\(\)` with error.*unsupported"
+    ) as error:
         Transactions(engine).read(lambda connection: connection.execute(text("SELECT unsupported()")))
     engine.dispose()
     assert "host and port" not in str(error.value)
@@ -47,16 +49,16 @@ def test_a_rejected_statement_is_not_reported_as_an_unreachable_server(database_
 
 def test_a_statement_timeout_is_not_reported_as_an_unreachable_server(postgres_url: str) -> None:
     engine, sql = relay_engine(postgres_url), "SET LOCAL statement_timeout = 1; SELECT pg_sleep(5)"
-    with pytest.raises(DatabaseUnavailable, match=r"PB-004.*57014.*statement timeout") as error:
+    with pytest.raises(DatabaseUnavailableError, match=r"PB-004.*57014.*statement timeout") as error:
         Transactions(engine).read(lambda connection: connection.execute(text(sql)))
     engine.dispose()
     assert "host and port" not in str(error.value)
 
 
 def test_a_refused_rabbitmq_login_includes_the_brokers_reply(rabbitmq_url: str) -> None:
-    with pytest.raises(AccessRefused, match="Login was refused using authentication mechanism"):
+    with pytest.raises(AccessDeniedError, match="Login was refused using authentication mechanism"):
         open_publisher(rabbitmq_url.replace("guest:guest", "guest:wrong"))
-    with pytest.raises(AccessRefused, match=r"NOT_ALLOWED.*not found"):
+    with pytest.raises(AccessDeniedError, match=r"NOT_ALLOWED.*not found"):
         open_publisher(f"{rabbitmq_url}-missing")
 
 
@@ -76,7 +78,10 @@ def test_an_event_is_not_reported_as_committed_when_the_transaction_flag_is_wron
     login = make_url(mysql_url).translate_connect_args(username="user")
     engine = create_engine(mysql_url, creator=lambda: WithoutTransactionFlag(**login))
     with world_at(mysql_url, log=False) as world:
-        with pytest.raises(ImplicitCommit, match="rolled the transaction back; 0 of"), engine.begin() as connection:
+        with (
+            pytest.raises(ImplicitCommitError, match="rolled the transaction back; 0 of"),
+            engine.begin() as connection,
+        ):
             Outbox(bind=engine).add(connection, Event({}, type="t"), to="orders")
         engine.dispose()
         assert world.count("outbox_event") == 0
@@ -95,13 +100,13 @@ def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: s
     refusal = r"PB-156.*ALTER SEQUENCE shop_outbox_event_id_seq CACHE 1"
     with world_at(postgres_url, log=False, prefix="shop_") as world:
         world.sql("ALTER SEQUENCE shop_outbox_event_id_seq CACHE 30000")
-        with pytest.raises(DatabaseUnavailable, match=refusal):
+        with pytest.raises(DatabaseUnavailableError, match=refusal):
             world.add()
-        with pytest.raises(DatabaseUnavailable, match=refusal), world.app.begin() as connection:
+        with pytest.raises(DatabaseUnavailableError, match=refusal), world.app.begin() as connection:
             Outbox(table_prefix="shop_", schema="public").add(connection, Event({}, type="t"), to="orders")
-        with pytest.raises(DatabaseUnavailable, match=refusal):
+        with pytest.raises(DatabaseUnavailableError, match=refusal):
             world.drain()
-        with pytest.raises(DatabaseUnavailable, match=refusal):
+        with pytest.raises(DatabaseUnavailableError, match=refusal):
             install(postgres_url, table_prefix="shop_")
         assert world.count("outbox_event") == 0
 
@@ -124,7 +129,7 @@ def test_a_server_that_identifies_as_tidb_needs_auto_id_cache_1(mysql_url: str, 
         # MySQL has no such table option, so a comment puts TiDB's text into SHOW CREATE TABLE.
         world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=100 */'")
         for action in (world.add, world.drain):
-            with pytest.raises(DatabaseUnavailable, match=r"PB-156.*AUTO_ID_CACHE=1.*not been tested on TiDB"):
+            with pytest.raises(DatabaseUnavailableError, match=r"PB-156.*AUTO_ID_CACHE=1.*not been tested on TiDB"):
                 action()
         assert examine(Config(database=mysql_url), Options(only=["auto-increment"])).having(Verdict.FAIL)
         world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=1 */'")

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from pillarbox.brokers.batch import DestinationKey, MessageBatch
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.publishing import PublisherCapabilities, UnderWay
+from pillarbox.brokers.publishing import InFlightBatch, PublisherCapabilities
 from pillarbox.events.message import Message
 from tests.property.fate import Fate, dead_broker
 
@@ -124,7 +124,7 @@ class DicePublisher:
             outcomes.append(outcome)
         return outcomes
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """See ports.PipelinesBatches: all that it may do to a batch, it does while the one before is not awaited."""
         batch = MessageBatch(messages, unordered)
         keys = {batch.ordering_key(index) for index in range(len(messages))} - {None}

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from functools import wraps
 from typing import Any
 
-from pillarbox.errors import BrokerUnavailable, DatabaseUnavailable
+from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError
 
 
 class Fate:
@@ -109,17 +109,17 @@ class FatefulStore:
         @wraps(method)
         def call(*args: Any, **kwargs: Any) -> Any:
             if not self._fate.boundary(name):
-                raise DatabaseUnavailable(f"{self._fate.name} is dead")
+                raise DatabaseUnavailableError(f"{self._fate.name} is dead")
             result = method(*args, **kwargs)
             if not self._fate.boundary():
-                raise DatabaseUnavailable(f"{self._fate.name} died before it heard the answer")
+                raise DatabaseUnavailableError(f"{self._fate.name} died before it heard the answer")
             if name in ("settle", "acquire", "move_due", "charge") and self._fate.answer_is_lost():
-                raise DatabaseUnavailable("the answer was lost")
+                raise DatabaseUnavailableError("the answer was lost")
             return result
 
         return call
 
 
-def dead_broker(fate: Fate) -> BrokerUnavailable:
+def dead_broker(fate: Fate) -> BrokerUnavailableError:
     """What a dead relay's publisher raises: nothing of it gets out any more."""
-    return BrokerUnavailable(f"{fate.name} is dead")
+    return BrokerUnavailableError(f"{fate.name} is dead")

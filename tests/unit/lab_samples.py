@@ -363,7 +363,7 @@ def sample_run(*, surprises: bool = True) -> Run:
                 CellResult(
                     CellKey("W4", "C1"),
                     Planned(Kill("c1.committed"), frozenset({Outcome.TWICE}), "Why."),
-                    trouble="BrokerUnavailable: [PB-005] kafka://k1:9092 does not answer.",
+                    trouble="BrokerUnavailableError: [PB-005] kafka://k1:9092 does not answer.",
                 ),
             )
             if surprises

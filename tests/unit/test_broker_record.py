@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.brokers.publishing import BrokerIdentity
-from pillarbox.errors import WrongBroker
+from pillarbox.errors import BrokerMismatchError
 from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 
 KNOWN = BrokerIdentity("amqp", ("a:1", "b:1"), "virtual host shop", "prod", "4.2")
@@ -22,7 +22,7 @@ RECORD = BrokerRecord(KNOWN)
     ids=str,
 )
 def test_a_different_broker_is_refused(change: dict) -> None:
-    with pytest.raises(WrongBroker, match="switch-broker"):
+    with pytest.raises(BrokerMismatchError, match="switch-broker"):
         check_broker(RECORD, KNOWN._replace(**change), connected=True)
 
 
@@ -52,5 +52,5 @@ def test_each_node_name_of_an_unnamed_cluster_counts_as_a_change_only_once() -> 
     record = check_broker(RECORD, KNOWN._replace(cluster_id="node-2"), connected=True)
     assert record == BrokerRecord(KNOWN._replace(cluster_id="node-2"), ("prod",))
     assert check_broker(record, KNOWN, connected=True) == record
-    with pytest.raises(WrongBroker):  # the replaced cluster may still run at another address
+    with pytest.raises(BrokerMismatchError):  # the replaced cluster may still run at another address
         check_broker(record, KNOWN._replace(addresses=("old:1",)), connected=True)

@@ -13,12 +13,12 @@ from pillarbox.brokers.embedded.url import parse_embedded_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import PUBLISHERS, make_publisher, open_publisher, scheme_of
-from pillarbox.errors import BadUrl, MissingDriver
+from pillarbox.errors import InvalidUrlError, MissingDependencyError
 from tests.certificates import Authority
 
 
 def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
-    with pytest.raises(BadUrl) as caught:
+    with pytest.raises(InvalidUrlError) as caught:
         open_publisher("redis://localhost")
     for scheme in PUBLISHERS:
         assert scheme in str(caught.value)
@@ -26,7 +26,7 @@ def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
 
 @pytest.mark.parametrize("nonsense", ["", "s3cret", "no colon here", 5, None])
 def test_PB_002_text_without_a_scheme_is_not_repeated(nonsense: str) -> None:
-    with pytest.raises(BadUrl) as caught:
+    with pytest.raises(InvalidUrlError) as caught:
         scheme_of(nonsense)
     assert "s3cret" not in str(caught.value)
 
@@ -66,7 +66,7 @@ def test_PB_002_text_without_a_scheme_is_not_repeated(nonsense: str) -> None:
     ],
 )
 def test_PB_002_a_bad_URL_says_how_it_is_written(url: str) -> None:
-    with pytest.raises(BadUrl) as caught:
+    with pytest.raises(InvalidUrlError) as caught:
         make_publisher(url)
     assert caught.value.how_to_fix
     assert "s3cret" not in str(caught.value)
@@ -79,7 +79,7 @@ def test_a_missing_client_names_the_line_that_installs_it(monkeypatch: pytest.Mo
         for name in [one for one in sys.modules if one.startswith("pillarbox.brokers.") and extra in one]:
             monkeypatch.delitem(sys.modules, name)
         monkeypatch.setitem(sys.modules, client, None)
-        with pytest.raises(MissingDriver) as caught:
+        with pytest.raises(MissingDependencyError) as caught:
             make_publisher(url)
         assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)
 
@@ -115,7 +115,7 @@ def test_a_kafka_URL_names_brokers_and_passes_options_on() -> None:
 
 
 def test_PB_002_a_kafka_partitioner_that_scatters_keys_is_refused_at_once() -> None:
-    with pytest.raises(BadUrl, match="scatters"):
+    with pytest.raises(InvalidUrlError, match="scatters"):
         make_publisher("kafka://h?partitioner=random")
 
 
@@ -172,7 +172,7 @@ def test_any_text_is_understood_or_refused_in_our_words(text: str) -> None:
         try:
             make_publisher(f"{scheme}:{text}").close()
             make_publisher(f"{scheme}://{text}").close()
-        except BadUrl:
+        except InvalidUrlError:
             pass
 
 
@@ -192,5 +192,5 @@ def test_renewed_certificates_and_passwords_count_for_the_next_connection_once_t
 
 def test_PB_002_a_password_file_needs_a_user_and_no_other_password(tmp_path: Path) -> None:
     for url in ("amqp://h?password_file=x", "kafka://u:p@h?password_file=x", f"nats://u@h?password_file={tmp_path}/no"):
-        with pytest.raises(BadUrl, match="password"):
+        with pytest.raises(InvalidUrlError, match="password"):
             make_publisher(url)

@@ -9,7 +9,7 @@ from pillarbox.cdc.debezium.checks import Status, problems
 from pillarbox.cdc.debezium.connect import State
 from pillarbox.cdc.debezium.settings import RECORDS
 from pillarbox.cdc.debezium.sql import LogKept, position_of
-from pillarbox.errors import CannotDecode
+from pillarbox.errors import DeserializationError
 from pillarbox.events.message import ID, PACKED, from_wire, to_headers
 from pillarbox_lab.conformance.consumer_world import a_message
 
@@ -29,7 +29,7 @@ def test_consumers_unpack_the_headers_that_a_stock_router_leaves_in_one() -> Non
 
 @pytest.mark.parametrize("packed", ["{", "[]", '{"a":1}'])
 def test_packed_headers_that_are_no_object_of_strings_cannot_be_decoded(packed: str) -> None:
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         from_wire([*to_headers(PLAIN), (PACKED, packed)], b"", source="orders", key=None)
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pillarbox.brokers.dead_letters import DeadMessage
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.errors import BadUrl, CannotDecode
+from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import KEY, PACKED, RESERVED_HEADERS, from_wire, to_headers
@@ -104,7 +104,7 @@ def test_a_CloudEvent_of_somebody_else_is_understood() -> None:
     ],
 )
 def test_PB_016_what_lacks_an_attribute_is_refused(headers: dict[str, str]) -> None:
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         from_wire(headers, b"", source="orders", key=None)
 
 
@@ -127,7 +127,7 @@ def test_a_plain_message_may_carry_such_headers_of_its_user() -> None:
 
 @pytest.mark.parametrize("source", ["", "a b", "a\nb", "%zz", "ü"])
 def test_PB_002_a_source_that_is_no_URI_reference_is_refused(source: str) -> None:
-    with pytest.raises(BadUrl, match="URI reference"):
+    with pytest.raises(InvalidUrlError, match="URI reference"):
         parse_kafka_url(f"kafka://host?cloudevents.source={source.replace('%', '%25')}", deadline=5)
 
 

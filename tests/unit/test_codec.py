@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.errors import CannotDecode, NotSerialisable
+from pillarbox.errors import DeserializationError, SerializationError
 from pillarbox.events.codec import decode, decode_plain, encode
 
 NAMED = {"event_type": "order.created"}
@@ -188,7 +188,7 @@ def itself() -> list[Any]:
 )
 def test_what_json_cannot_hold_is_refused_with_the_events_type(payload: Any, said: str) -> None:
     """C069: refused inside the business transaction, not dropped later."""
-    with pytest.raises(NotSerialisable, match=rf"(?s)PB-011.*'order\.created'.*({said})"):
+    with pytest.raises(SerializationError, match=rf"(?s)PB-011.*'order\.created'.*({said})"):
         encode(payload, **NAMED)
 
 
@@ -210,7 +210,7 @@ def test_what_json_cannot_hold_is_refused_with_the_events_type(payload: Any, sai
     ],
 )
 def test_a_body_that_does_not_fit_is_refused_with_the_events_type(body: bytes, into: Any) -> None:
-    with pytest.raises(CannotDecode, match=r"(?s)PB-016.*'order\.created' does not fit"):
+    with pytest.raises(DeserializationError, match=r"(?s)PB-016.*'order\.created' does not fit"):
         decode(body, into, **NAMED)
 
 
@@ -234,7 +234,7 @@ class ModelWithCheck(pydantic.BaseModel):
 @pytest.mark.parametrize("into", [WithCheck, ModelWithCheck])
 def test_a_class_whose_own_checks_fail_in_any_way_refuses_the_body(into: Any) -> None:
     """Anything else would end the consumer, again and again, at the same event."""
-    with pytest.raises(CannotDecode, match=r"KeyError: 'XXX'"):
+    with pytest.raises(DeserializationError, match=r"KeyError: 'XXX'"):
         decode(b'{"currency": "XXX"}', into, **NAMED)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox.config import Config, Loaded, keys, load, variable
-from pillarbox.errors import ConfigError, DeadlineTooLong
+from pillarbox.errors import ConfigError, DeadlineTooLongError
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import new_relay_id, relay_settings
 from pillarbox.retry import RetryPolicy
@@ -67,7 +67,7 @@ def test_a_wrong_file_is_refused_with_the_setting_and_its_place(tmp_path: Path, 
 
 
 def test_a_broker_deadline_of_half_the_lease_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DeadlineTooLong):
+    with pytest.raises(DeadlineTooLongError):
         read(tmp_path, PILLARBOX_RELAY__LEASE="40")
 
 

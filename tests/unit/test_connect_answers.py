@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from pillarbox.cdc.debezium.connect import Connect
-from pillarbox.errors import ConnectorFailed
+from pillarbox.errors import ConnectorFailedError
 
 
 def test_a_rebalance_is_waited_for_and_no_other_internal_error() -> None:
@@ -26,7 +26,7 @@ def test_a_rebalance_is_waited_for_and_no_other_internal_error() -> None:
         connect = Connect(f"http://127.0.0.1:{server.server_port}")
         try:
             assert connect.call("GET", "/connectors/shop/config") == {"name": "shop"}
-            with pytest.raises(ConnectorFailed, match="broken"):
+            with pytest.raises(ConnectorFailedError, match="broken"):
                 connect.call("GET", "/connectors/shop/config")
         finally:
             server.shutdown()

@@ -14,7 +14,7 @@ from pillarbox import Received, RetryPolicy
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BadConsumer, BrokerUnavailable, MissingDriver
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_in_memory import InMemory
 from tests.deadlines import FOREVER
@@ -39,7 +39,7 @@ def _no_long_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_consumer_without_handlers_does_not_run(world: ConsumerWorld) -> None:
-    with pytest.raises(BadConsumer, match=r"PB-041.*no handlers"):
+    with pytest.raises(InvalidConsumerError, match=r"PB-041.*no handlers"):
         world.consumer().run()
 
 
@@ -47,7 +47,7 @@ def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(world: Consumer
     consumer = world.consumer_of_things()
     for number in (1, 2):
         with consumer.start() as running:
-            with pytest.raises(BadConsumer, match="runs already"):
+            with pytest.raises(InvalidConsumerError, match="runs already"):
                 consumer.run()
             world.send(world.message(number))
             running.wait_until(lambda expected=number: consumer.stats.applied == expected)
@@ -171,7 +171,7 @@ def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
 
 def test_a_broker_that_is_away_at_the_start_is_a_clear_error(world: ConsumerWorld, under_test: InMemory) -> None:
     under_test.broker.away = True
-    with pytest.raises(BrokerUnavailable, match="PB-005"):
+    with pytest.raises(BrokerUnavailableError, match="PB-005"):
         world.consumer_of_things().start()
 
 
@@ -205,7 +205,7 @@ def test_a_missing_client_names_the_line_that_installs_it(
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, client, None)
     consumer = world.consumer_of_things(broker=url)
-    with pytest.raises((MissingDriver, ModuleNotFoundError)) as caught:
+    with pytest.raises((MissingDependencyError, ModuleNotFoundError)) as caught:
         consumer.run()
     assert f"pip install 'pillarbox[{extra}]'" in str(caught.value)
 

@@ -15,7 +15,7 @@ from pillarbox.brokers.kafka.source import readable_headers
 from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
 from pillarbox.consumer.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
 from pillarbox.consumer.handlers import HandlerRegistry, Prepared, Unhandled, prepare
-from pillarbox.errors import CannotDecode
+from pillarbox.errors import DeserializationError
 from pillarbox.retry import RetryPolicy
 
 PLACE = ("orders", 0)
@@ -74,7 +74,7 @@ def test_an_event_of_a_type_without_handler_is_told_apart() -> None:
 
 
 def test_an_empty_id_is_refused() -> None:
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         prepare(incoming(GOOD | {"id": ""}), HandlerRegistry())
 
 

@@ -7,7 +7,13 @@ import pytest
 
 from pillarbox import Consumer, RetryPolicy
 from pillarbox.consumer.decisions import Discard, RetryLater, SetAside, after_failure, verdict_on
-from pillarbox.errors import BadConsumer, EffectInDoubt, EffectNotDone, EffectPending, EffectRefused
+from pillarbox.errors import (
+    EffectInDoubtError,
+    EffectNotDoneError,
+    EffectPendingError,
+    EffectRefusedError,
+    InvalidConsumerError,
+)
 
 ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
 
@@ -20,16 +26,16 @@ def test_the_nearest_named_ancestor_decides_and_nobody_named_means_retry() -> No
 
 def test_effects_that_no_attempt_makes_any_better_are_given_up_unless_the_user_says_otherwise() -> None:
     silent: dict[type[Exception], Any] = {ValueError: "drop"}
-    assert verdict_on(EffectInDoubt("?"), silent) == verdict_on(EffectRefused("no"), silent) == "give up"
-    assert verdict_on(EffectPending("?"), silent) == verdict_on(EffectNotDone("?"), silent) == "retry"
-    assert verdict_on(EffectRefused("no"), {EffectRefused: "drop"}) == "drop"
-    assert verdict_on(EffectPending("?"), {EffectInDoubt: "give up"}) == "give up"
-    assert verdict_on(EffectInDoubt("?"), {Exception: "retry"}) == "retry"
+    assert verdict_on(EffectInDoubtError("?"), silent) == verdict_on(EffectRefusedError("no"), silent) == "give up"
+    assert verdict_on(EffectPendingError("?"), silent) == verdict_on(EffectNotDoneError("?"), silent) == "retry"
+    assert verdict_on(EffectRefusedError("no"), {EffectRefusedError: "drop"}) == "drop"
+    assert verdict_on(EffectPendingError("?"), {EffectInDoubtError: "give up"}) == "give up"
+    assert verdict_on(EffectInDoubtError("?"), {Exception: "retry"}) == "retry"
 
 
 def test_an_effect_that_will_be_known_is_looked_at_when_it_is() -> None:
-    assert after_failure(EffectPending("?", seconds=40.0), 1, ONCE, 0.5) == RetryLater(40.0, 1)
-    assert after_failure(EffectPending("?"), 1, ONCE, 0.5) == RetryLater(1.0, 1)
+    assert after_failure(EffectPendingError("?", seconds=40.0), 1, ONCE, 0.5) == RetryLater(40.0, 1)
+    assert after_failure(EffectPendingError("?"), 1, ONCE, 0.5) == RetryLater(1.0, 1)
 
 
 def test_what_follows_from_a_verdict() -> None:
@@ -55,5 +61,5 @@ def test_what_follows_from_a_verdict() -> None:
     ],
 )
 def test_what_cannot_be_meant_is_refused_when_the_consumer_is_made(changes: Mapping[str, Any], says: str) -> None:
-    with pytest.raises(BadConsumer, match=says):
+    with pytest.raises(InvalidConsumerError, match=says):
         Consumer("stock", database="sqlite://", broker="embedded:///nowhere", sources=["orders"], **changes)

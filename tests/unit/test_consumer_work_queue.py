@@ -15,7 +15,7 @@ from pillarbox.consumer.lifecycle import PauseFlag, StopFlag
 from pillarbox.consumer.scheduler import Scheduler
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
-from pillarbox.errors import BadConsumer
+from pillarbox.errors import InvalidConsumerError
 
 
 class World:
@@ -140,7 +140,9 @@ def test_a_pool_that_is_too_small_for_the_workers_is_refused_at_the_start(postgr
     engine = create_engine(postgres_url, pool_size=2, max_overflow=1)
     consumer = Consumer("stock", database=engine, broker=broker, sources=["orders"], workers=4)
     consumer.on("order.created")(_ignore)
-    with pytest.raises(BadConsumer, match=r"PB-041.*4 workers need a connection each; the connection pool has 3"):
+    with pytest.raises(
+        InvalidConsumerError, match=r"PB-041.*4 workers need a connection each; the connection pool has 3"
+    ):
         consumer.run()
     engine.dispose()
 

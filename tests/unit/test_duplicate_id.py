@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.errors import RelayIdTaken
+from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.relay.duplicate_id import DuplicateId
 from pillarbox.relay.store import Members, PartitionState
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -57,7 +57,7 @@ def test_the_second_of_two_relays_with_one_name_ends_and_the_first_goes_on() -> 
     def run() -> None:
         try:
             second.run()
-        except RelayIdTaken as error:
+        except DuplicateRelayIdError as error:
             raised.append(error)
 
     with first.started():

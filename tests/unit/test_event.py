@@ -11,13 +11,13 @@ from uuid import UUID
 import pytest
 
 from pillarbox.errors import (
-    AggregateIdMissing,
-    InvalidEvent,
-    NoDestination,
-    NotAnEventType,
-    NotSerialisable,
-    PayloadTooLarge,
+    AggregateIdMissingError,
+    InvalidEventError,
+    NoDestinationError,
+    PayloadTooLargeError,
     PillarboxError,
+    SerializationError,
+    UndeclaredEventTypeError,
 )
 from pillarbox.events.destination import Destination, Exchange, Topic, destinations
 from pillarbox.events.event import Event, to_message
@@ -88,50 +88,54 @@ def test_bytes_pass_untouched_under_their_content_type() -> None:
 @pytest.mark.parametrize(
     ("event", "error", "said"),
     [
-        (plain({}, type=""), InvalidEvent, "event type is empty"),
-        (plain({}, type=5), InvalidEvent, "event type must be a string, got int"),
-        (plain({}, type="x" * 256), InvalidEvent, "event type has 256 characters, the limit is 255"),
-        (plain({}, type="é" * 128), InvalidEvent, "event type has 256 bytes, AMQP takes 255"),
-        (plain({}, version=0), InvalidEvent, "whole number from 1, got 0"),
-        (plain({}, version=True), InvalidEvent, "whole number from 1, got True"),
-        (plain({}, version=2**31), InvalidEvent, "whole number from 1"),
-        (plain({}, aggregate=("order", None)), AggregateIdMissing, r"\('order', None\).*session\.flush\(\)"),
-        (plain({}, aggregate=("order", "x" * 300)), InvalidEvent, "aggregate id has 300 characters, the limit is 255"),
-        (plain({}, aggregate=("order", "")), InvalidEvent, "aggregate id is empty"),
-        (plain({}, aggregate=("order", True)), InvalidEvent, "must be str, int or UUID, got bool"),
-        (plain({}, aggregate=("order", 1.5)), InvalidEvent, "must be str, int or UUID, got float"),
-        (plain({}, aggregate=("order", 10**5000)), InvalidEvent, "too long to print"),
-        (plain({}, aggregate=("order", "a\0b")), InvalidEvent, "aggregate id holds a NUL"),
-        (plain({}, aggregate=("order", "\ud800")), InvalidEvent, "aggregate id holds a lone surrogate"),
-        (plain({}, aggregate=(5, 5)), InvalidEvent, "aggregate type must be a string, got int"),
-        (plain({}, aggregate="order-7"), InvalidEvent, r"must be \(type, id\), got 'order-7'"),
-        (plain({}, key="x" * 256), InvalidEvent, "key has 256 characters"),
-        (plain({}, key=""), InvalidEvent, "key is empty"),
-        (plain({}, key=7), InvalidEvent, "key must be a string, got int"),
-        (plain({}, key="k\0"), InvalidEvent, "key holds a NUL"),
-        (plain({}, id="no"), InvalidEvent, "event id must be a UUID, got str"),
-        (plain({}, occurred_at=datetime(2026, 1, 1)), InvalidEvent, "with a zone"),  # noqa: DTZ001
-        (plain({}, occurred_at=0), InvalidEvent, "with a zone, got 0"),
+        (plain({}, type=""), InvalidEventError, "event type is empty"),
+        (plain({}, type=5), InvalidEventError, "event type must be a string, got int"),
+        (plain({}, type="x" * 256), InvalidEventError, "event type has 256 characters, the limit is 255"),
+        (plain({}, type="é" * 128), InvalidEventError, "event type has 256 bytes, AMQP takes 255"),
+        (plain({}, version=0), InvalidEventError, "whole number from 1, got 0"),
+        (plain({}, version=True), InvalidEventError, "whole number from 1, got True"),
+        (plain({}, version=2**31), InvalidEventError, "whole number from 1"),
+        (plain({}, aggregate=("order", None)), AggregateIdMissingError, r"\('order', None\).*session\.flush\(\)"),
+        (
+            plain({}, aggregate=("order", "x" * 300)),
+            InvalidEventError,
+            "aggregate id has 300 characters, the limit is 255",
+        ),
+        (plain({}, aggregate=("order", "")), InvalidEventError, "aggregate id is empty"),
+        (plain({}, aggregate=("order", True)), InvalidEventError, "must be str, int or UUID, got bool"),
+        (plain({}, aggregate=("order", 1.5)), InvalidEventError, "must be str, int or UUID, got float"),
+        (plain({}, aggregate=("order", 10**5000)), InvalidEventError, "too long to print"),
+        (plain({}, aggregate=("order", "a\0b")), InvalidEventError, "aggregate id holds a NUL"),
+        (plain({}, aggregate=("order", "\ud800")), InvalidEventError, "aggregate id holds a lone surrogate"),
+        (plain({}, aggregate=(5, 5)), InvalidEventError, "aggregate type must be a string, got int"),
+        (plain({}, aggregate="order-7"), InvalidEventError, r"must be \(type, id\), got 'order-7'"),
+        (plain({}, key="x" * 256), InvalidEventError, "key has 256 characters"),
+        (plain({}, key=""), InvalidEventError, "key is empty"),
+        (plain({}, key=7), InvalidEventError, "key must be a string, got int"),
+        (plain({}, key="k\0"), InvalidEventError, "key holds a NUL"),
+        (plain({}, id="no"), InvalidEventError, "event id must be a UUID, got str"),
+        (plain({}, occurred_at=datetime(2026, 1, 1)), InvalidEventError, "with a zone"),  # noqa: DTZ001
+        (plain({}, occurred_at=0), InvalidEventError, "with a zone, got 0"),
         (
             plain({}, occurred_at=datetime.min.replace(tzinfo=timezone(timedelta(hours=1)))),
-            InvalidEvent,
+            InvalidEventError,
             "no moment in UTC",
         ),
-        (plain({}, headers=[("a", "b")]), InvalidEvent, "mapping of strings, got list"),
-        (plain({}, headers={"a": 5}), InvalidEvent, "header 'a' must be a string, got int"),
-        (plain({}, headers={5: "a"}), InvalidEvent, "header name must be a string"),
-        (plain({}, headers={"": "a"}), InvalidEvent, "header name is empty"),
-        (plain({}, headers={"a": "\0"}), InvalidEvent, "header 'a' holds a NUL"),
-        (plain({}, headers={"eventType": "a"}), InvalidEvent, "'eventType' is written by Pillarbox itself"),
-        (plain({}, headers={"a": "é" * 9_000}), InvalidEvent, "headers have 18,008 bytes, the limit is 16,384"),
-        (plain(b"x"), InvalidEvent, "is bytes, but no content type"),
-        (plain({}, content_type="x" * 256), InvalidEvent, "content type has 256 characters"),
-        (plain(object()), NotSerialisable, "'order.created' cannot be written as JSON: objects of type object"),
-        (plain({"x": float("nan")}), NotSerialisable, "PB-011"),
-        (plain("x" * 2_000_000), PayloadTooLarge, "'order.created' has 2,000,002 bytes, the limit is 1,000,000"),
-        (Event({}), NotAnEventType, "dict carries no event type"),
-        (Event({}, version=2), NotAnEventType, "PB-015"),
-        ({"not": "an event"}, InvalidEvent, r"takes an Event, got dict.*Wrap it"),
+        (plain({}, headers=[("a", "b")]), InvalidEventError, "mapping of strings, got list"),
+        (plain({}, headers={"a": 5}), InvalidEventError, "header 'a' must be a string, got int"),
+        (plain({}, headers={5: "a"}), InvalidEventError, "header name must be a string"),
+        (plain({}, headers={"": "a"}), InvalidEventError, "header name is empty"),
+        (plain({}, headers={"a": "\0"}), InvalidEventError, "header 'a' holds a NUL"),
+        (plain({}, headers={"eventType": "a"}), InvalidEventError, "'eventType' is written by Pillarbox itself"),
+        (plain({}, headers={"a": "é" * 9_000}), InvalidEventError, "headers have 18,008 bytes, the limit is 16,384"),
+        (plain(b"x"), InvalidEventError, "is bytes, but no content type"),
+        (plain({}, content_type="x" * 256), InvalidEventError, "content type has 256 characters"),
+        (plain(object()), SerializationError, "'order.created' cannot be written as JSON: objects of type object"),
+        (plain({"x": float("nan")}), SerializationError, "PB-011"),
+        (plain("x" * 2_000_000), PayloadTooLargeError, "'order.created' has 2,000,002 bytes, the limit is 1,000,000"),
+        (Event({}), UndeclaredEventTypeError, "dict carries no event type"),
+        (Event({}, version=2), UndeclaredEventTypeError, "PB-015"),
+        ({"not": "an event"}, InvalidEventError, r"takes an Event, got dict.*Wrap it"),
     ],
 )
 def test_bad_input_is_refused_with_a_code_the_field_and_the_limit(
@@ -145,7 +149,7 @@ def test_bad_input_is_refused_with_a_code_the_field_and_the_limit(
 
 def test_the_payload_limit_can_be_set_and_counts_bytes() -> None:
     assert message(plain("é" * 4), max_payload_bytes=10).payload == '"éééé"'.encode()
-    with pytest.raises(PayloadTooLarge, match="has 12 bytes, the limit is 10"):
+    with pytest.raises(PayloadTooLargeError, match="has 12 bytes, the limit is 10"):
         message(plain("é" * 5), max_payload_bytes=10)
 
 
@@ -162,13 +166,13 @@ def test_the_decorator_returns_the_class_itself_and_subclasses_do_not_inherit_th
 
     assert OrderCreated.__name__ == "OrderCreated"
     assert declared_type(OrderCreated) == EventType("order.created", 2)
-    with pytest.raises(NotAnEventType, match="Later carries no event type"):
+    with pytest.raises(UndeclaredEventTypeError, match="Later carries no event type"):
         declared_type(Later)
 
 
 @pytest.mark.parametrize(("name", "version"), [("", 1), ("x" * 300, 1), (5, 1), ("x", 0), ("x", "1")])
 def test_the_decorator_checks_name_and_version_at_import(name: Any, version: Any) -> None:
-    with pytest.raises(InvalidEvent, match="PB-010"):
+    with pytest.raises(InvalidEventError, match="PB-010"):
         event_type(name, version=version)
 
 
@@ -187,19 +191,19 @@ def test_a_plain_string_is_a_topic_and_several_may_be_given() -> None:
 
 @pytest.mark.parametrize("to", ["", " ", [], 5, None, ["a", "a"], Destination("", None), ["a", 5]])
 def test_an_empty_or_doubled_destination_is_refused(to: Any) -> None:
-    with pytest.raises(NoDestination, match=r"PB-014.*Fix: "):
+    with pytest.raises(NoDestinationError, match=r"PB-014.*Fix: "):
         destinations(to)
 
 
 @pytest.mark.parametrize("make", [lambda: Topic(5), lambda: Exchange("", ""), lambda: Exchange(5, "k")])
 def test_a_destination_of_the_wrong_kind_is_refused(make: Any) -> None:
-    with pytest.raises(NoDestination):
+    with pytest.raises(NoDestinationError):
         make()
 
 
 @pytest.mark.parametrize("make", [lambda: Topic("x" * 256), lambda: Exchange("x", "é" * 128), lambda: Topic("a\0")])
 def test_a_destination_that_cannot_travel_is_refused(make: Any) -> None:
-    with pytest.raises(InvalidEvent):
+    with pytest.raises(InvalidEventError):
         make()
 
 

@@ -10,7 +10,7 @@ from sqlalchemy import Column, Engine, Integer, LargeBinary, MetaData, String, T
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.pool import StaticPool
 
-from pillarbox.errors import WrongColour
+from pillarbox.errors import SessionTypeError
 from pillarbox.testing import assert_exactly_once_effect
 
 
@@ -101,5 +101,5 @@ def test_no_event_means_no_effect(engine: Engine) -> None:
 
 
 def test_what_is_no_database_is_refused() -> None:
-    with pytest.raises(WrongColour, match="str"):
+    with pytest.raises(SessionTypeError, match="str"):
         assert_exactly_once_effect("sqlite://", payment, [])  # type: ignore[arg-type]

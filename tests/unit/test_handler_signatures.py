@@ -10,7 +10,13 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.sources import make_source
 from pillarbox.consumer import Consumer, Received
-from pillarbox.errors import BadConsumer, BadHandler, BadUrl, EventTypeTwice, NotAnEventType
+from pillarbox.errors import (
+    DuplicateEventTypeError,
+    InvalidConsumerError,
+    InvalidHandlerError,
+    InvalidUrlError,
+    UndeclaredEventTypeError,
+)
 from pillarbox.events.types import event_type
 
 if TYPE_CHECKING:
@@ -100,7 +106,9 @@ def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered
     @consumer.on(NextVersion)
     def newer(event: Received[NextVersion]) -> None: ...
 
-    with pytest.raises(EventTypeTwice, match=r"Version 1 of 'order.created' is .*OrderCreated already.*AnotherView"):
+    with pytest.raises(
+        DuplicateEventTypeError, match=r"Version 1 of 'order.created' is .*OrderCreated already.*AnotherView"
+    ):
 
         @consumer.on(AnotherView)
         def other(event: Received[AnotherView]) -> None: ...
@@ -144,7 +152,7 @@ def test_handlers_that_want_unrelated_classes_of_sessions_are_refused(consumer: 
     @consumer.on(OrderCreated)
     def one(event: Received[OrderCreated], session: One) -> None: ...
 
-    with pytest.raises(BadHandler, match=r"takes a Other, another one of this consumer a One"):
+    with pytest.raises(InvalidHandlerError, match=r"takes a Other, another one of this consumer a One"):
 
         @consumer.on(OrderPaid)
         def two(event: Received[OrderPaid], session: Other) -> None: ...
@@ -187,14 +195,14 @@ def _generator(event: Received[OrderCreated]) -> Any:
     ],
 )
 def test_what_cannot_be_filled_is_refused_when_it_is_registered(consumer: Consumer, handler: Any, says: str) -> None:
-    with pytest.raises(BadHandler, match="PB-040") as caught:
+    with pytest.raises(InvalidHandlerError, match="PB-040") as caught:
         consumer.on(OrderCreated)(handler)
     assert says in str(caught.value)
     assert consumer.event_types == ()
 
 
 def test_a_class_without_an_event_type_cannot_be_registered(consumer: Consumer) -> None:
-    with pytest.raises(NotAnEventType):
+    with pytest.raises(UndeclaredEventTypeError):
 
         @consumer.on(dict)
         def handle(event: Received) -> None: ...
@@ -202,7 +210,7 @@ def test_a_class_without_an_event_type_cannot_be_registered(consumer: Consumer) 
 
 def test_a_payload_type_that_nothing_can_be_decoded_into_is_refused_at_import(consumer: Consumer) -> None:
     """Found at the first event instead, each event would become a dead letter."""
-    with pytest.raises(BadHandler, match=r"PB-040.*unions"):
+    with pytest.raises(InvalidHandlerError, match=r"PB-040.*unions"):
 
         @consumer.on("order.changed")
         def handle(event: Received[OrderCreated | OrderPaid]) -> None: ...
@@ -210,18 +218,18 @@ def test_a_payload_type_that_nothing_can_be_decoded_into_is_refused_at_import(co
 
 @pytest.mark.parametrize("name", ["", "x" * 101, "a/b", "with space", "a\n", None])
 def test_a_name_that_cannot_be_an_identity_is_refused(name: Any) -> None:
-    with pytest.raises(BadConsumer, match="PB-041"):
+    with pytest.raises(InvalidConsumerError, match="PB-041"):
         Consumer(name, database="sqlite://", broker="embedded:///x", sources=["orders"])
 
 
 @pytest.mark.parametrize("sources", [[], "orders", ["a", "a"], None])
 def test_sources_are_a_list_of_different_names(sources: Any) -> None:
-    with pytest.raises(BadConsumer, match="PB-041"):
+    with pytest.raises(InvalidConsumerError, match="PB-041"):
         Consumer("x", database="sqlite://", broker="embedded:///x", sources=sources)
 
 
 def test_an_unknown_broker_scheme_is_refused_at_import() -> None:
-    with pytest.raises(BadUrl, match="amqp"):
+    with pytest.raises(InvalidUrlError, match="amqp"):
         Consumer("x", database="sqlite://", broker="redis://x", sources=["orders"])
 
 
@@ -231,13 +239,13 @@ def test_a_decorator_without_its_event_type_is_refused_instead_of_registering_no
 ) -> None:
     def reserve(event: Received[OrderCreated]) -> None: ...
 
-    with pytest.raises(BadHandler, match=rf"reserve.*\n?.*@consumer\.{way}\(EventType\)"):
+    with pytest.raises(InvalidHandlerError, match=rf"reserve.*\n?.*@consumer\.{way}\(EventType\)"):
         getattr(consumer, way)(reserve)
 
 
 def test_a_batch_handler_that_takes_one_event_is_told_to_take_a_list(consumer: Consumer) -> None:
     with pytest.raises(
-        BadHandler, match=r"is annotated .*Received\[.*OrderCreated\].*one parameter list\[Received\[T\]\] and"
+        InvalidHandlerError, match=r"is annotated .*Received\[.*OrderCreated\].*one parameter list\[Received\[T\]\] and"
     ):
 
         @consumer.on_batch(OrderCreated)
@@ -245,5 +253,5 @@ def test_a_batch_handler_that_takes_one_event_is_told_to_take_a_list(consumer: C
 
 
 def test_an_option_that_the_brokers_source_does_not_take_is_named(consumer: Consumer) -> None:
-    with pytest.raises(BadConsumer, match=r"leese.*embedded://.*Per broker"):
+    with pytest.raises(InvalidConsumerError, match=r"leese.*embedded://.*Per broker"):
         make_source("embedded:log.db", "stock", ["orders"], {"leese": 3})

@@ -11,7 +11,7 @@ from confluent_kafka import KafkaError
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown, Withheld
-from pillarbox.brokers.publishing import UnderWay
+from pillarbox.brokers.publishing import InFlightBatch
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import messages
 from tests.unit.test_kafka_epochs import ByKind, Gapless, kinds
@@ -68,11 +68,11 @@ class Lab:
         first.handed.clear()
         first.answers = False
 
-    def begin(self, *batches: list[Message]) -> list[UnderWay]:
+    def begin(self, *batches: list[Message]) -> list[InFlightBatch]:
         return [self.publisher.begin(batch) for batch in batches]
 
 
-def ended(wait: UnderWay) -> list[Outcome]:
+def ended(wait: InFlightBatch) -> list[Outcome]:
     outcomes = wait(1.0)
     while outcomes is None:
         outcomes = wait(1.0)

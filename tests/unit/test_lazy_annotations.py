@@ -9,7 +9,7 @@ from celery import Celery
 from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Consumer, Received, celery, dramatiq, faststream, install, relay_for, sqlite_engine
-from pillarbox.errors import BadHandler
+from pillarbox.errors import InvalidHandlerError
 from pillarbox.inbox.effects import Effects
 from pillarbox.testing import MemoryPublisher
 
@@ -35,7 +35,7 @@ def test_the_return_type_of_a_handler_need_not_exist() -> None:
 def test_a_payload_type_that_does_not_exist_is_refused_with_a_remedy() -> None:
     def reserve(event: Received[Decimal]) -> None: ...
 
-    with pytest.raises(BadHandler, match=r"Decimal.*TYPE_CHECKING"):
+    with pytest.raises(InvalidHandlerError, match=r"Decimal.*TYPE_CHECKING"):
         make_consumer().on("order.placed")(reserve)
 
 

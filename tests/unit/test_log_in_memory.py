@@ -17,7 +17,7 @@ from pillarbox.cdc.buffer import Buffer, Mark
 from pillarbox.cdc.ranges import Range, joined
 from pillarbox.cdc.source import Logged, Piece
 from pillarbox.db.limits import LONGEST_RANGE
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 from pillarbox.relay.store import Delivery, Sent, WorkKey
 
@@ -77,7 +77,7 @@ def test_a_row_that_comes_twice_waits_once_and_another_event_under_its_id_is_not
     buffer.add([logged(1), logged(2)], Mark("2", 2))
     assert len(buffer) == 2
 
-    with pytest.raises(LogLost, match="Row id 2 was drawn a second time"):
+    with pytest.raises(LogPositionLostError, match="Row id 2 was drawn a second time"):
         buffer.add([logged(2, "another")], Mark("3", 2))
 
 

@@ -5,7 +5,7 @@ from typing import Literal
 
 import pytest
 
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
@@ -198,10 +198,10 @@ def test_a_settlement_whose_answer_was_lost_recognises_its_own_traces(outbox: Me
 
     def lose_the_answer(name: str, when: str) -> None:
         if when == "after":
-            raise DatabaseUnavailable(name)
+            raise DatabaseUnavailableError(name)
 
     store.fault = lose_the_answer
-    with pytest.raises(DatabaseUnavailable):
+    with pytest.raises(DatabaseUnavailableError):
         store.settle(settlement)
     store.fault = None
     again = store.settle(settlement)

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.facts import Backlog
 from pillarbox.relay import RelayStats
 from pillarbox.relay.health_rules import Health
@@ -153,7 +153,7 @@ def test_a_look_that_timed_out_does_not_hide_the_end_of_the_outage() -> None:
         if clock.monotonic():
             return EMPTY
         clock.advance(8)
-        raise DatabaseUnavailable("timed out")
+        raise DatabaseUnavailableError("timed out")
 
     cache = BacklogCache(look, clock=clock, patience=10)
     until_looked(cache)
@@ -164,7 +164,7 @@ def test_a_look_that_timed_out_does_not_hide_the_end_of_the_outage() -> None:
 
 def test_a_database_that_is_away_leaves_the_last_figures_and_counts() -> None:
     def look() -> Backlog:
-        raise DatabaseUnavailable("away")
+        raise DatabaseUnavailableError("away")
 
     seen = until_looked(BacklogCache(look, clock=FakeClock(), patience=10))
     assert (seen.backlog, seen.errors) == (None, 1)

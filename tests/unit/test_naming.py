@@ -9,7 +9,7 @@ from pillarbox.db.migrations.ddl import VERSION_TABLES, ddl
 from pillarbox.db.naming import LONGEST, NAMES, PLAIN, Naming, naming_of, prefixed
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.db.status_view import VIEW
-from pillarbox.errors import BadTablePrefix
+from pillarbox.errors import InvalidTablePrefixError
 from pillarbox.outbox.sql.insert import said
 
 SHOP = Naming("shop_")
@@ -70,7 +70,7 @@ def test_a_statement_is_made_once_for_each_text() -> None:
     "prefix", ["Shop_", "1shop", "_shop", "shop-", "shop.", "shöp_", "a" * (LONGEST + 1), "x; --", "a\n"]
 )
 def test_a_prefix_that_not_every_server_takes_is_refused(prefix: str) -> None:
-    with pytest.raises(BadTablePrefix, match="PB-033"):
+    with pytest.raises(InvalidTablePrefixError, match="PB-033"):
         Naming(prefix)
 
 
@@ -93,5 +93,5 @@ def test_an_engine_has_one_prefix() -> None:
     assert (naming_of(plain).prefix, naming_of(shop).prefix) == ("", "shop_")
     assert prefixed(plain, "") is plain
     assert prefixed(shop, "shop_") is shop
-    with pytest.raises(BadTablePrefix, match="another engine"):
+    with pytest.raises(InvalidTablePrefixError, match="another engine"):
         prefixed(shop, "billing_")

@@ -16,7 +16,7 @@ from pillarbox.brokers.nats.verdicts import verdict
 from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.sources import may_reach
 from pillarbox.brokers.subjects import takes, why_not
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_world import messages
 
@@ -120,7 +120,7 @@ def test_a_url_names_servers_a_user_and_a_stream() -> None:
     ],
 )
 def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
-    with pytest.raises(BadUrl, match="PB-002"):
+    with pytest.raises(InvalidUrlError, match="PB-002"):
         parse_nats_url(url)
 
 

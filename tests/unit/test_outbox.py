@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import ForeignEngine, InvalidEvent, NoDestination, NotAnEventType
+from pillarbox.errors import EngineMismatchError, InvalidEventError, NoDestinationError, UndeclaredEventTypeError
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIds
@@ -64,23 +64,23 @@ def test_routes_by_class_or_name_make_to_optional_and_to_wins(engine: Engine) ->
 
 def test_an_event_without_destination_is_refused(engine: Engine) -> None:
     with engine.begin() as connection:
-        with pytest.raises(NoDestination, match=r"PB-014.*'order\.created'"):
+        with pytest.raises(NoDestinationError, match=r"PB-014.*'order\.created'"):
             Outbox(engine).add(connection, Event(OrderCreated(1)))
-        with pytest.raises(NoDestination, match="empty"):
+        with pytest.raises(NoDestinationError, match="empty"):
             Outbox(engine).add(connection, Event(OrderCreated(1)), to="")
 
 
 def test_routes_are_checked_when_the_outbox_is_made() -> None:
-    with pytest.raises(NoDestination):
+    with pytest.raises(NoDestinationError):
         Outbox(routes={"a": ""})
-    with pytest.raises(NotAnEventType):
+    with pytest.raises(UndeclaredEventTypeError):
         Outbox(routes={dict: "orders"})
-    with pytest.raises(NoDestination):
+    with pytest.raises(NoDestinationError):
         AsyncOutbox(routes={"a": []})
 
 
 def test_bind_takes_an_engine_and_nothing_else() -> None:
-    with pytest.raises(ForeignEngine, match="bind takes an Engine, got str"):
+    with pytest.raises(EngineMismatchError, match="bind takes an Engine, got str"):
         Outbox("sqlite://")  # type: ignore[arg-type]
 
 
@@ -90,7 +90,7 @@ def test_bind_takes_an_engine_and_nothing_else() -> None:
 def test_an_id_twice_in_one_list_is_refused_before_anything_is_written(engine: Engine) -> None:
     own = EventIds().new()
     with engine.begin() as connection:
-        with pytest.raises(InvalidEvent, match=f"twice.*{own}"):
+        with pytest.raises(InvalidEventError, match=f"twice.*{own}"):
             Outbox(engine).add_all(connection, [Event({}, type="t", id=own)] * 2, to="orders")
         assert column(connection, "SELECT id FROM outbox_event") == []
 

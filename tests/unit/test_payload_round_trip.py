@@ -23,7 +23,7 @@ from sqlalchemy.orm import registry
 
 from pillarbox import Event, Topic
 from pillarbox.consumer.received import decode_payload
-from pillarbox.errors import InvalidEvent, NotSerialisable
+from pillarbox.errors import InvalidEventError, SerializationError
 from pillarbox.events.event import to_message
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -105,9 +105,9 @@ def test_any_value_arrives_equal_or_is_refused_by_field_name(make: Any, annotati
     payload = cls.model_construct(amount=value) if make.__name__ == "make_model" else cls(amount=value)
     try:
         outcome = deliver(payload)
-    except NotSerialisable as error:
+    except SerializationError as error:
         outcome = error
-    assert "amount" in outcome.message if isinstance(outcome, NotSerialisable) else outcome.amount == value
+    assert "amount" in outcome.message if isinstance(outcome, SerializationError) else outcome.amount == value
 
 
 class Computed(BaseModel):
@@ -172,7 +172,7 @@ REFUSED = {
 
 @pytest.mark.parametrize("case", REFUSED)
 def test_a_payload_that_would_change_is_refused_by_field_name(case: str) -> None:
-    with pytest.raises(NotSerialisable, match=r"PB-011.*'order\.created'.*amount") as refusal:
+    with pytest.raises(SerializationError, match=r"PB-011.*'order\.created'.*amount") as refusal:
         deliver(REFUSED[case])
     assert "hush" not in str(refusal.value)
 
@@ -223,5 +223,5 @@ def test_a_time_in_the_repeated_hour_of_a_clock_change_is_accepted(fold: int) ->
 
 def test_a_class_with_a_content_type_that_consumers_do_not_decode_is_refused() -> None:
     assert deliver(Card(1), content_type="application/vnd.shop+json") == Card(1)
-    with pytest.raises(InvalidEvent, match="application/avro"):
+    with pytest.raises(InvalidEventError, match="application/avro"):
         deliver(Card(1), content_type="application/avro")

@@ -26,7 +26,7 @@ from pillarbox import (
     sqlite_engine,
 )
 from pillarbox.db.engines import use_explicit_begin
-from pillarbox.errors import CannotDecode, TablesMissing
+from pillarbox.errors import DeserializationError, TablesMissingError
 from pillarbox.testing.recorder import OutboxRecorder
 
 tables = MetaData()
@@ -198,7 +198,7 @@ def test_a_body_that_does_not_fit_fails_the_test(engine: Engine, pillarbox_outbo
     def reserve(event: Received[list[int]]) -> None: ...
 
     create_order(engine, 1)
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         pillarbox_outbox.deliver_to(consumer)
 
 
@@ -208,7 +208,7 @@ def test_a_consumer_database_without_inbox_is_named(
     consumer = Consumer("x", database=f"sqlite:///{tmp_path / 'other.db'}", broker="kafka://x", sources=["orders"])
     consumer.on(OrderCreated)(_ignore)
     create_order(engine, 1)
-    with pytest.raises(TablesMissing, match="--part inbox"):
+    with pytest.raises(TablesMissingError, match="--part inbox"):
         pillarbox_outbox.deliver_to(consumer)
 
 

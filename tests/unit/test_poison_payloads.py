@@ -9,7 +9,7 @@ import pytest
 from pillarbox import Received, event_type, upcaster
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.consumer.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
-from pillarbox.errors import CannotDecode
+from pillarbox.errors import DeserializationError
 from pillarbox.events import message as wire
 
 HEADERS: Mapping[str, str] = {wire.ID: "e-1", wire.TYPE: "lifted", wire.OCCURRED_AT: "2026-01-01T00:00:00Z"}
@@ -45,7 +45,7 @@ def registry() -> HandlerRegistry:
 
 
 def test_what_an_upcaster_returns_that_is_no_json_is_its_events_failure(registry: HandlerRegistry) -> None:
-    with pytest.raises(CannotDecode, match="upcasters make of version 1"):
+    with pytest.raises(DeserializationError, match="upcasters make of version 1"):
         prepare(incoming(b"{}"), registry)
 
 
@@ -56,5 +56,5 @@ def test_a_body_that_is_nested_too_deeply_to_be_read_is_foreign(registry: Handle
 
 
 def test_a_version_far_below_zero_keeps_nobody(registry: HandlerRegistry) -> None:
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         prepare(incoming(b"{}", **{wire.VERSION: str(-(10**17))}), registry)

@@ -6,7 +6,7 @@ from sqlalchemy import create_engine
 
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 
 
 def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_once_more() -> None:
@@ -19,7 +19,7 @@ def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_onc
         raise pymysql.OperationalError(2013, "Lost connection to MySQL server during query")
 
     transactions = Transactions(create_engine("mysql+pymysql://u:p@127.0.0.1:1/d"), pause=lambda seconds: None)
-    with pytest.raises(DatabaseUnavailable, match="Lost connection"):
+    with pytest.raises(DatabaseUnavailableError, match="Lost connection"):
         transactions.repeat(attempt)
     assert attempts == 2
 

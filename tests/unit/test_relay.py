@@ -14,7 +14,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
@@ -323,7 +323,7 @@ def test_a_database_that_goes_away_is_waited_for_and_outcomes_are_recorded_then(
 
     def fault(name: str, when: str) -> None:
         if down and when == "before":
-            raise DatabaseUnavailable("away")
+            raise DatabaseUnavailableError("away")
 
     store = MemoryStore(outbox, relay_id="a", lease=3.0, fault=fault)
     one = Relay(store, publisher, settings())

@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
@@ -78,7 +78,7 @@ def test_a_database_that_comes_and_goes_charges_a_suspect_once() -> None:
         nonlocal left
         if name == "settle" and when == "before" and left:
             left -= 1
-            raise DatabaseUnavailable("away")
+            raise DatabaseUnavailableError("away")
 
     with relay(outbox, publisher, fault).started():
         eventually(lambda: "PENDING" not in states(outbox))
@@ -96,7 +96,7 @@ def test_an_event_that_is_given_up_stays_given_up_when_the_database_is_away_for_
         nonlocal left
         if name == "settle" and when == "before" and left:
             left -= 1
-            raise DatabaseUnavailable("away")
+            raise DatabaseUnavailableError("away")
 
     with relay(outbox, publisher, fault).started():
         eventually(lambda: "PENDING" not in states(outbox))

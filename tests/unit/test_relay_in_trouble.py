@@ -14,7 +14,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable
-from pillarbox.errors import BadUrl, DatabaseUnavailable, SchemaMismatch
+from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, SchemaMismatchError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings, crash_loop
@@ -53,7 +53,7 @@ class LostAnswers:
     def __call__(self, name: str, when: str) -> None:
         if self.on and name == self.of and when == "after":
             self.count += 1
-            raise DatabaseUnavailable("the answer was lost")
+            raise DatabaseUnavailableError("the answer was lost")
 
 
 def test_a_hold_whose_settlement_was_never_heard_of_is_found_again_before_anything_of_its_key_is_sent() -> None:
@@ -190,7 +190,7 @@ def test_a_partition_lost_before_its_parked_events_are_sent_ends_no_relay() -> N
 
 
 @pytest.mark.parametrize("call", ["enter", "stay", "has_work", "read", "settle"])
-@pytest.mark.parametrize("error", [SchemaMismatch("migrated"), RuntimeError("a bug")], ids=["migrated", "bug"])
+@pytest.mark.parametrize("error", [SchemaMismatchError("migrated"), RuntimeError("a bug")], ids=["migrated", "bug"])
 def test_no_error_ends_a_relay_that_can_go_on_once_it_is_over(
     error: Exception, call: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -231,8 +231,8 @@ def test_an_application_ends_without_waiting_for_a_server_that_does_not_answer(c
 
 def test_wrong_usage_ends_a_relay() -> None:
     calls = Calls()
-    calls.before["enter"] = raises(BadUrl("nonsense"))
-    with pytest.raises(BadUrl):
+    calls.before["enter"] = raises(InvalidUrlError("nonsense"))
+    with pytest.raises(InvalidUrlError):
         relay_on(MemoryOutbox(), MemoryPublisher(), calls).run()
 
 
@@ -241,7 +241,9 @@ def test_a_relay_is_not_ready_for_as_long_as_the_database_is_away() -> None:
     relay = relay_on(outbox, publisher, calls)
     with relay.started():
         wait_until(lambda: relay.health().ready)
-        calls.before.update(dict.fromkeys(("stay", "has_work", "members", "read"), raises(DatabaseUnavailable("away"))))
+        calls.before.update(
+            dict.fromkeys(("stay", "has_work", "members", "read"), raises(DatabaseUnavailableError("away")))
+        )
         wait_until(lambda: not relay.health().ready)
         for _ in range(40):
             time.sleep(0.005)
@@ -255,7 +257,7 @@ def test_a_relay_is_not_ready_while_it_cannot_record_what_it_sent() -> None:
     relay = relay_on(outbox, publisher, calls)
 
     def answer(_: Message) -> None:
-        calls.before["settle"] = raises(DatabaseUnavailable("away"))
+        calls.before["settle"] = raises(DatabaseUnavailableError("away"))
 
     publisher.answer = answer
     with relay.started():

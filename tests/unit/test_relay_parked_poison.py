@@ -14,7 +14,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, crash_loop
 from pillarbox.retry import RetryPolicy
@@ -76,7 +76,7 @@ class Life:
 
     def _fault(self, name: str, when: str) -> None:
         if self._dead:  # a killed process writes nothing any more
-            raise DatabaseUnavailable("killed")
+            raise DatabaseUnavailableError("killed")
 
 
 def leases_end(outbox: MemoryOutbox) -> None:

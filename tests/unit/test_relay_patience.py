@@ -9,7 +9,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import Relay
 from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -28,7 +28,7 @@ def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over
     publisher = MemoryPublisher()
     publisher.down = True
     relay = draining(publisher)
-    with pytest.raises(BrokerUnavailable, match="out of reach for 0 s; what is left waits in the outbox"):
+    with pytest.raises(BrokerUnavailableError, match="out of reach for 0 s; what is left waits in the outbox"):
         relay.run(until_empty=True, patience=0.3)
     assert relay.stats.outages == 1
     assert relay.stats.dead == 0

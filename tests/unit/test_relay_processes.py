@@ -15,7 +15,7 @@ from pillarbox.cli.relays.restarts import Restarts
 from pillarbox.cli.relays.supervisor import Supervisor, worst
 from pillarbox.cli.relays.worker_handle import SILENT, WorkerHandle
 from pillarbox.config import Config, OutboxConfig, RelayConfig
-from pillarbox.errors import BadUrl, ConfigError
+from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.relay.health_rules import Health
 from pillarbox.telemetry.snapshot import Snapshot
 from pillarbox.testing.clock import FakeClock
@@ -56,7 +56,7 @@ def test_a_database_that_was_given_on_the_command_line_wins_over_the_table_of_ou
 def test_settings_that_no_restart_mends_are_refused_before_anything_starts() -> None:
     with pytest.raises(ConfigError, match="No broker"):
         planned_relays(RelayTask(Config(outboxes={"shop": OutboxConfig(database=MYSQL)})))
-    with pytest.raises(BadUrl):
+    with pytest.raises(InvalidUrlError):
         planned_relays(RelayTask(config(outboxes={"shop": OutboxConfig(database="nonsense")})))
     with pytest.raises(ConfigError, match="Only PostgreSQL"):
         planned_relays(RelayTask(config(database=MYSQL, relay=RelayConfig(listen=True))))

@@ -9,14 +9,14 @@ from sqlalchemy import exc
 
 from pillarbox.db.failures import Fault, connect_error, fault_of, shown
 from pillarbox.errors import (
-    AccessRefused,
-    BadUrl,
-    DatabaseBusy,
-    DatabaseUnavailable,
-    MissingDriver,
+    AccessDeniedError,
+    DatabaseBusyError,
+    DatabaseUnavailableError,
+    InvalidUrlError,
+    MissingDependencyError,
     PillarboxError,
-    SchemaMismatch,
-    TablesMissing,
+    SchemaMismatchError,
+    TablesMissingError,
 )
 
 URL = "mysql+pymysql://app:s3cret@db.example:3306/shop"
@@ -92,17 +92,17 @@ def test_each_code_has_its_meaning(error: Exception, fault: Fault) -> None:
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
-        (mysql(1213), DatabaseBusy),
-        (mysql(2003), DatabaseUnavailable),
-        (mysql(1290), DatabaseUnavailable),
-        (mysql(1045), AccessRefused),
-        (mysql(1049), TablesMissing),
-        (mysql(1146), TablesMissing),
-        (mysql(1054), SchemaMismatch),
-        (mysql(1665), DatabaseUnavailable),
-        (exc.NoSuchModuleError("no plugin"), BadUrl),
-        (ModuleNotFoundError("No module named 'pymysql'", name="pymysql"), MissingDriver),
-        (RuntimeError("'cryptography' package is required for sha256_password"), MissingDriver),
+        (mysql(1213), DatabaseBusyError),
+        (mysql(2003), DatabaseUnavailableError),
+        (mysql(1290), DatabaseUnavailableError),
+        (mysql(1045), AccessDeniedError),
+        (mysql(1049), TablesMissingError),
+        (mysql(1146), TablesMissingError),
+        (mysql(1054), SchemaMismatchError),
+        (mysql(1665), DatabaseUnavailableError),
+        (exc.NoSuchModuleError("no plugin"), InvalidUrlError),
+        (ModuleNotFoundError("No module named 'pymysql'", name="pymysql"), MissingDependencyError),
+        (RuntimeError("'cryptography' package is required for sha256_password"), MissingDependencyError),
     ],
     ids=repr,
 )
@@ -117,7 +117,7 @@ def test_each_meaning_is_a_sentence_with_a_fix_and_without_the_password(
 
 
 def test_an_error_of_ours_is_passed_on() -> None:
-    ours = TablesMissing("no tables")
+    ours = TablesMissingError("no tables")
     assert connect_error(ours, URL) is ours
 
 

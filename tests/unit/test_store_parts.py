@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.db.server import of_version
-from pillarbox.errors import BadUrl, ConfigError
+from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.testing.clock import FakeClock
 
@@ -39,7 +39,7 @@ def test_the_version_tells_whether_the_server_skips_locked_rows(
     [("MySQL", "5.6.51"), ("MariaDB", "10.1.48-MariaDB"), ("PostgreSQL", "11.22"), ("SQLite", "3.7.17")],
 )
 def test_a_server_that_is_too_old_is_refused(server: str, text: str) -> None:
-    with pytest.raises(BadUrl, match="too old"):
+    with pytest.raises(InvalidUrlError, match="too old"):
         of_version(server, text)  # type: ignore[arg-type]
 
 
@@ -66,7 +66,7 @@ def test_a_lease_without_sense_is_refused(lease: float) -> None:
     ],
 )
 def test_a_url_that_a_relay_cannot_work_with_is_refused(url: str, message: str) -> None:
-    with pytest.raises(BadUrl, match=message):
+    with pytest.raises(InvalidUrlError, match=message):
         relay_engine(url)
 
 

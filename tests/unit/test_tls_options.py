@@ -13,7 +13,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.cdc.debezium.connect import Connect
-from pillarbox.errors import BadUrl, ConnectUnavailable
+from pillarbox.errors import ConnectUnavailableError, InvalidUrlError
 from tests.certificates import Authority
 
 
@@ -45,13 +45,13 @@ def parse(url: str) -> object:
     ],
 )
 def test_a_tls_option_without_effect_is_refused(url: str, reason: str) -> None:
-    with pytest.raises(BadUrl, match=reason):
+    with pytest.raises(InvalidUrlError, match=reason):
         parse(url)
 
 
 def test_a_kafka_consumers_url_and_config_are_checked_together() -> None:
     read_url("kafka://host?ssl.ca.location=ca.pem", {"security.protocol": "ssl"}, deadline=1)
-    with pytest.raises(BadUrl, match="without TLS"):
+    with pytest.raises(InvalidUrlError, match="without TLS"):
         read_url("kafka://host", {"ssl.ca.location": "ca.pem"}, deadline=1)
 
 
@@ -75,7 +75,7 @@ def https_url(tmp_path: Path) -> Iterator[str]:
 
 
 def test_connects_client_uses_the_given_ca_and_refuses_a_redirect_to_plain_text(https_url: str, tmp_path: Path) -> None:
-    with pytest.raises(ConnectUnavailable, match="certificate verify failed"):
+    with pytest.raises(ConnectUnavailableError, match="certificate verify failed"):
         Connect(https_url).plugins()
-    with pytest.raises(ConnectUnavailable, match="redirects from https"):
+    with pytest.raises(ConnectUnavailableError, match="redirects from https"):
         Connect(f"{https_url}?ca={tmp_path}/tls/ca.pem").plugins()

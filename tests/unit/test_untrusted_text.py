@@ -24,7 +24,7 @@ from pillarbox.db.endings import ends_transaction
 from pillarbox.db.failures import fault_of
 from pillarbox.db.limits import MAX_ERROR, storable_error
 from pillarbox.doctor.sql.grants import _like
-from pillarbox.errors import CannotDecode
+from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
 from pillarbox.logs import get_logger
@@ -55,7 +55,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "text": (lambda text: mask_url(text, SIZE), ("?pwd", "://", "a://:", "password='")),
     "url": (lambda text: mask_whole_url(f"amqp://{text}"), ("?pwd", ":@", "[", "a")),
     "log": (log_error, ("?pwd", "a://b ", "\n", "\x1b")),
-    "error": (lambda text: reason_of(CannotDecode(text)), ("?pwd", " ")),
+    "error": (lambda text: reason_of(DeserializationError(text)), ("?pwd", " ")),
     "stored error": (lambda text: reason_id(storable_error(text)), ("?pwd", "1,")),
     "table": (lambda text: print_lines([table(["key"], [[text]])]), ("a", " ")),
     "payload": (lambda text: masked(json.dumps({"note": text})), ("?pwd", "a")),
@@ -130,7 +130,7 @@ json_values = st.sampled_from((*JSON_VALUES, b"NaN", b'"0001-01-01T00:00:00+14:0
 def test_any_body_is_decoded_or_refused_with_a_bounded_error(values: tuple[bytes, bytes, bytes], into: Any) -> None:
     try:
         decode(b'{"total":%s,"count":%s,"at":%s}' % values, into, event_type="order.created")
-    except CannotDecode as error:
+    except DeserializationError as error:
         message = error.message
     else:
         message = ""
@@ -144,5 +144,5 @@ header_values = hostile_text | st.sampled_from(["1.0", "9" * 5_000, "[" * 50_000
 @given(st.dictionaries(st.sampled_from([*sorted(RESERVED_HEADERS), "ce_specversion", "ce_id"]), header_values))
 def test_any_headers_are_decoded_or_refused(headers: dict[str, str]) -> None:
     valid = {"id": "1", "eventType": "order.created", "occurredAt": "2026-01-01T00:00:00Z"}
-    with suppress(CannotDecode):
+    with suppress(DeserializationError):
         from_wire(valid | headers, b"{}", source="orders", key=None)

@@ -11,7 +11,7 @@ import pytest
 
 from pillarbox import event_type, upcaster
 from pillarbox.consumer.received import decode_payload
-from pillarbox.errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
+from pillarbox.errors import DeserializationError, InvalidEventError, NewerSchemaVersionError, UndeclaredEventTypeError
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
 
@@ -58,7 +58,7 @@ def test_every_version_so_far_becomes_the_newest_by_the_chain(version: int, body
 
 
 def test_a_newer_version_is_refused_with_both_numbers_even_where_it_would_fit() -> None:
-    with pytest.raises(NewerSchemaVersion, match=r"has version 5 of 'order.created', and this consumer knows 4"):
+    with pytest.raises(NewerSchemaVersionError, match=r"has version 5 of 'order.created', and this consumer knows 4"):
         decode_payload(of_version(5, b'{"amount": "19.90", "currency": "EUR"}'), Order)
 
 
@@ -78,20 +78,22 @@ def test_raw_bodies_plain_json_and_other_types_are_left_alone() -> None:
 
 
 def test_an_upcaster_that_fails_is_named() -> None:
-    with pytest.raises(CannotDecode, match=r"total_was_a_number_of_cents from version 1 failed: KeyError: 'cents'"):
+    with pytest.raises(
+        DeserializationError, match=r"total_was_a_number_of_cents from version 1 failed: KeyError: 'cents'"
+    ):
         decode_payload(of_version(1, b"{}"), Order)
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         decode_payload(of_version(1, b"no json"), Order)
 
 
 def test_an_upcaster_leads_to_its_class_once() -> None:
-    with pytest.raises(InvalidEvent, match="nothing leads there from 4"):
+    with pytest.raises(InvalidEventError, match="nothing leads there from 4"):
         upcaster(Order, version=4)
-    with pytest.raises(InvalidEvent, match="has an upcaster from version 1"):
+    with pytest.raises(InvalidEventError, match="has an upcaster from version 1"):
         upcaster(Order, version=1)(all_were_euros)
-    with pytest.raises(InvalidEvent):
+    with pytest.raises(InvalidEventError):
         upcaster(Order, version=0)
-    with pytest.raises(NotAnEventType):
+    with pytest.raises(UndeclaredEventTypeError):
         upcaster(dict, version=1)
     assert declared_type(Order) == ("order.created", 4)
 
@@ -102,5 +104,5 @@ def test_a_subclass_does_not_inherit_the_way_to_its_parent() -> None:
     class Old(Order):
         pass
 
-    with pytest.raises(CannotDecode):
+    with pytest.raises(DeserializationError):
         decode_payload(of_version(1, b'{"cents": 1990}'), Old)

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 from pillarbox.consumer.decisions import reason_of
-from pillarbox.errors import CannotDecode
+from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox.effects import Effects
 
@@ -97,7 +97,7 @@ class Wrapper:
     ],
 )
 def test_a_validation_error_names_the_field_but_not_its_value(into: Any, body: object) -> None:
-    with pytest.raises(CannotDecode, match="user") as refusal:
+    with pytest.raises(DeserializationError, match="user") as refusal:
         decode(msgspec.json.encode(body), into, event_type="account.created")
     assert PRIVATE not in reason_of(refusal.value)
 

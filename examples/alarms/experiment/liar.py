@@ -6,7 +6,7 @@ from contextlib import closing
 
 from pillarbox import relay_for
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.publishing import UnderWay
+from pillarbox.brokers.publishing import InFlightBatch
 from pillarbox.events.message import Message
 
 from .. import settings
@@ -16,7 +16,7 @@ from . import world
 class Liar(KafkaPublisher):
     """Does on request what a relay does by accident, when it dies between publishing and settling."""
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         with closing(world.connect()) as controls:
             (twice,) = controls.execute("SELECT twice FROM controls").fetchone()
         wait = super().begin([*messages, *messages] if twice else messages, unordered)

@@ -19,8 +19,8 @@ class Stored(NamedTuple):
 
 
 class Browser(Protocol):
-    """For one thread. Each call has a deadline, and raises BrokerUnavailable (PB-005), AccessRefused (PB-008) or
-    SourceMissing (PB-042). A broker without partitions has partition 0."""
+    """For one thread. Each call has a deadline, and raises BrokerUnavailableError (PB-005), AccessDeniedError (PB-008) or
+    SourceMissingError (PB-042). A broker without partitions has partition 0."""
 
     def topic_of(self, destination: Destination) -> str:
         """Where the events for a destination are kept. Asks nobody."""

@@ -38,7 +38,7 @@ class Source(Protocol):
     """A subscription to topics or queues of one broker, used by one thread."""
 
     def open(self) -> None:
-        """Connect and subscribe, or raise BrokerUnavailable, AccessRefused, SourceMissing or MissingDriver."""
+        """Connect and subscribe, or raise BrokerUnavailableError, AccessDeniedError, SourceMissingError or MissingDependencyError."""
         ...
 
     def poll(self, timeout: float, limit: int) -> list[Incoming]:
@@ -60,7 +60,7 @@ class Source(Protocol):
     def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
         """Put a copy, with its headers, ``reason`` and ``attempts``, into the dead-letter topic or queue, confirmed.
 
-        The caller acknowledges the original afterwards. Raises BrokerUnavailable when it is not safely there.
+        The caller acknowledges the original afterwards. Raises BrokerUnavailableError when it is not safely there.
         """
         ...
 
@@ -68,7 +68,7 @@ class Source(Protocol):
         """Put a copy into this consumer's own retry topic or queue, confirmed: it comes again after about ``seconds``.
 
         It comes to this consumer alone, with the same source, key, headers and body, and with these ``attempts``. The
-        caller acknowledges the original afterwards. Raises BrokerUnavailable when it is not safely there.
+        caller acknowledges the original afterwards. Raises BrokerUnavailableError when it is not safely there.
         """
         ...
 

@@ -169,8 +169,8 @@ class DeadLetterQueue(Protocol):
     """The dead letters of one consumer and one of its sources. One thread; every call has a deadline."""
 
     def open(self) -> None:
-        """Connect. Raises BrokerUnavailable (PB-005), AccessRefused (PB-008), SourceMissing (PB-042: there is no such
-        topic or queue) or MissingDriver (PB-003)."""
+        """Connect. Raises BrokerUnavailableError (PB-005), AccessDeniedError (PB-008), SourceMissingError (PB-042: there is no such
+        topic or queue) or MissingDependencyError (PB-003)."""
         ...
 
     def messages(self) -> Iterator[DeadMessage]:
@@ -178,7 +178,7 @@ class DeadLetterQueue(Protocol):
         ...
 
     def send(self, message: DeadMessage, request: ReplayRequest) -> None:
-        """Put a copy where its consumer, and no other, gets it; BrokerUnavailable when it is not safely there."""
+        """Put a copy where its consumer, and no other, gets it; BrokerUnavailableError when it is not safely there."""
         ...
 
     def remove(self, message: DeadMessage, request: ReplayRequest) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, TypeVar
 
 from pillarbox.brokers.outcomes import Outcome
-from pillarbox.brokers.publishing import IdentifiesBroker, PipelinesBatches, Publisher, UnderWay
+from pillarbox.brokers.publishing import IdentifiesBroker, InFlightBatch, PipelinesBatches, Publisher
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 
@@ -70,9 +70,9 @@ class OnRealThreads:
         """See ports.Publisher.publish."""
         return self._aside(lambda: self._publisher.publish(messages, unordered))
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """See ports.PipelinesBatches.begin."""
-        wait: UnderWay = self._aside(lambda: self._publisher.begin(messages, unordered))
+        wait: InFlightBatch = self._aside(lambda: self._publisher.begin(messages, unordered))
         return lambda seconds: self._aside(lambda: wait(seconds))
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from pillarbox.errors import UsedAfterFork
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.loop")
@@ -72,7 +72,7 @@ class LoopThread:
 
     def _living(self) -> None:
         if os.getpid() != self._pid:
-            raise UsedAfterFork(f"{self._name} was made in another process (before a fork).")
+            raise UsedAfterForkError(f"{self._name} was made in another process (before a fork).")
         with self._start:
             if self._stopped:
                 raise RuntimeError(f"{self._name} was closed")

@@ -43,7 +43,7 @@ class BrokerIdentity(NamedTuple):
         return f"{self.type}{place}" + (f" ({', '.join(details)})" if details else "")
 
 
-UnderWay = Callable[[float], list[Outcome] | None]
+InFlightBatch = Callable[[float], list[Outcome] | None]
 """Waits up to so many seconds for a batch that was begun: its outcomes, or None while some are missing."""
 
 
@@ -53,7 +53,7 @@ class Publisher(Protocol):
     capabilities: PublisherCapabilities
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailable (PB-005), AccessRefused (PB-008) or MissingDriver (PB-003)."""
+        """Connect, or raise BrokerUnavailableError (PB-005), AccessDeniedError (PB-008) or MissingDependencyError (PB-003)."""
         ...
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
@@ -78,7 +78,7 @@ class Publisher(Protocol):
 class PipelinesBatches(Protocol):
     """A Publisher that can have the next batch while it waits for the one before."""
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """As ``publish``, without waiting for the outcomes; batches end in the order in which they are begun.
 
         What a batch leaves unconfirmed holds back its ordering keys in the batches that were begun before it ended.
@@ -105,8 +105,8 @@ class BrokerRegistry(Protocol):
         """Compare ``broker`` with the record. The first broker that a relay has ``connected`` to is recorded.
 
         Raises:
-            WrongBroker: The relay must not publish (PB-155). Other relays stop leaving partitions to it until a later
+            BrokerMismatchError: The relay must not publish (PB-155). Other relays stop leaving partitions to it until a later
                 check passes.
-            DatabaseUnavailable: The check did not finish and can be repeated (PB-004).
+            DatabaseUnavailableError: The check did not finish and can be repeated (PB-004).
         """
         ...

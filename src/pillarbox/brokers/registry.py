@@ -25,7 +25,7 @@ PUBLISHERS: Final[Mapping[str, str]] = MappingProxyType(
 def open_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Publisher:
     """The opened publisher for ``url``. ``deadline``: the longest that one ``publish`` may take, in seconds.
 
-    Raises BadUrl (PB-002), MissingDriver (PB-003), BrokerUnavailable (PB-005) or AccessRefused (PB-008).
+    Raises InvalidUrlError (PB-002), MissingDependencyError (PB-003), BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008).
 
     >>> open_publisher("memory:").capabilities.scheme
     'memory'
@@ -46,5 +46,5 @@ def make_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Pu
 
 
 def scheme_of(url: str) -> str:
-    """The scheme of a broker URL that this release can publish to; BadUrl (PB-002) lists them otherwise."""
+    """The scheme of a broker URL that this release can publish to; InvalidUrlError (PB-002) lists them otherwise."""
     return known_scheme(url, PUBLISHERS)

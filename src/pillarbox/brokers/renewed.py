@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.brokers")
@@ -51,6 +51,6 @@ class Renewed(Generic[Made]):
         if stamp != self._stamp:
             try:
                 self._made, self._stamp = self._make(), stamp
-            except BadUrl as error:
+            except InvalidUrlError as error:
                 log.warning("the renewed files are not used yet: %s", error.message)
         return self._made

@@ -12,7 +12,7 @@ from pillarbox.brokers.clients import known_scheme, load
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.dead_letters import DeadLetterQueue
 from pillarbox.brokers.subjects import takes
-from pillarbox.errors import BadConsumer
+from pillarbox.errors import InvalidConsumerError
 
 SOURCES: Final[Mapping[str, str]] = MappingProxyType(
     {
@@ -71,8 +71,8 @@ class KeepsDeadLetters(Protocol):
 def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], options: Mapping[str, Any]) -> Source:
     """The source for a broker URL (by its scheme) or a broker object; nothing was sent over the network yet.
 
-    Raises BadUrl (PB-002) for a URL that cannot be read, MissingDriver (PB-003) when the client is not installed and
-    BadConsumer (PB-041) for an option that this broker's source does not take.
+    Raises InvalidUrlError (PB-002) for a URL that cannot be read, MissingDependencyError (PB-003) when the client is not installed and
+    InvalidConsumerError (PB-041) for an option that this broker's source does not take.
     """
     if not isinstance(broker, str):
         return broker.source(consumer, sources)
@@ -81,7 +81,7 @@ def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], opt
     try:
         return cast("Source", source(broker, consumer, tuple(sources), **options))
     except TypeError as error:
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"The options {', '.join(options)} of consumer {consumer!r} do not fit {scheme}://: {error}.",
             fix="docs/consumers.md, section 'Per broker', lists the options of each broker.",
         ) from error
@@ -91,7 +91,7 @@ def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], opt
 def open_dead_letters(broker: str | Broker, consumer: str, source: str, **options: Any) -> Iterator[DeadLetterQueue]:
     """The dead letters that ``consumer`` has of ``source``, open until the end of the block.
 
-    Raises BadUrl (PB-002) for a URL that cannot be read, BadConsumer (PB-041) for a broker object that keeps no dead
+    Raises InvalidUrlError (PB-002) for a URL that cannot be read, InvalidConsumerError (PB-041) for a broker object that keeps no dead
     letters, and what opening raises.
 
     >>> # with open_dead_letters("kafka://localhost", "stock", "orders") as dead_letters:
@@ -103,7 +103,7 @@ def open_dead_letters(broker: str | Broker, consumer: str, source: str, **option
     elif isinstance(broker, KeepsDeadLetters):
         queue = broker.dead_letters(consumer, source)
     else:
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"{type(broker).__name__} has no method dead_letters(consumer, source).", fix="Give the broker's URL."
         )
     try:
@@ -114,7 +114,7 @@ def open_dead_letters(broker: str | Broker, consumer: str, source: str, **option
 
 
 def browser_class(broker: str | Broker) -> Callable[..., Browser] | None:
-    """What reads this broker outside any group; None where nothing can. BadUrl (PB-002), MissingDriver (PB-003)."""
+    """What reads this broker outside any group; None where nothing can. InvalidUrlError (PB-002), MissingDependencyError (PB-003)."""
     scheme = check_scheme(broker) if isinstance(broker, str) else ""
     return load(scheme, BROWSERS) if scheme in BROWSERS else None
 
@@ -131,5 +131,5 @@ def may_reach(broker: str | Broker, destination: str, sources: Sequence[str]) ->
 
 
 def check_scheme(url: str) -> str:
-    """The scheme of a broker URL that this release can read from; BadUrl (PB-002) lists them otherwise."""
+    """The scheme of a broker URL that this release can read from; InvalidUrlError (PB-002) lists them otherwise."""
     return known_scheme(url, SOURCES)

@@ -19,7 +19,7 @@ from pillarbox.brokers import retries
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.db.reconnect import Waiting
-from pillarbox.errors import BrokerUnavailable, PillarboxError
+from pillarbox.errors import BrokerUnavailableError, PillarboxError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -52,13 +52,13 @@ class ThreadedSource(ABC):
         self._task: asyncio.Task[None] | None = None
 
     def open(self) -> None:
-        """Subscribe; raises SourceMissing (PB-042), BrokerUnavailable (PB-005), AccessRefused (PB-008) or BadConsumer
+        """Subscribe; raises SourceMissingError (PB-042), BrokerUnavailableError (PB-005), AccessDeniedError (PB-008) or InvalidConsumerError
         (PB-041)."""
         self._serving = self._loop.start(self._serve())
         wait([self._opened, self._serving], 6 * self.deadline, FIRST_COMPLETED)
         if not self._opened.done():
             self._raise_if_ended()
-            raise BrokerUnavailable(f"{self._broker} did not answer in time.")
+            raise BrokerUnavailableError(f"{self._broker} did not answer in time.")
         self._opened.result()
 
     def poll(self, timeout: float, limit: int) -> list[Incoming]:
@@ -81,11 +81,11 @@ class ThreadedSource(ABC):
         return self._waiting.reason
 
     def ask(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run it in the loop and return its result; BrokerUnavailable (PB-005) when that takes far too long."""
+        """Run it in the loop and return its result; BrokerUnavailableError (PB-005) when that takes far too long."""
         try:
             return self._loop.ask(work, 2 * self.deadline + 5.0)
         except TimeoutError as error:
-            raise BrokerUnavailable(f"{self._broker} did not answer in time.") from error
+            raise BrokerUnavailableError(f"{self._broker} did not answer in time.") from error
 
     def close(self) -> None:
         """Give back what is not finished, close what is open, and end the thread."""

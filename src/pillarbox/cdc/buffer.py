@@ -16,7 +16,7 @@ from pillarbox.brokers.columns import Columns
 from pillarbox.cdc.feed import size_of
 from pillarbox.cdc.ranges import Range, joined, ranges_of
 from pillarbox.cdc.source import Logged
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 from pillarbox.relay.store import Delivery, OrphanWork, Reading, WorkKey
 from pillarbox.retention.policy import within_bytes
 
@@ -96,7 +96,7 @@ class Buffer:
         for row in self._waiting.intersection(new):  # a row that was copied back comes twice, and is confirmed once
             again = new.pop(row)
             if (first := self._queue_of(again).get(row)) is None or first.message.event_id != again.message.event_id:
-                raise LogLost(f"Row id {row} was drawn a second time, before its first event was sent.")
+                raise LogPositionLostError(f"Row id {row} was drawn a second time, before its first event was sent.")
         queues, partitions = self._queues, len(self._queues)
         for row, one in new.items():
             queues[(one.key_hash or 0) % partitions][row] = one

@@ -24,7 +24,7 @@ from pillarbox.cdc.source import Logged, Piece
 from pillarbox.cdc.sources import source_of
 from pillarbox.cdc.state import Deposed, Fence
 from pillarbox.db.failures import connect_error
-from pillarbox.errors import DatabaseUnavailable, LogLost, PillarboxError
+from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
 from pillarbox.ops.sql import notes
@@ -42,7 +42,7 @@ HEARTBEAT_SECONDS: Final = 5.0
 
 
 class LogReader:
-    """For the relay's own thread. Every call may raise Deposed or DatabaseUnavailable, and may then be repeated.
+    """For the relay's own thread. Every call may raise Deposed or DatabaseUnavailableError, and may then be repeated.
 
     ``unread``: partitions that may have ready rows. Those up to ``seen_id`` may be sent: whatever their keys had
     before them was committed before that id was drawn, and so has been read from the log.
@@ -63,7 +63,7 @@ class LogReader:
         stored = database.read(state.load)
         database.read(fence.check)
         if stored is None or not stored.read_to:
-            raise DatabaseUnavailable(state.UNFINISHED, fix="Wait for it, or run it again.")
+            raise DatabaseUnavailableError(state.UNFINISHED, fix="Wait for it, or run it again.")
         self.fence = fence
         self._partitions = len(fence.leases)
         self._checkpoint = Mark(stored.read_to, stored.seen_id)
@@ -92,7 +92,7 @@ class LogReader:
             self._advance(seconds)
         except BaseException as error:
             self.hang_up()  # what was taken and not admitted comes again
-            if isinstance(error, LogLost):
+            if isinstance(error, LogPositionLostError):
                 reason = error.message
                 self._checkpoint_with(lambda connection: state.store_loss(connection, reason), None)
                 log.error("the log position is lost, starting recovery: %s", reason)
@@ -183,7 +183,7 @@ class LogReader:
     def _start(self, connection: Connection) -> tuple[Feed, Admission]:
         slot, position = self._stored.slot, self._checkpoint.position
         if lost := self._source.retained(connection, slot, position).lost:
-            raise LogLost(lost)
+            raise LogPositionLostError(lost)
         admission = Admission(connection, self._source, self._dialect, self.fence, self.buffer.known())
         try:
             stream = self._source.open(connection, slot, position)
@@ -255,7 +255,7 @@ class LogReader:
             self._checkpoint_with(
                 lambda c: notes.write(c, notes.LOG_INCOMPLETE, by=self.fence.owner, subject=count, ids=ids), ()
             )
-            raise LogLost(f"The log does not contain {count} events of rows {ids[0]} to {ids[1]}.")
+            raise LogPositionLostError(f"The log does not contain {count} events of rows {ids[0]} to {ids[1]}.")
         self._audit, self._passed, self.seen_id = None, audit, max(self.seen_id, audit.highest)
 
     def _checkpoint_with(self, more: Callable[[Connection], None] | None, early: Iterable[int | None] | None) -> None:

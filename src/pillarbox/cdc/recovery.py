@@ -17,7 +17,7 @@ from pillarbox.cdc.state import Fence
 from pillarbox.cdc.switching import recover
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.naming import naming_of
-from pillarbox.errors import DatabaseBusy, InitBusy
+from pillarbox.errors import DatabaseBusyError, MigrationLockedError
 
 MIN_INTERVAL: Final = 5.0
 """Seconds between two recoveries. A cause that persists must not make the relay scan the outbox without a pause."""
@@ -54,8 +54,8 @@ class Recovery:
             # A separate engine: recovery changes session settings and needs a short lock timeout.
             prefix = naming_of(self._engine).prefix
             recover(relay_engine(self._engine, timeouts=Timeouts(lock=1), table_prefix=prefix), fence)
-        except InitBusy as error:
-            self._error = DatabaseBusy(
+        except MigrationLockedError as error:
+            self._error = DatabaseBusyError(
                 f"The relay cannot recover its log position yet. {error.message}",
                 fix="End that transaction. The relay tries again automatically.",
             )

@@ -63,7 +63,7 @@ class Retained(NamedTuple):
 
 
 class Stream(Protocol):
-    """One replication connection, for one thread. Raises LogLost (PB-102), or the driver's errors."""
+    """One replication connection, for one thread. Raises LogPositionLostError (PB-102), or the driver's errors."""
 
     def take(self, seconds: float) -> Piece:
         """What has arrived; waits at most so long for anything."""
@@ -89,7 +89,7 @@ class Source(Protocol):
     """A kind of server. Connections are in autocommit; ``slot`` is the name of what the server keeps for us."""
 
     def check(self, connection: Connection) -> None:
-        """LogUnfit (PB-101), with the statements for an administrator, unless settings and rights will do."""
+        """LogMisconfiguredError (PB-101), with the statements for an administrator, unless settings and rights will do."""
         ...
 
     def slot_name(self, connection: Connection) -> str:
@@ -99,7 +99,7 @@ class Source(Protocol):
     def prepare(self, connection: Connection, slot: str, seconds: float) -> str:
         """Have the server keep its log from now on; returns that position.
 
-        Raises InitBusy (PB-009) if open transactions prevent that for ``seconds``.
+        Raises MigrationLockedError (PB-009) if open transactions prevent that for ``seconds``.
         """
         ...
 
@@ -120,9 +120,9 @@ class Source(Protocol):
         ...
 
     def await_commits(self, connection: Connection, events: Sequence[Logged]) -> None:
-        """Until others can see how the transactions of these events have ended; DatabaseBusy (PB-031) if they don't."""
+        """Until others can see how the transactions of these events have ended; DatabaseBusyError (PB-031) if they don't."""
         ...
 
     def await_writers(self, connection: Connection, seconds: float) -> None:
-        """Until transactions that have written events by now have ended; InitBusy (PB-009) after so many seconds."""
+        """Until transactions that have written events by now have ended; MigrationLockedError (PB-009) after so many seconds."""
         ...

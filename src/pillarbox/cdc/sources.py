@@ -11,7 +11,7 @@ from pillarbox.errors import ConfigError
 
 
 def source_of(engine: Engine) -> Source:
-    """ConfigError (PB-001) for SQLite; MissingDriver (PB-003) without psycopg 3 or PyMySQL."""
+    """ConfigError (PB-001) for SQLite; MissingDependencyError (PB-003) without psycopg 3 or PyMySQL."""
     if engine.dialect.name == "sqlite":
         raise ConfigError("SQLite has no log that a relay could read.", fix="Leave the source out: the relay polls.")
     try:

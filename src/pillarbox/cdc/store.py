@@ -21,7 +21,7 @@ from pillarbox.cdc.reader import LogReader
 from pillarbox.cdc.recovery import Recovery
 from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
-from pillarbox.errors import DatabaseUnavailable, WrongSource
+from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
 from pillarbox.ops.sql.in_log import in_log
 from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.ownership import Wanted
@@ -52,10 +52,10 @@ would publish the same events again."""
 
 
 class LogStore(DatabaseStore):
-    """A DatabaseStore that is a ports.Log, too. ``source`` polling or log: WrongSource (PB-103) with the other one.
+    """A DatabaseStore that is a ports.Log, too. ``source`` polling or log: SourceMismatchError (PB-103) with the other one.
 
-    While the log is the source, one relay owns all partitions and the others stand by. Calls may then raise LogUnfit
-    (PB-101) and LogLost (PB-102) as well.
+    While the log is the source, one relay owns all partitions and the others stand by. Calls may then raise LogMisconfiguredError
+    (PB-101) and LogPositionLostError (PB-102) as well.
 
     >>> from pillarbox.db.engines import relay_engine
     >>> LogStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0).is_read()
@@ -204,7 +204,7 @@ class LogStore(DatabaseStore):
         """A relay that refuses the source is to have no share: nobody would send it. True: it is a member again."""
         try:
             self._by_log = self._database.read(self._is_by_log)
-        except WrongSource:
+        except SourceMismatchError:
             self._stands_aside = True
             self._database.write(partial(self._registration.want_share, wanted=False))
             raise
@@ -217,10 +217,12 @@ class LogStore(DatabaseStore):
     def _is_by_log(self, connection: Connection) -> bool:
         mode = mode_of(connection)
         if mode == modes.CDC:
-            raise WrongSource("Debezium sends this outbox.", fix="Stop this relay, or run `pillarbox cdc remove`.")
+            raise SourceMismatchError(
+                "Debezium sends this outbox.", fix="Stop this relay, or run `pillarbox cdc remove`."
+            )
         if mode not in _ACCEPTS[self._source]:
             wanted = modes.POLLING if self._source == "auto" else self._source
-            raise WrongSource(
+            raise SourceMismatchError(
                 f"The outbox is in mode {mode!r}, and this relay's source is {self._source!r}.",
                 fix=f"Run `pillarbox init --source {wanted}`; a relay without a source follows polling and log alike.",
             )
@@ -304,7 +306,7 @@ class LogStore(DatabaseStore):
         except Deposed:
             self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
             self._resign()
-        except DatabaseUnavailable:
+        except DatabaseUnavailableError:
             if self._log is not None:
                 self._log.hang_up()
             raise

@@ -27,7 +27,14 @@ from pillarbox.db.naming import naming_of
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import look_at
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseBusy, InitBusy, LogLost, LogUnfit, SchemaMismatch, WrongSource
+from pillarbox.errors import (
+    DatabaseBusyError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    MigrationLockedError,
+    SchemaMismatchError,
+    SourceMismatchError,
+)
 from pillarbox.logs import get_logger
 from pillarbox.ops.sql import notes
 from pillarbox.relay.polling.connection import KeptConnection
@@ -45,15 +52,15 @@ def use_log(engine: Engine, *, deadline: float = 60.0) -> list[str]:
     """Have the outbox sent from the database's log; says what it did. After a lost position, it closes the gap.
 
     ``engine`` is a :func:`.relay_engine` with a pool of two at least.
-    Open transactions with events are waited for ``deadline`` seconds. Raises LogUnfit (PB-101) before anything is
-    changed, InitBusy (PB-009), ConfigError (PB-001).
+    Open transactions with events are waited for ``deadline`` seconds. Raises LogMisconfiguredError (PB-101) before anything is
+    changed, MigrationLockedError (PB-009), ConfigError (PB-001).
     """
     with _switch(engine, deadline) as switch:
         return switch.to_log()
 
 
 def use_polling(engine: Engine, *, deadline: float = 60.0) -> list[str]:
-    """The way back: what waits in the log gets ready rows, and the slot is dropped. Raises InitBusy (PB-009)."""
+    """The way back: what waits in the log gets ready rows, and the slot is dropped. Raises MigrationLockedError (PB-009)."""
     tables = Transactions(engine)
     if tables.read(state.mode_of) == modes.POLLING and tables.read(state.load) is None:
         return ["Relays poll the outbox."]
@@ -74,8 +81,8 @@ def recover(engine: Engine, fence: state.Fence) -> None:
 
     Raises:
         Deposed: The relay no longer owns all partitions.
-        LogLost: The database is a copy, so an operator has to decide (PB-102).
-        InitBusy: A transaction stays open for too long (PB-009).
+        LogPositionLostError: The database is a copy, so an operator has to decide (PB-102).
+        MigrationLockedError: A transaction stays open for too long (PB-009).
     """
     with _switch(engine, _RELAY_DEADLINE, fence) as switch:
         switch.recover(fence.owner)
@@ -104,7 +111,7 @@ class _Switch:
         self._read(self._source.check)
         before, stored = self._write(self._claim)
         if before == modes.CDC:
-            raise WrongSource("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
+            raise SourceMismatchError("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
         if before not in modes.BY_LOG:
             position = self._first_position(stored)
             self._step(lambda c: _begin(c, Mark(position, state.highest_id(c))))
@@ -125,7 +132,7 @@ class _Switch:
         if stored is None or not stored.lost:
             return
         if self._read(self._source.slot_name) != stored.slot:
-            raise LogLost(
+            raise LogPositionLostError(
                 f"{stored.lost} The relay does not create a slot for a database that was copied or renamed.",
                 fix="Run `pillarbox init --source log` if the events of this database should be published.",
             )
@@ -168,7 +175,7 @@ class _Switch:
 
         before, stored = self._write(self._claim)
         if before in modes.BY_LOG:
-            raise InitBusy("Another `pillarbox init --source …` has taken over.")
+            raise MigrationLockedError("Another `pillarbox init --source …` has taken over.")
         if before != modes.CDC:
             self._read(lambda connection: self._source.remove(connection, stored.slot))  # of a run that was killed
             self._step(begin)
@@ -196,7 +203,7 @@ class _Switch:
                 return work(connection)
             _lock_partitions(connection)
             if not fetch(connection, f"SELECT 1 FROM outbox_log WHERE epoch = {self._epoch:d} FOR UPDATE"):
-                raise InitBusy("Another `pillarbox init --source …` has taken over.")
+                raise MigrationLockedError("Another `pillarbox init --source …` has taken over.")
             return work(connection)
 
         return self._write(fenced)
@@ -211,9 +218,9 @@ class _Switch:
             try:
                 done = self._database.write(durably)
                 break
-            except DatabaseBusy as error:
+            except DatabaseBusyError as error:
                 if time.monotonic() > until:
-                    raise InitBusy(
+                    raise MigrationLockedError(
                         f"A transaction of a writer or relay is still open after {self._deadline:g} s.",
                         fix="End it, and run the command again.",
                     ) from error
@@ -224,7 +231,7 @@ class _Switch:
     def _first_position(self, stored: state.State) -> str:
         try:
             return self._new_position(stored)
-        except (LogUnfit, InitBusy):  # there is no slot, and the outbox polls as before
+        except (LogMisconfiguredError, MigrationLockedError):  # there is no slot, and the outbox polls as before
             self._step(_forget)
             raise
 
@@ -282,7 +289,7 @@ def _check_log_table(connection: Connection) -> None:
     """Refuse tables that allowed ``--no-table``. Their slot may hold events without a row, so it must be kept."""
     if "messages" in columns(connection, "outbox_log"):
         table = naming_of(connection).name("outbox_log")
-        raise SchemaMismatch(
+        raise SchemaMismatchError(
             f"The table {table} has the column `messages`, so an earlier version of Pillarbox created it.",
             fix="If you used `init --no-table`, first run `pillarbox init --source polling` with that version. "
             f"Then run `ALTER TABLE {table} DROP COLUMN messages;` and repeat this command.",

@@ -14,7 +14,7 @@ from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable
 from pillarbox.brokers.publishing import BrokerIdentity, IdentifiesBroker, PublisherCapabilities
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.celery.recording import QUEUE
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
 from pillarbox.events.message import Message
 
@@ -40,7 +40,7 @@ class CeleryPublisher:
         self._other_is_open = False
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailable (PB-005). Of two brokers, each is connected when it is needed."""
+        """Connect, or raise BrokerUnavailableError (PB-005). Of two brokers, each is connected when it is needed."""
         if self._other is None:
             self._connect()
 
@@ -89,7 +89,7 @@ class CeleryPublisher:
         if not self._other_is_open:
             try:
                 self._other.open()
-            except BrokerUnavailable as error:
+            except BrokerUnavailableError as error:
                 return [Unavailable(error.message)] * len(messages)
             self._other_is_open = True
         return self._other.publish(messages, unordered)
@@ -104,7 +104,7 @@ class CeleryPublisher:
             self._connection = connection.ensure_connection(max_retries=0)
         except Exception as error:
             connection.collect()
-            raise BrokerUnavailable(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
+            raise BrokerUnavailableError(f"Celery cannot connect to {connection.as_uri()}: {error}") from error
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None

@@ -14,7 +14,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import Queue, compression, serialization
 from kombu.exceptions import EncodeError
 
-from pillarbox.errors import ConfigError, NotSerialisable
+from pillarbox.errors import ConfigError, SerializationError
 from pillarbox.events.amqp import CORRELATION_ID, AmqpProperties
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
@@ -106,7 +106,7 @@ class _Producer:
                 payload, headers["compression"] = compression.compress(payload, options["compression"])
             own = AmqpProperties(encoding, options.get("priority"), options.get("reply_to"), headers).as_header()
         except (EncodeError, TypeError) as error:
-            raise NotSerialisable(
+            raise SerializationError(
                 f"The call of {headers['task']} cannot be written by {options['serializer']}: {error}.",
                 fix="Pass ids and plain values, not objects.",
             ) from error

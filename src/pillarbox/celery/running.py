@@ -17,7 +17,7 @@ from celery.exceptions import Ignore, Retry
 from pillarbox.celery.sending import setup_of
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.failures import Fault, fault_of
-from pillarbox.errors import BadConsumer, DatabaseUnavailable, PillarboxWarning
+from pillarbox.errors import DatabaseUnavailableError, InvalidConsumerError, PillarboxWarning
 from pillarbox.events.identity import storable_id
 from pillarbox.inbox.inbox import Inbox
 
@@ -89,7 +89,7 @@ def run_once(consumer: str, transaction: Transaction, work: Callable[[], Any]) -
 
 
 def _may_pass(task: Task, error: Exception) -> bool:
-    if isinstance(error, (DatabaseUnavailable, *getattr(task.backend, "connection_errors", ()))):
+    if isinstance(error, (DatabaseUnavailableError, *getattr(task.backend, "connection_errors", ()))):
         return True
     return any(one is not None and fault_of(one) is not Fault.UNKNOWN for one in (error, error.__cause__))
 
@@ -123,7 +123,7 @@ def _keep(task: Task, copy_id: str, result: Any) -> None:
             plain = result.model_dump(mode="json") if hasattr(result, "model_dump") else result  # pydantic=True
             task.backend.store_result(copy_id, plain, states.SUCCESS)
     elif passed_on:
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"{task.name} passes its result to another task, and after a crash nothing would remember it.",
             fix="Set a result_backend other than rpc://, or let the next task do without the result: .si().",
         )

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, scoped_session
 from pillarbox.celery.recording import parts_of, record
 from pillarbox.consumer.once import Sessions
 from pillarbox.db.application import AsyncTarget, Target
-from pillarbox.errors import ConfigError, InvalidEvent
+from pillarbox.errors import ConfigError, InvalidEventError
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.after_commit import after_commit
 from pillarbox.outbox.outgoing import Outgoing, in_colour
@@ -67,14 +67,16 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
 
 
 def call_of(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Signature:
-    """A signature of its own for this call. Raises InvalidEvent (PB-010) for what is no task."""
+    """A signature of its own for this call. Raises InvalidEventError (PB-010) for what is no task."""
     if isinstance(task, Signature):
         if task.subtask_type and (args or kwargs):
-            raise InvalidEvent(f"delay() takes a {task.subtask_type} without arguments.", fix="Give them to its tasks.")
+            raise InvalidEventError(
+                f"delay() takes a {task.subtask_type} without arguments.", fix="Give them to its tasks."
+            )
         return task.clone(args, kwargs)
     if isinstance(task, Task):
         return task.signature(args, kwargs)
-    raise InvalidEvent(
+    raise InvalidEventError(
         f"delay() takes a task or a signature, got {type(task).__name__}.",
         fix="Pass the task without calling it, or app.signature('its.name').",
     )

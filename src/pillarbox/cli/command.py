@@ -135,7 +135,7 @@ class Given:
     def inbox_engine(self, *, lock: int = 5) -> Iterator[Engine]:
         """The database of an inbox: it may be another one than the outbox's, and needs no outbox.
 
-        ``lock``: seconds that it waits for a lock. TablesMissing (PB-006) when there is no inbox.
+        ``lock``: seconds that it waits for a lock. TablesMissingError (PB-006) when there is no inbox.
         """
         from pillarbox.db.engines import Timeouts, check_schema
         from pillarbox.db.transactions import Transactions

@@ -9,7 +9,7 @@ import typer
 
 from pillarbox.cli.command import Application
 from pillarbox.config.named import load_named
-from pillarbox.errors import NotImportable
+from pillarbox.errors import ObjectImportError
 
 if TYPE_CHECKING:
     from pillarbox.consumer import Consumer
@@ -21,19 +21,19 @@ def load_application(name: str) -> Application:
 
     found = load_named(name)
     if not isinstance(found, Pillarbox):
-        raise NotImportable(f"{name} is a {type(found).__name__}, not a Pillarbox.")
+        raise ObjectImportError(f"{name} is a {type(found).__name__}, not a Pillarbox.")
     return Application(found.command_settings(name), lambda: found.consumers)
 
 
 def load_consumer(name: str | None, application: Application | None = None) -> Consumer:
-    """The Consumer at ``name``, or the application's of that name, or its only one. NotImportable (PB-051)."""
+    """The Consumer at ``name``, or the application's of that name, or its only one. ObjectImportError (PB-051)."""
     from pillarbox.consumer import Consumer
 
     if application is not None and ":" not in (name or ""):
         known = application.consumers()
         if name in known or (name is None and len(known) == 1):
             return known[name or next(iter(known))]
-        raise NotImportable(
+        raise ObjectImportError(
             f"The application has no consumer {name!r}." if name else f"The application has {len(known)} consumers.",
             fix=f"Name one: {', '.join(sorted(known))}."
             if known
@@ -43,15 +43,15 @@ def load_consumer(name: str | None, application: Application | None = None) -> C
         raise typer.BadParameter("say which consumer", param_hint="MODULE:CONSUMER")
     found = load_named(name)
     if not isinstance(found, Consumer):
-        raise NotImportable(f"{name} is a {type(found).__name__}, not a Consumer.")
+        raise ObjectImportError(f"{name} is a {type(found).__name__}, not a Consumer.")
     return found
 
 
 def load_archive(target: str | None) -> Callable[..., object] | None:
-    """The function that ``retention.archive`` names, None where it names none; NotImportable (PB-051) as above."""
+    """The function that ``retention.archive`` names, None where it names none; ObjectImportError (PB-051) as above."""
     if target is None or ":" not in target:
         return None
     found = load_named(target)
     if not callable(found):
-        raise NotImportable(f"{target} is a {type(found).__name__}, not a function.")
+        raise ObjectImportError(f"{target} is a {type(found).__name__}, not a function.")
     return found

@@ -76,8 +76,8 @@ def load(
     ``flags`` has dotted keys (``relay.batch``); a None is a flag that was not given. The file is ``file``, else
     the one that ``PILLARBOX_CONFIG`` names, else ``pillarbox.toml`` in ``folder`` (default: the working directory).
     ``application`` is a tree like the file's, from the application that runs the command; only flags win over it.
-    Raises ConfigError (PB-001) for unknown keys and unusable values, DeadlineTooLong (PB-030), and
-    UntrustedConfigFile (PB-150) for a file in ``folder`` that another user controls or that would run code.
+    Raises ConfigError (PB-001) for unknown keys and unusable values, DeadlineTooLongError (PB-030), and
+    UntrustedConfigFileError (PB-150) for a file in ``folder`` that another user controls or that would run code.
     """
     named = file or (Path(environ[FILE_VARIABLE]) if environ.get(FILE_VARIABLE) else None)
     path = named or _find_file(folder or Path())

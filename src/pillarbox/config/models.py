@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from pillarbox.errors import DeadlineTooLong
+from pillarbox.errors import DeadlineTooLongError
 
 # Names ------------------------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class RelayConfig(_Section):
     @model_validator(mode="after")
     def _times_fit(self) -> Self:
         if self.broker_deadline >= self.lease / 2:
-            raise DeadlineTooLong(
+            raise DeadlineTooLongError(
                 f"The broker deadline of {self.broker_deadline:g} s does not fit the lease of {self.lease:g} s."
             )
         if self.poll_min > self.poll_max:

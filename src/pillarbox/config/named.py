@@ -7,7 +7,7 @@ import re
 import sys
 from typing import Final
 
-from pillarbox.errors import NotImportable, PillarboxError
+from pillarbox.errors import ObjectImportError, PillarboxError
 
 _NAME: Final = re.compile(r"[^\W\d][\w.]*:[^\W\d][\w.]*")
 
@@ -24,11 +24,11 @@ def is_name(text: str) -> bool:
 def load_named(name: str) -> object:
     """The object at ``name``; modules are also looked for in the working directory.
 
-    Raises NotImportable (PB-051) with what went wrong. A PillarboxError raised by the module itself passes as it is.
+    Raises ObjectImportError (PB-051) with what went wrong. A PillarboxError raised by the module itself passes as it is.
     """
     module_name, colon, path = name.partition(":")
     if not colon or not module_name or not path:
-        raise NotImportable(f"{name!r} does not name a module and an attribute.")
+        raise ObjectImportError(f"{name!r} does not name a module and an attribute.")
     if "" not in sys.path:
         sys.path.insert(0, "")  # a console script does not have the working directory on its path
     found: object = _module(module_name)
@@ -36,7 +36,7 @@ def load_named(name: str) -> object:
         try:
             found = getattr(found, part)
         except AttributeError as error:
-            raise NotImportable(f"{module_name} has no attribute {path!r}.") from error
+            raise ObjectImportError(f"{module_name} has no attribute {path!r}.") from error
     return found
 
 
@@ -47,7 +47,7 @@ def _module(name: str) -> object:
         raise
     except Exception as error:  # a user's module may raise anything; the sentence carries it
         place = _innermost(error)
-        raise NotImportable(f"{name} cannot be imported: {type(error).__name__}: {error}{place}.") from error
+        raise ObjectImportError(f"{name} cannot be imported: {type(error).__name__}: {error}{place}.") from error
 
 
 def _innermost(error: Exception) -> str:

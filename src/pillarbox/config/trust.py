@@ -11,7 +11,7 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from pillarbox.config.named import is_name
-from pillarbox.errors import UntrustedConfigFile
+from pillarbox.errors import UntrustedConfigFileError
 
 # With these options, librdkafka loads a shared library or runs a shell command.
 _KAFKA_CODE_OPTIONS: Final = frozenset(
@@ -23,7 +23,7 @@ _KAFKA_CODE_OPTIONS: Final = frozenset(
 
 
 def check_owner(path: Path) -> None:
-    """Raise UntrustedConfigFile (PB-150) if a user other than this one or root controls the file.
+    """Raise UntrustedConfigFileError (PB-150) if a user other than this one or root controls the file.
 
     Even without running code, such a file could send events or a password file to another user's server.
     """
@@ -32,22 +32,22 @@ def check_owner(path: Path) -> None:
     target = path.stat()
     for owner in (path.lstat().st_uid, target.st_uid):
         if owner not in (0, os.geteuid()):
-            raise UntrustedConfigFile(f"{path.absolute()} is owned by another user (UID {owner}).")
+            raise UntrustedConfigFileError(f"{path.absolute()} is owned by another user (UID {owner}).")
     if target.st_mode & stat.S_IWOTH or (target.st_mode & stat.S_IWGRP and not _is_private_group(target.st_gid)):
-        raise UntrustedConfigFile(
+        raise UntrustedConfigFileError(
             f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(target.st_mode):o}).",
             fix=f"Check its contents, then run `chmod go-w {path}`, or pass --config {path}.",
         )
 
 
 def check_runs_no_code(path: Path, settings: Mapping[str, object]) -> None:
-    """Raise UntrustedConfigFile (PB-150) if one of the file's settings, given by dotted key, would run code.
+    """Raise UntrustedConfigFileError (PB-150) if one of the file's settings, given by dotted key, would run code.
 
     The owner does not matter here: the files of a cloned repository or an unpacked archive belong to the user.
     """
     for key, value in settings.items():
         if isinstance(value, str) and _runs_code(key.rpartition(".")[2], value.strip()):
-            raise UntrustedConfigFile(
+            raise UntrustedConfigFileError(
                 f"The setting {key} in {path.absolute()} would run code. A configuration file that is only found in"
                 " the working directory is not allowed to do that."
             )

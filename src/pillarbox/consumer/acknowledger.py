@@ -9,7 +9,7 @@ from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox.clock import Clock
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -51,7 +51,7 @@ class Acknowledger:
         done, self._finished = self._finished, []
         try:
             self._source.acknowledge(done)
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             # Not lost: they come again, and the inbox knows them.
             self._stats.broker_away += 1
             _log.warning("consumer %s: %d messages could not be acknowledged: %s", self._name, len(done), error)

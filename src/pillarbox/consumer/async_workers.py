@@ -27,7 +27,7 @@ from pillarbox.consumer.received import Received
 from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import JOIN_SECONDS, WAIT_SECONDS, Workers, check_pool
-from pillarbox.errors import HandlerTimedOut
+from pillarbox.errors import HandlerTimeoutError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -154,7 +154,7 @@ class AsyncInboxConnection(InboxConnection):
             return
         try:
             self._watchdog.run(handler.at(events), interrupt.wait, interrupt)
-        except HandlerTimedOut:
+        except HandlerTimeoutError:
             self.distrust()
             raise
 

@@ -34,7 +34,7 @@ from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.workers import PollingThreadWorker, ThreadWorkers, Workers
 from pillarbox.db.logins import Database
 from pillarbox.db.reconnect import Waiting, may_pass
-from pillarbox.errors import BadConsumer, BadHandler, PillarboxError
+from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PillarboxError
 from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
 from pillarbox.relay.health_rules import Health
@@ -153,7 +153,7 @@ class Consumer:
 
         ``event_type`` is an ``@event_type`` class or a name. The function takes one ``Received[T]`` and, if it wants,
         one sync ``Session`` or ``Connection``, in any order and under any names; it is returned unchanged. Raises
-        BadHandler (PB-040) at once for parameters that could not be filled later. Several functions of one type run in
+        InvalidHandlerError (PB-040) at once for parameters that could not be filled later. Several functions of one type run in
         the order of registration, all in one transaction.
         """
 
@@ -173,7 +173,7 @@ class Consumer:
 
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, many: bool) -> Callable[[H], H]:
         if not isinstance(event_type, type | str):  # `@consumer.on` without brackets would register nothing, unseen
-            raise BadHandler(
+            raise InvalidHandlerError(
                 f"A handler is registered for {event_type!r}, which is neither an @event_type class nor a name.",
                 fix=f"Write @consumer.{'on_batch' if many else 'on'}(EventType).",
             )
@@ -199,7 +199,7 @@ class Consumer:
 
         A database or broker that is away is waited for, at the start, too, and so are logins, tables and sources that
         are not there yet; the log says what is missing. An error that nobody expected is logged, and the consumer opens
-        everything anew. Raises what no waiting can cure: BadConsumer (PB-041), BadUrl (PB-002), MissingDriver (PB-003).
+        everything anew. Raises what no waiting can cure: InvalidConsumerError (PB-041), InvalidUrlError (PB-002), MissingDependencyError (PB-003).
         """
         with draining_signals(self.stop, self._settings.drain):
             self._run(lambda: None)
@@ -207,8 +207,8 @@ class Consumer:
     def start(self, timeout: float = 30.0) -> Running:
         """Run in a thread; returns when the source is open.
 
-        Until then it raises what is in the way: SourceMissing (PB-042), TablesMissing (PB-006), DatabaseUnavailable
-        (PB-004), BrokerUnavailable (PB-005), AccessRefused (PB-008). With ``timeout=0`` it returns at once, and the
+        Until then it raises what is in the way: SourceMissingError (PB-042), TablesMissingError (PB-006), DatabaseUnavailableError
+        (PB-004), BrokerUnavailableError (PB-005), AccessDeniedError (PB-008). With ``timeout=0`` it returns at once, and the
         consumer waits for all that by itself, as :meth:`run` does: for an application that has to start without them.
 
         >>> # with consumer.start() as running:
@@ -281,11 +281,11 @@ class Consumer:
 
     def _run(self, ready: Callable[[], None], *, patient: bool = True) -> None:
         if not len(self.handlers):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"The consumer {self.name!r} has no handlers.", fix="Register one with @consumer.on(EventType)."
             )
         if not self._busy.acquire(blocking=False):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"The consumer {self.name!r} runs already.", fix="Start a second process to consume faster."
             )
         try:
@@ -348,7 +348,7 @@ class Consumer:
 
 def _check_name(name: object) -> str:
     if not isinstance(name, str) or not _NAME.match(name):
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"A consumer's name is 1 to 100 of A-Z a-z 0-9 . _ -, got {str(name)[:120]!r}.",
             fix="It becomes part of group, topic and queue names.",
         )
@@ -357,10 +357,12 @@ def _check_name(name: object) -> str:
 
 def _check_sources(sources: object) -> tuple[str, ...]:
     if isinstance(sources, str) or not isinstance(sources, Sequence):
-        raise BadConsumer(f"sources is a list of topics or queues, got {sources!r}.", fix="Write sources=['orders'].")
+        raise InvalidConsumerError(
+            f"sources is a list of topics or queues, got {sources!r}.", fix="Write sources=['orders']."
+        )
     found = tuple(check_name("source", source) for source in sources)
     if not found:
-        raise BadConsumer("The consumer has no sources.", fix="Name the topics or queues it reads.")
+        raise InvalidConsumerError("The consumer has no sources.", fix="Name the topics or queues it reads.")
     if len(set(found)) != len(found):
-        raise BadConsumer(f"A source is named twice: {list(found)}.", fix="Name each source once.")
+        raise InvalidConsumerError(f"A source is named twice: {list(found)}.", fix="Name each source once.")
     return found

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from pillarbox.consumer.settings import Verdict
-from pillarbox.errors import EffectInDoubt, EffectPending, EffectRefused
+from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
 from pillarbox.events.error_text import error_text
 from pillarbox.masking import mask_url
 from pillarbox.retry import RetryPolicy
@@ -20,7 +20,7 @@ MAX_BREAKS: Final = 10
 a statement larger than the server's packet, or longer than its idle time-out, ends the connection each time."""
 
 _OF_EFFECTS: Final[Mapping[type[Exception], Verdict]] = MappingProxyType(
-    {EffectInDoubt: "give up", EffectRefused: "give up", EffectPending: "retry"}
+    {EffectInDoubtError: "give up", EffectRefusedError: "give up", EffectPendingError: "retry"}
 )
 """For errors that the user says nothing about: what a person has to decide, and an answer that stays the same, come out
 no better in the next attempt."""
@@ -89,7 +89,7 @@ def verdict_on(error: BaseException, classes: Mapping[type[Exception], Verdict])
 
     >>> verdict_on(FileNotFoundError(), {OSError: "retry", FileNotFoundError: "give up"})
     'give up'
-    >>> verdict_on(EffectRefused("card declined"), {}), verdict_on(EffectRefused("no"), {Exception: "retry"})
+    >>> verdict_on(EffectRefusedError("card declined"), {}), verdict_on(EffectRefusedError("no"), {Exception: "retry"})
     ('give up', 'retry')
     """
     for named in (classes, _OF_EFFECTS):
@@ -116,7 +116,7 @@ def after_failure(
         return Discard(reason_of(error))
     if final or verdict == "give up" or policy.exhausted(attempts):
         return SetAside(reason_of(error), attempts)
-    pause = error.seconds if isinstance(error, EffectPending) else 0.0
+    pause = error.seconds if isinstance(error, EffectPendingError) else 0.0
     return RetryLater(max(pause, policy.delay(attempts, chance)), attempts)
 
 

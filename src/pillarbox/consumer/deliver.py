@@ -18,8 +18,8 @@ from pillarbox.events.message import Message, to_headers
 def deliver(consumer: Consumer, messages: Iterable[Message]) -> ConsumerStats:
     """Apply ``messages`` in order, once each, as if the broker had delivered them; returns what became of them.
 
-    Raises what a handler raises (nothing of that event is kept), CannotDecode (PB-016) for a body that does not fit,
-    and TablesMissing (PB-006) without an inbox. Nothing is retried and nothing set aside.
+    Raises what a handler raises (nothing of that event is kept), DeserializationError (PB-016) for a body that does not fit,
+    and TablesMissingError (PB-006) without an inbox. Nothing is retried and nothing set aside.
     """
     stats = ConsumerStats()
 

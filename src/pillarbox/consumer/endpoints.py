@@ -10,7 +10,7 @@ from typing import Final
 from pillarbox.consumer.consumer import Consumer
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseBusy, PillarboxError
+from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.inbox.sql.effects import IN_DOUBT
 from pillarbox.ops.sql.effects import in_doubt
 from pillarbox.relay.health_rules import Health
@@ -28,7 +28,7 @@ _MOST: Final = 1_000
 def serving(address: ListenAddress, consumer: Consumer) -> Iterator[ListenAddress]:
     """Answer for the length of the block; gives the address with its true port.
 
-    Raises CannotListen (PB-080), MissingDriver (PB-003), BadUrl (PB-002).
+    Raises ListenError (PB-080), MissingDependencyError (PB-003), InvalidUrlError (PB-002).
     """
     probe = _Probe(consumer)
     pages = ConsumerPages(consumer.name, consumer.stats.as_dict, probe.health)
@@ -64,7 +64,7 @@ class _Probe:
                 found = tables.read(lambda c: in_doubt(c, IN_DOUBT, consumer=name, older_than=_AT_WORK, limit=_MOST))
             except Exception as error:  # noqa: BLE001 - a login of the user's own may raise anything; /ready shows it
                 reason = str(error) if isinstance(error, PillarboxError) else f"no login: {type(error).__name__}"
-                self._in_doubt, self._trouble = None, () if isinstance(error, DatabaseBusy) else (reason,)
+                self._in_doubt, self._trouble = None, () if isinstance(error, DatabaseBusyError) else (reason,)
             else:
                 self._in_doubt, self._trouble = len(found), ()
             self.ended.wait(PACE)

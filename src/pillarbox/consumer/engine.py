@@ -55,7 +55,7 @@ _DRIVERS: Final[Mapping[str, str]] = MappingProxyType(
 def consumer_engine(url: str, *, connections: int = 1) -> Engine:
     """A small pool for one consumer: ``connections`` of its own, and one to spare for the handlers' use.
 
-    A URL without driver means PyMySQL or psycopg. Connects to nothing yet. Raises BadUrl (PB-002) and MissingDriver
+    A URL without driver means PyMySQL or psycopg. Connects to nothing yet. Raises InvalidUrlError (PB-002) and MissingDependencyError
     (PB-003).
 
     >>> consumer_engine("sqlite:///stock.db").dialect.name

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer.received import Received
-from pillarbox.errors import BadHandler
+from pillarbox.errors import InvalidHandlerError
 from pillarbox.signatures import signature_of
 
 Fill = Literal["event", "events", "session", "connection"]
@@ -43,7 +43,7 @@ def read_signature(
 ) -> Signature:
     """Resolve the parameters of ``function``; ``local_names`` are names visible where it was defined.
 
-    Raises BadHandler (PB-040) for whatever could not be filled when an event arrives.
+    Raises InvalidHandlerError (PB-040) for whatever could not be filled when an event arrives.
     """
     name = _name(function)
     _check_colour(function, name, kind)
@@ -75,26 +75,32 @@ def _name(function: object) -> str:
 def _check_colour(function: Callable[..., object], name: str, kind: HandlerKind) -> None:
     called = function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
     if inspect.isasyncgenfunction(called):
-        raise BadHandler(f"The handler {name!r} is a generator: its body would never run.", fix="Remove the `yield`.")
+        raise InvalidHandlerError(
+            f"The handler {name!r} is a generator: its body would never run.", fix="Remove the `yield`."
+        )
     if inspect.iscoroutinefunction(called) and not kind.asynchronous:
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The handler {name!r} is async; the consumer's engine is not.",
             fix="Give the consumer an AsyncEngine, or write `def` and take a sync Session or Connection.",
         )
     if kind.asynchronous and not inspect.iscoroutinefunction(called):
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The handler {name!r} is not async; the consumer's engine is, and it would hold up all other handlers.",
             fix="Write `async def`, or give the consumer a synchronous engine.",
         )
     if inspect.isgeneratorfunction(called):
-        raise BadHandler(f"The handler {name!r} is a generator: its body would never run.", fix="Remove the `yield`.")
+        raise InvalidHandlerError(
+            f"The handler {name!r} is a generator: its body would never run.", fix="Remove the `yield`."
+        )
 
 
 def _parameters(function: Callable[..., object], name: str, kind: HandlerKind) -> list[inspect.Parameter]:
     try:
         found = signature_of(function).parameters.values()
     except (TypeError, ValueError) as error:
-        raise BadHandler(f"The handler {name!r} has no readable signature: {error}.", fix="Use a function.") from error
+        raise InvalidHandlerError(
+            f"The handler {name!r} has no readable signature: {error}.", fix="Use a function."
+        ) from error
     wanted = [p for p in found if not (p.annotation is p.empty and p.default is not p.empty)]
     if len(wanted) == 1 and wanted[0].annotation is wanted[0].empty:  # the only one can only be the event
         return [wanted[0].replace(annotation=list[Received] if kind.many else Received)]  # type: ignore[type-arg]
@@ -127,7 +133,7 @@ def _resolve(
     kind: HandlerKind,
 ) -> object:
     if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) or parameter.annotation is parameter.empty:
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The parameter {parameter.name!r} of handler {name!r} is not annotated with {_SHOWN[kind]}.",
             fix=_FIX[kind],
         )
@@ -140,7 +146,7 @@ def _resolve(
     try:
         return get_type_hints(alone, dict(known), dict(local_names))[parameter.name]
     except (NameError, AttributeError, TypeError, SyntaxError) as error:
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The annotation {parameter.annotation!r} of parameter {parameter.name!r} of handler {name!r} cannot be "
             f"resolved: {error}.",
             fix="Import the name at run time (not only under TYPE_CHECKING), at the top of the module.",
@@ -156,7 +162,7 @@ def _fill(annotation: object, parameter: inspect.Parameter, name: str, kind: Han
         asynchronous, fill = given
         if asynchronous is not kind.asynchronous:
             it, engine = ("asynchronous", "is not") if asynchronous else ("synchronous", "is asynchronous")
-            raise BadHandler(
+            raise InvalidHandlerError(
                 f"The parameter {parameter.name!r} of handler {name!r} is {it}; the consumer's engine {engine}.",
                 fix=f"Annotate it with one of {_SHOWN[kind]}.",
             )
@@ -164,7 +170,7 @@ def _fill(annotation: object, parameter: inspect.Parameter, name: str, kind: Han
     if parameter.default is not parameter.empty:
         return None  # not ours: the default stands
     shown = annotation.__qualname__ if isinstance(annotation, type) else str(annotation)
-    raise BadHandler(
+    raise InvalidHandlerError(
         f"The parameter {parameter.name!r} of handler {name!r} is annotated {shown}, not {_SHOWN[kind]}.",
         fix=_FIX[kind],
     )
@@ -182,12 +188,12 @@ def _own_session(annotation: Any, name: str) -> type[Any]:
     try:
         made = annotation(close_resets_only=False)
     except TypeError as error:
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The handler {name!r} takes a {annotation.__qualname__}, which cannot be made like a Session: {error}.",
             fix="Annotate the parameter with sqlalchemy.orm.Session.",
         ) from error
     if type(getattr(made, "sync_session", made)).get_bind is not Session.get_bind:
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The handler {name!r} takes a {annotation.__qualname__}, which chooses its engine itself: the handler's "
             "writes would not commit with the inbox mark.",
             fix="Annotate the parameter with sqlalchemy.orm.Session.",
@@ -204,6 +210,8 @@ def _check_counts(fills: list[tuple[str, Fill]], name: str, kind: HandlerKind) -
     given = [fill for _, fill in fills]
     if given.count(wanted) != 1:
         shown, number = "list[Received[…]]" if kind.many else "Received[…]", given.count(wanted)
-        raise BadHandler(f"The handler {name!r} must take exactly one {shown} parameter, it takes {number}.")
+        raise InvalidHandlerError(f"The handler {name!r} must take exactly one {shown} parameter, it takes {number}.")
     if len(given) > 2:
-        raise BadHandler(f"The handler {name!r} takes more than one Session or Connection; it gets one transaction.")
+        raise InvalidHandlerError(
+            f"The handler {name!r} takes more than one Session or Connection; it gets one transaction."
+        )

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 from sqlalchemy.engine import Connection
 
 from pillarbox.consumer.lifecycle import DrainInterrupted
-from pillarbox.errors import HandlerTimedOut
+from pillarbox.errors import HandlerTimeoutError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -125,7 +125,7 @@ class HandlerWatchdog:
             self._ended.set()
 
     def run(self, name: str, handler: Callable[[], None], interrupt: Interrupt) -> None:
-        """Call ``handler``. Raises HandlerTimedOut (PB-049) when its time ran out, even if it returned after all."""
+        """Call ``handler``. Raises HandlerTimeoutError (PB-049) when its time ran out, even if it returned after all."""
         call = RunningHandler(name, self.seconds, interrupt)
         self._calls[id(call)] = call
         fired: BaseException | None = None
@@ -166,7 +166,9 @@ class HandlerWatchdog:
         if first:
             self._count()
         try:
-            call.end(HandlerTimedOut(f"The handler {call.name} took longer than {self.seconds:g} s."), again=not first)
+            call.end(
+                HandlerTimeoutError(f"The handler {call.name} took longer than {self.seconds:g} s."), again=not first
+            )
         except Exception:  # noqa: BLE001 - the watch goes on, whatever a driver says to being cancelled
             _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
 

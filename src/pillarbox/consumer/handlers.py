@@ -11,7 +11,12 @@ from pillarbox.brokers.consuming import Incoming
 from pillarbox.consumer.handler_signature import HandlerKind, Signature, read_signature
 from pillarbox.consumer.received import Received, receive
 from pillarbox.consumer.settings import Policy
-from pillarbox.errors import BadHandler, CannotDecode, EventTypeTwice, NotAnEventType
+from pillarbox.errors import (
+    DeserializationError,
+    DuplicateEventTypeError,
+    InvalidHandlerError,
+    UndeclaredEventTypeError,
+)
 from pillarbox.events.codec import cannot_be_decoded, is_json
 from pillarbox.events.limits import check_name
 from pillarbox.events.message import Message, from_wire
@@ -55,7 +60,7 @@ class Handler(NamedTuple):
         """What its payload class says of itself; None where it takes bytes, plain JSON or a class without a type."""
         try:
             return declared_type(self.into) if isinstance(self.into, type) else None
-        except NotAnEventType:
+        except UndeclaredEventTypeError:
             return None
 
     def call(self, events: Sequence[Received[Any]], session: object, connection: Callable[[], object]) -> object:
@@ -77,10 +82,10 @@ def make_handler(
 ) -> Handler:
     """Check ``function`` and tie it to the event type ``what`` (an ``@event_type`` class or a name).
 
-    Raises BadHandler (PB-040), also where the annotated payload class belongs to another event type.
+    Raises InvalidHandlerError (PB-040), also where the annotated payload class belongs to another event type.
     """
     if not callable(function):
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"on({what!r}) decorates a function, not a {type(function).__name__}.", fix="Use it above def."
         )
     event_type = event_type_name(what)
@@ -90,13 +95,13 @@ def make_handler(
         into = Any if isinstance(what, str) else what
     handler = Handler(function, event_type, into, signature, kind.many)
     if handler.declared is not None and handler.declared.name != event_type:
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The handler {handler.name!r} is registered for {event_type!r} but takes a payload of "
             f"{handler.declared.name!r}.",
             fix="Register it for the type that it takes.",
         )
     if into is not bytes and (reason := cannot_be_decoded(into)):
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"The handler {handler.name!r} takes a payload that no body can be decoded into: {reason}.",
             fix="Change that type (a union needs tagged members, see msgspec), or take Received[Any] and decode there.",
         )
@@ -104,7 +109,7 @@ def make_handler(
 
 
 def event_type_name(what: type | str) -> str:
-    """The event type's name on the wire; NotAnEventType (PB-015) for a class that has none."""
+    """The event type's name on the wire; UndeclaredEventTypeError (PB-015) for a class that has none."""
     return check_name("event type", what) if isinstance(what, str) else declared_type(what).name
 
 
@@ -120,7 +125,7 @@ class HandlerRegistry:
     def add(self, handler: Handler) -> None:
         """Append ``handler`` to those of its type; they share one mark and one transaction.
 
-        Raises BadHandler (PB-040) when it asks for another kind of session than the others; EventTypeTwice (PB-053)
+        Raises InvalidHandlerError (PB-040) when it asks for another kind of session than the others; DuplicateEventTypeError (PB-053)
         for a second class of one type and version: which of them says what the payload is would depend on the handler,
         and an upcaster of the one would not lift for the other.
         """
@@ -128,7 +133,7 @@ class HandlerRegistry:
         if declared is not None:
             known = self._classes.setdefault(declared, handler.into)
             if known is not handler.into:
-                raise EventTypeTwice(
+                raise DuplicateEventTypeError(
                     f"Version {declared.version} of {declared.name!r} is {_full_name(known)} already, and the handler "
                     f"{handler.name!r} takes {_full_name(handler.into)}."
                 )
@@ -142,7 +147,7 @@ class HandlerRegistry:
         elif issubclass(wanted, known):
             self._session = wanted
         elif not issubclass(known, wanted):
-            raise BadHandler(
+            raise InvalidHandlerError(
                 f"The handler {handler.name!r} takes a {wanted.__qualname__}, another one of this consumer a "
                 f"{known.__qualname__}; handlers share their session.",
                 fix="Annotate both with one of the two, or with sqlalchemy.orm.Session.",
@@ -174,7 +179,7 @@ def _full_name(cls: type) -> str:
 # From a message to calls ----------------------------------------------------------------------------------------------
 
 
-class ForeignMessage(CannotDecode):
+class ForeignMessage(DeserializationError):
     """No event: without id or type, of another content type, or no JSON where JSON was said."""
 
 
@@ -204,17 +209,17 @@ class Unhandled(NamedTuple):
 
 
 def prepare(incoming: Incoming, registry: HandlerRegistry) -> Prepared | Unhandled:
-    """Identify and decode; raises CannotDecode (PB-016) for what no retry can mend, ForeignMessage for no event."""
+    """Identify and decode; raises DeserializationError (PB-016) for what no retry can mend, ForeignMessage for no event."""
     try:
         message = from_wire(incoming.headers, incoming.body, source=incoming.source, key=incoming.key)
-    except CannotDecode as error:
+    except DeserializationError as error:
         raise _foreign(error) from error
     handlers = registry.of(message.event_type)
     if not handlers:
         return Unhandled(message.event_id, message.event_type)
     try:
         calls = tuple((one, receive(message, one.into, redelivered=incoming.redelivered)) for one in handlers)
-    except CannotDecode as error:
+    except DeserializationError as error:
         if _is_other_format(message):
             raise _foreign(error) from error
         raise
@@ -232,5 +237,5 @@ def _is_other_format(message: Message) -> bool:
     return False
 
 
-def _foreign(error: CannotDecode) -> ForeignMessage:
+def _foreign(error: DeserializationError) -> ForeignMessage:
     return ForeignMessage(error.message, fix=error.how_to_fix)

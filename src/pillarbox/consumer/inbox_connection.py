@@ -20,7 +20,7 @@ from pillarbox.db.endings import ends_transaction
 from pillarbox.db.engines import BEGIN_OPTION, check_schema
 from pillarbox.db.failures import connect_error, takes_no_writes
 from pillarbox.db.pooler import prepare_nothing
-from pillarbox.errors import BadConsumer, HandlerEndedTransaction, HandlerTimedOut
+from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, InvalidConsumerError
 from pillarbox.logs import get_logger
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ class InboxConnection:
         return driver_of(connection).busy(connection)
 
     def check(self) -> None:
-        """Raise TablesMissing (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
+        """Raise TablesMissingError (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
         try:
             connection = self._connect()
             looking = self.engine.dialect.name == "sqlite"
@@ -96,7 +96,7 @@ class InboxConnection:
                 connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             check_schema(connection, part="inbox")
             if driver_of(connection).commits_alone(connection):
-                raise BadConsumer(
+                raise InvalidConsumerError(
                     "The consumer's engine is in AUTOCOMMIT: mark and handler's writes would not commit together.",
                     fix="Give the consumer an engine without isolation_level='AUTOCOMMIT'.",
                 )
@@ -128,7 +128,7 @@ class InboxConnection:
         return session
 
     def call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
-        """Run a handler in the session's transaction; HandlerTimedOut (PB-049) when it is under watch and too slow."""
+        """Run a handler in the session's transaction; HandlerTimeoutError (PB-049) when it is under watch and too slow."""
         if self._watchdog is None:
             self._call(handler, events, session)
             return
@@ -136,7 +136,7 @@ class InboxConnection:
             self._watchdog.run(
                 handler.at(events), lambda: self._call(handler, events, session), ThreadInterrupt(self._cancel)
             )
-        except HandlerTimedOut:
+        except HandlerTimeoutError:
             self.distrust()  # who knows where it was interrupted
             raise
 
@@ -278,11 +278,11 @@ class TransactionGuard:
         return self._unfinished > 0 or self._failed(self._connection)
 
     def check(self, handler: str) -> None:
-        """Raise HandlerEndedTransaction (PB-043) when the transaction did not survive ``handler``."""
+        """Raise HandlerEndedTransactionError (PB-043) when the transaction did not survive ``handler``."""
         if self._ended is None and self._was_open and not self._is_open():
             self.ended_on_server, self._ended = True, "ended the transaction through the driver's own connection"
         if self._ended is not None:
-            raise HandlerEndedTransaction(f"The handler {handler!r} {self._ended}.")
+            raise HandlerEndedTransactionError(f"The handler {handler!r} {self._ended}.")
 
     def _is_open(self) -> bool:
         """A connection that is lost or closed tells so by itself, at the commit."""
@@ -305,7 +305,7 @@ class TransactionGuard:
     def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
         if self._watching and ends_transaction(statement, connection.dialect.name):
             self._ended = f"was about to end the transaction by {' '.join(statement.split()[:3])!r}"
-            raise HandlerEndedTransaction(
+            raise HandlerEndedTransactionError(
                 f"A handler {self._ended}.", fix="Leave that out, or run it over a connection of its own."
             )
         self._unfinished += 1
@@ -316,8 +316,8 @@ class TransactionGuard:
             self.ended_on_server = True
             words = " ".join(statement.split()[:3])
             self._ended = f"ended the transaction by {words!r}; what was written before that may stand committed"
-            raise HandlerEndedTransaction(f"A handler {self._ended}.")
+            raise HandlerEndedTransactionError(f"A handler {self._ended}.")
 
     def _refuse(self) -> None:
         self._ended = "called commit()"
-        raise HandlerEndedTransaction("A handler called commit() on the consumer's transaction.")
+        raise HandlerEndedTransactionError("A handler called commit() on the consumer's transaction.")

@@ -14,7 +14,7 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.received import Received
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.lock_holders import silent_holder
-from pillarbox.errors import HandlerEndedTransaction, HandlerTimedOut
+from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError
 from pillarbox.inbox.sql.at_once import mark_at_once
 from pillarbox.inbox.sql.inbox import is_marked, unmark
 
@@ -115,7 +115,7 @@ def _in_transaction(
     except Exception as error:  # noqa: BLE001 - whatever the user's code raises is the events' failure
         if inbox.guard.ended_on_server:
             return _half_done(inbox, session, consumer, events, results, steps, done, error)
-        if inbox.is_outage(error) and not isinstance(error, HandlerTimedOut):
+        if inbox.is_outage(error) and not isinstance(error, HandlerTimeoutError):
             return _away(inbox, error)._replace(in_handler=True)
         return Failed(error)
     faultpoints.reach("consumer.after-handler")
@@ -193,7 +193,7 @@ def _call(inbox: InboxConnection, session: Session, handler: Handler, events: Se
 
 def check_mark(session: Session, consumer: str, event_id: str) -> None:
     """A handler swallowed the error of a statement: does the transaction still stand? Else raise (PB-043)."""
-    undone = HandlerEndedTransaction(
+    undone = HandlerEndedTransactionError(
         "A statement of a handler failed, and the database undid the whole transaction.",
         fix="Let the error pass, or run what may fail in a savepoint (session.begin_nested(), Django's atomic()).",
     )

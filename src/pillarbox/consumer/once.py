@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from pillarbox import faultpoints
 from pillarbox.consumer.inbox_connection import TransactionGuard
 from pillarbox.consumer.inbox_transaction import check_mark
-from pillarbox.errors import BadConsumer, BadHandler, WrongColour
+from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, SessionTypeError
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
@@ -29,14 +29,16 @@ Sessions = Callable[[], Any]
 
 
 def check_function(function: Function, *, may_be_async: bool = False) -> None:
-    """Raises BadHandler (PB-040) for what ``@once`` cannot stand on."""
+    """Raises InvalidHandlerError (PB-040) for what ``@once`` cannot stand on."""
     if not inspect.isfunction(function):
-        raise BadHandler(
+        raise InvalidHandlerError(
             f"@once takes a function, got {function!r}.", fix="Put @once below the framework's own decorator."
         )
     lazy = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if lazy or (inspect.iscoroutinefunction(function) and not may_be_async):
-        raise BadHandler(f"{function.__name__} would run only after its transaction.", fix="Make it a plain function.")
+        raise InvalidHandlerError(
+            f"{function.__name__} would run only after its transaction.", fix="Make it a plain function."
+        )
 
 
 class OnceHandler:
@@ -67,9 +69,9 @@ class OnceHandler:
         return self._function(*whole.args, **whole.kwargs)
 
     def open(self, sessions: Sessions | None) -> Any:
-        """A new session of the function's colour. Raises BadConsumer (PB-041), WrongColour (PB-027)."""
+        """A new session of the function's colour. Raises InvalidConsumerError (PB-041), SessionTypeError (PB-027)."""
         if not callable(sessions):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"@once of {self._name} cannot make a session of {type(sessions).__name__}.",
                 fix=f"Write @once({self._inbox.consumer!r}, sessionmaker(engine)).",
             )
@@ -81,10 +83,10 @@ class OnceHandler:
         return session
 
     def checked(self, session: Any) -> Any:
-        """The session, if it has the function's colour; else WrongColour (PB-027)."""
+        """The session, if it has the function's colour; else SessionTypeError (PB-027)."""
         wanted = AsyncSession if inspect.iscoroutinefunction(self._function) else Session
         if not isinstance(session, wanted):
-            raise WrongColour(
+            raise SessionTypeError(
                 f"The session of {self._name} must be of the class {wanted.__name__}, got {type(session).__name__}.",
                 fix="Use async_sessionmaker for `async def`, and sessionmaker for `def`.",
             )
@@ -94,10 +96,10 @@ class OnceHandler:
     def transaction(self, session: Session, ids: Sequence[str]) -> Iterator[list[str]]:
         """Mark the ids and give those that are new; commit at the end, roll back after an error or if none is new.
 
-        Raises HandlerEndedTransaction (PB-043) when the block commits or rolls back by itself.
+        Raises HandlerEndedTransactionError (PB-043) when the block commits or rolls back by itself.
         """
         if isinstance(session, ShardedSession):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"@once cannot choose a shard for the inbox record of {self._name}.",
                 fix="Pass the sessionmaker of one shard, or call Inbox(consumer, bind=shard_engine).once() yourself.",
             )

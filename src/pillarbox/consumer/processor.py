@@ -33,7 +33,7 @@ from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import ConsumerSettings, Policy
 from pillarbox.consumer.work_queue import Settled
 from pillarbox.db.reconnect import Waiting
-from pillarbox.errors import CannotDecode, NewerSchemaVersion, PillarboxError, UnknownEventType
+from pillarbox.errors import DeserializationError, NewerSchemaVersionError, PillarboxError, UnknownEventTypeError
 from pillarbox.logs import get_logger
 
 Todo = tuple[Job, Prepared]
@@ -87,9 +87,9 @@ class Processor:
             event = prepare(job.incoming, self.handlers)
         except ForeignMessage as error:
             return self._unwanted(job, self.settings.foreign, "skipped", error)
-        except NewerSchemaVersion as error:
+        except NewerSchemaVersionError as error:
             return self._unwanted(job, self.settings.newer, "skipped", error)
-        except CannotDecode as error:
+        except DeserializationError as error:
             return SetAside(reason_of(error), job.failures + 1)
         except MemoryError:
             raise  # it may have another cause than this message
@@ -98,7 +98,7 @@ class Processor:
             return SetAside(reason_of(error), job.failures + 1)
         if isinstance(event, Unhandled):
             self.handlers.note_unhandled(event.event_type, self.name, self.settings.unknown)
-            unknown = UnknownEventType(f"The consumer {self.name!r} has no handler for {event.event_type!r}.")
+            unknown = UnknownEventTypeError(f"The consumer {self.name!r} has no handler for {event.event_type!r}.")
             return self._unwanted(job, self.settings.unknown, "unhandled", unknown)
         return event
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
-from pillarbox.errors import CannotDecode, NotSerialisable
+from pillarbox.errors import DeserializationError, SerializationError
 from pillarbox.events.codec import decode, decode_plain, encode, is_json
 from pillarbox.events.message import Message
 from pillarbox.events.upcasting import lift, needs_lift
@@ -44,7 +44,7 @@ class Received(Generic[T]):
 
 
 def receive(message: Message, into: Any, *, redelivered: bool) -> Received[Any]:
-    """The handler's view of a message; raises CannotDecode (PB-016)."""
+    """The handler's view of a message; raises DeserializationError (PB-016)."""
     payload = decode_payload(message, into)
     aggregate = None
     if message.aggregate_type is not None and message.aggregate_id is not None:
@@ -65,14 +65,14 @@ def receive(message: Message, into: Any, *, redelivered: bool) -> Received[Any]:
 
 
 def decode_payload(message: Message, into: Any) -> Any:
-    """Decode into a type, bytes (untouched) or Any (plain JSON types); raises CannotDecode (PB-016)."""
+    """Decode into a type, bytes (untouched) or Any (plain JSON types); raises DeserializationError (PB-016)."""
     if into is bytes:
         return message.payload
     if is_json(message.content_type):
         return decode(_lifted(message, into), into, event_type=message.event_type)
     if into is Any or into is object:
         return message.payload
-    raise CannotDecode(
+    raise DeserializationError(
         f"Event {message.event_id} of type {message.event_type!r} is {message.content_type!r}, which cannot be decoded "
         f"into {getattr(into, '__name__', into)!s}.",
         fix="Annotate the handler Received[bytes] and decode the body there.",
@@ -80,14 +80,14 @@ def decode_payload(message: Message, into: Any) -> Any:
 
 
 def _lifted(message: Message, into: Any) -> bytes:
-    """The body as the class's version has it; raises CannotDecode (PB-016), NewerSchemaVersion (PB-017)."""
+    """The body as the class's version has it; raises DeserializationError (PB-016), NewerSchemaVersionError (PB-017)."""
     if not needs_lift(into, message.event_type, message.schema_version):
         return message.payload
     plain = decode_plain(message.payload, event_type=message.event_type)
     try:
         return encode(lift(into, plain, message.schema_version), event_type=message.event_type)
-    except NotSerialisable as error:
-        raise CannotDecode(
+    except SerializationError as error:
+        raise DeserializationError(
             f"What the upcasters make of version {message.schema_version} is no JSON: {error.message}",
             fix="Correct the upcaster, and replay the dead letter.",
         ) from error

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final, Literal, get_args
 
-from pillarbox.errors import BadConsumer
+from pillarbox.errors import InvalidConsumerError
 from pillarbox.retry import RetryPolicy
 
 Verdict = Literal["retry", "give up", "drop"]
@@ -27,7 +27,7 @@ DEFAULT_RETRY: Final = RetryPolicy(base=1.0, cap=30.0, max_attempts=5)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerSettings:
-    """See :class:`~.consumer.Consumer`. Raises BadConsumer (PB-041)."""
+    """See :class:`~.consumer.Consumer`. Raises InvalidConsumerError (PB-041)."""
 
     retry: RetryPolicy
     drain: float
@@ -46,14 +46,14 @@ class ConsumerSettings:
         for name in ("drain", "handler_timeout"):
             seconds = getattr(self, name)
             if seconds is not None and seconds <= 0:
-                raise BadConsumer(f"{name} must be > 0 seconds, got {seconds}.", fix="Correct it.")
+                raise InvalidConsumerError(f"{name} must be > 0 seconds, got {seconds}.", fix="Correct it.")
         for name in ("workers", "batch", "ahead", "ahead_bytes"):
             if getattr(self, name) < 1:
-                raise BadConsumer(f"{name} must be at least 1, got {getattr(self, name)}.", fix="Correct it.")
+                raise InvalidConsumerError(f"{name} must be at least 1, got {getattr(self, name)}.", fix="Correct it.")
         for name, allowed in (("retry_in", RetryIn), ("foreign", Policy), ("unknown", Policy), ("newer", Policy)):
             if getattr(self, name) not in get_args(allowed):
                 fix = f"Say {' or '.join(map(repr, get_args(allowed)))}."
-                raise BadConsumer(f"{name} is {getattr(self, name)!r}.", fix=fix)
+                raise InvalidConsumerError(f"{name} is {getattr(self, name)!r}.", fix=fix)
         object.__setattr__(self, "on_error", _checked_classes(self.on_error))
 
     @property
@@ -65,11 +65,11 @@ class ConsumerSettings:
 def _checked_classes(given: Mapping[Any, Any]) -> Mapping[type[Exception], Verdict]:
     for kind, verdict in given.items():
         if not isinstance(kind, type) or not issubclass(kind, Exception):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"on_error names {kind!r}, which is no class of exceptions.", fix="Name exception classes."
             )
         if verdict not in get_args(Verdict):
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"on_error says {verdict!r} about {kind.__name__}.", fix="Say 'retry', 'give up' or 'drop'."
             )
     return MappingProxyType(dict(given))

@@ -18,7 +18,7 @@ from pillarbox.consumer.processor import Process
 from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.db.application import same_engine
-from pillarbox.errors import BadConsumer
+from pillarbox.errors import InvalidConsumerError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -43,7 +43,7 @@ class Workers(ABC):
     """Handlers run in the polling thread."""
 
     def check(self) -> None:
-        """Raise TablesMissing (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
+        """Raise TablesMissingError (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
         self.use(InboxConnection.check)
 
     @abstractmethod
@@ -161,14 +161,14 @@ class ThreadWorkers(_WithEngine):
 
 
 def check_pool(engine: Engine, workers: int, connect: type[InboxConnection] = InboxConnection, in_use: int = 0) -> None:
-    """Raise BadConsumer (PB-041) for a pool that would keep workers waiting for connections.
+    """Raise InvalidConsumerError (PB-041) for a pool that would keep workers waiting for connections.
 
     ``in_use`` is the number of connections that the workers of other consumers keep.
     """
     size, needed = connect.get_pool_size(engine), workers + in_use
     if size is not None and size < needed:
         shared = f" ({in_use} of them in other consumers of this process)" if in_use else ""
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"{needed} workers need a connection each{shared}; the connection pool has {size}.",
             fix=f"Set {connect.pool_setting.format(size=needed)}, or use fewer workers.",
         )

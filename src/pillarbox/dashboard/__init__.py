@@ -5,10 +5,10 @@
 
 from importlib.util import find_spec
 
-from pillarbox.errors import MissingDriver
+from pillarbox.errors import MissingDependencyError
 
 if missing := [name for name in ("jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
-    raise MissingDriver(f"The page needs {', '.join(missing)}.", fix="pip install 'pillarbox[dashboard]'")
+    raise MissingDependencyError(f"The page needs {', '.join(missing)}.", fix="pip install 'pillarbox[dashboard]'")
 
 from pillarbox.dashboard.asgi import Page
 from pillarbox.dashboard.messages import User

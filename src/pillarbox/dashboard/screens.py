@@ -12,7 +12,7 @@ from pillarbox.dashboard import overview
 from pillarbox.dashboard.messages import Fields, Refused
 from pillarbox.dashboard.readings import BRIEF, Question, Reading
 from pillarbox.dashboard.sources import Sources
-from pillarbox.errors import BadEventId
+from pillarbox.errors import InvalidEventIdError
 from pillarbox.ops import audit, dead_letters, held, previews
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import unreachable
@@ -51,7 +51,7 @@ def events(sources: Sources, query: Fields) -> Shown:
 def event(sources: Sources, query: Fields) -> Shown:
     try:
         event_id = event_id_of(query["id"])
-    except BadEventId as error:
+    except InvalidEventIdError as error:
         raise Refused(404, "This is no event id of an outbox.") from error
     whole = sources.trace(event_id).reading(BRIEF)
     if whole.value is None:

@@ -17,7 +17,7 @@ from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
 from pillarbox.dashboard.tickets import Ticket, Tickets
 from pillarbox.dashboard.visibility import visible_to
-from pillarbox.errors import BadEventId, BrokerUnavailable, DatabaseUnavailable, PillarboxError
+from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidEventIdError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.ops import audit
 from pillarbox.ops.find import Query, event_id_of
@@ -56,7 +56,7 @@ class Site:
         except Refused as refused:
             return self._html(request, "refused", refused.status, sentence=refused.sentence, words="")
         except PillarboxError as error:
-            code = 503 if isinstance(error, (DatabaseUnavailable, BrokerUnavailable)) else 400
+            code = 503 if isinstance(error, (DatabaseUnavailableError, BrokerUnavailableError)) else 400
             return self._html(request, "refused", code, sentence="That did not work.", words=str(error))
 
     def _route(self, request: Request) -> Response:
@@ -84,7 +84,7 @@ class Site:
         """A UUID may as well be a key or an aggregate's id."""
         try:
             event_id = event_id_of(text)
-        except BadEventId:
+        except InvalidEventIdError:
             return None
         found = self.sources.find(Query(event_id=event_id), None).reading().value
         return event_id if found is None or found.deliveries else None

@@ -16,7 +16,7 @@ from pillarbox import doctor
 from pillarbox.config import Config
 from pillarbox.dashboard.options import PageOptions
 from pillarbox.dashboard.readings import PATIENCE, Question, Questions
-from pillarbox.errors import OutOfTime
+from pillarbox.errors import DeadlineExceededError
 from pillarbox.ops import audit, consumers
 from pillarbox.ops.find import Found, Query, find
 from pillarbox.ops.open_systems import open_places
@@ -85,7 +85,7 @@ class Sources:
 
         def in_time(rows: int) -> None:
             if time.monotonic() > deadline:
-                raise OutOfTime("There are too many events to compare them here.", fix="Run the command.")
+                raise DeadlineExceededError("There are too many events to compare them here.", fix="Run the command.")
 
         compare = partial(reconcile, self.places, Scope(since), examples=20, told=in_time)
         return self._panels.ask(("ghosts", noticed), compare, 4 * _RECONCILE_SECONDS)

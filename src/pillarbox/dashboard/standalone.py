@@ -21,7 +21,7 @@ from pillarbox.dashboard.asgi import Adapter, outgoing
 from pillarbox.dashboard.messages import Response, User, redirect
 from pillarbox.dashboard.options import PageOptions
 from pillarbox.dashboard.site import Site
-from pillarbox.errors import CannotListen, LoginMissing
+from pillarbox.errors import AuthenticationMissingError, ListenError
 from pillarbox.telemetry.server import ListenAddress
 
 SESSION_SECONDS: Final = 8 * 3600
@@ -79,9 +79,11 @@ def serving(
     announce: Callable[[str], None],
     session: float = SESSION_SECONDS,
 ) -> Iterator[None]:
-    """Serve the page for the length of the block. Raises LoginMissing (PB-082), CannotListen (PB-080)."""
+    """Serve the page for the length of the block. Raises AuthenticationMissingError (PB-082), ListenError (PB-080)."""
     if address.host not in _LOOPBACK:
-        raise LoginMissing(f"Without an application's login the page is for this machine only, not for {address}.")
+        raise AuthenticationMissingError(
+            f"Without an application's login the page is for this machine only, not for {address}."
+        )
     with closing(Site(config, options, secrets.token_hex(), _HOW_TO_ENTER)) as site, _listen(address) as listener:
         site.sources.status()  # raises what no waiting can cure
         bound = ListenAddress(address.host, listener.getsockname()[1])
@@ -111,6 +113,6 @@ def _listen(address: ListenAddress) -> socket.socket:
     try:
         listener = socket.create_server((address.host, address.port), family=family)
     except OSError as error:
-        raise CannotListen(f"{address} cannot be listened on: {error.strerror or error}.") from error
+        raise ListenError(f"{address} cannot be listened on: {error.strerror or error}.") from error
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else each body waits 40 ms behind its headers
     return listener

@@ -21,7 +21,13 @@ from pillarbox.db.failures import Fault, connect_error, fault_of, shown
 from pillarbox.db.pooler import prepare_nothing
 from pillarbox.db.schema import outbox_event
 from pillarbox.db.session_parts import chooses_engine, engines_by_table, written_by
-from pillarbox.errors import DatabaseUnavailable, ForeignEngine, NoTransaction, SessionClosed, WrongColour
+from pillarbox.errors import (
+    DatabaseUnavailableError,
+    EngineMismatchError,
+    NoTransactionError,
+    SessionClosedError,
+    SessionTypeError,
+)
 
 Target = Session | scoped_session[Any] | Connection
 """What the synchronous faces take."""
@@ -53,7 +59,7 @@ def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
         return bind
     if isinstance(bind, AsyncEngine):
         return bind.sync_engine
-    raise ForeignEngine(
+    raise EngineMismatchError(
         f"bind takes an Engine, got {type(bind).__name__}.", fix="Pass the engine that your sessions use."
     )
 
@@ -61,8 +67,8 @@ def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
 def connection_of(target: Target, bind: Engine | None, face: Face) -> Connection:
     """The open connection of the caller's transaction, begun if it was not.
 
-    Raises WrongColour (PB-027), SessionClosed (PB-022), ForeignEngine (PB-021), NoTransaction (PB-020, for an Engine),
-    DatabaseUnavailable (PB-004) when the connection was lost earlier in the transaction.
+    Raises SessionTypeError (PB-027), SessionClosedError (PB-022), EngineMismatchError (PB-021), NoTransactionError (PB-020, for an Engine),
+    DatabaseUnavailableError (PB-004) when the connection was lost earlier in the transaction.
     """
     if isinstance(target, scoped_session):
         target = target()
@@ -73,9 +79,9 @@ def connection_of(target: Target, bind: Engine | None, face: Face) -> Connection
     else:
         _refuse(target, face, "a Session or Connection")
     if connection.closed:
-        raise SessionClosed("The connection is closed.")
+        raise SessionClosedError("The connection is closed.")
     if connection.invalidated:
-        raise DatabaseUnavailable(
+        raise DatabaseUnavailableError(
             "The connection to the database was lost in this transaction; what it wrote is gone.",
             fix="Roll back and run the transaction again.",
         )
@@ -110,7 +116,7 @@ def _of_session(session: Session, bind: Engine | None, face: Face) -> Connection
     except (InvalidRequestError, ResourceClosedError) as error:
         if error.code == _USED_BY_TWO:
             raise
-        raise SessionClosed(f"The session takes no more statements: {error}.") from error
+        raise SessionClosedError(f"The session takes no more statements: {error}.") from error
 
 
 def _bind_arguments(session: Session, bind: Engine | None, face: Face) -> dict[str, Any]:
@@ -123,7 +129,7 @@ def _bind_arguments(session: Session, bind: Engine | None, face: Face) -> dict[s
         raise _foreign(face, bind, known)
     own: Sequence[Engine | Connection] = written if len(written) == 1 else _engines_of(session)
     if own and not all(same_engine(candidate.engine, own[0].engine) for candidate in own):
-        raise ForeignEngine(
+        raise EngineMismatchError(
             f"The session has several engines ({_urls(own)}); the {_WHAT[face.thing]} must go where the business row "
             "goes.",
             fix=f"Say which: {face.name}({'consumer, ' if face.thing == 'inbox' else ''}bind=engine).",
@@ -134,11 +140,13 @@ def _bind_arguments(session: Session, bind: Engine | None, face: Face) -> dict[s
 _WHAT: Final = {"outbox": "event", "inbox": "mark"}
 
 
-def _foreign(face: Face, bind: Engine, used: Sequence[Engine | Connection]) -> ForeignEngine:
+def _foreign(face: Face, bind: Engine, used: Sequence[Engine | Connection]) -> EngineMismatchError:
     fix = f"Use a session of the engine given to {face.name}(bind=...): {_WHAT[face.thing]} and row commit together."
     if any(one.engine.url == bind.url for one in used):
         fix = "These are two engines for one address, a transaction each: bind the one that writes the rows, or none."
-    return ForeignEngine(f"The {face.thing} is bound to {shown(bind.url)}; what writes here is {_urls(used)}.", fix=fix)
+    return EngineMismatchError(
+        f"The {face.thing} is bound to {shown(bind.url)}; what writes here is {_urls(used)}.", fix=fix
+    )
 
 
 def _engines_of(session: Session) -> list[Engine | Connection]:
@@ -180,14 +188,14 @@ class AsyncSide(NamedTuple):
 
 
 def async_side(target: AsyncTarget, face: Face) -> AsyncSide:
-    """Take an async session or connection apart. Raises WrongColour (PB-027) and SessionClosed (PB-022)."""
+    """Take an async session or connection apart. Raises SessionTypeError (PB-027) and SessionClosedError (PB-022)."""
     if isinstance(target, async_scoped_session):
         target = target()
     if isinstance(target, AsyncSession):
         return AsyncSide(target.sync_session, target.run_sync)
     if isinstance(target, AsyncConnection):
         if target.sync_connection is None or target.closed:
-            raise SessionClosed("The connection is closed, or was not opened yet.")
+            raise SessionClosedError("The connection is closed, or was not opened yet.")
         return AsyncSide(target.sync_connection, target.run_sync)
     return _refuse(target, face, "an AsyncSession or AsyncConnection")
 
@@ -195,9 +203,9 @@ def async_side(target: AsyncTarget, face: Face) -> AsyncSide:
 def _refuse(target: object, face: Face, wanted: str) -> NoReturn:
     kind = type(target).__name__
     if isinstance(target, (Engine, AsyncEngine)):
-        raise NoTransaction(
+        raise NoTransactionError(
             f"{face.name} got an {kind}, which has no transaction.", fix="Pass the session or connection."
         )
     if isinstance(target, (Session, scoped_session, Connection, AsyncSession, async_scoped_session, AsyncConnection)):
-        raise WrongColour(f"{face.name} takes {wanted}, got {kind}.", fix=f"Use {face.twin} with this {kind}.")
-    raise WrongColour(f"{face.name} takes {wanted} first, got {kind}.", fix="Pass the session, then the event.")
+        raise SessionTypeError(f"{face.name} takes {wanted}, got {kind}.", fix=f"Use {face.twin} with this {kind}.")
+    raise SessionTypeError(f"{face.name} takes {wanted} first, got {kind}.", fix="Pass the session, then the event.")

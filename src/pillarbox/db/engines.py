@@ -22,7 +22,7 @@ from pillarbox.db.pooler import bear_poolers
 from pillarbox.db.row_security import check_rows_seen
 from pillarbox.db.schema import SCHEMA_VERSION, inbox_event, inbox_metadata, outbox_meta, outbox_metadata
 from pillarbox.db.tls import enforce_tls
-from pillarbox.errors import BadUrl, SchemaMismatch, TablesMissing
+from pillarbox.errors import InvalidUrlError, SchemaMismatchError, TablesMissingError
 
 __all__ = ["Timeouts", "check_schema", "connect_error", "relay_engine", "sqlite_engine", "use_explicit_begin"]
 
@@ -73,7 +73,7 @@ def relay_engine(
 
     It opens nothing yet. A URL without driver, or with an async one, means PyMySQL or psycopg. Of an engine it takes
     how that logs in, and neither its pool nor its settings. ``table_prefix`` is that of the one outbox that it serves.
-    Raises BadUrl (PB-002), MissingDriver (PB-003), BadTablePrefix (PB-033).
+    Raises InvalidUrlError (PB-002), MissingDependencyError (PB-003), InvalidTablePrefixError (PB-033).
 
     >>> relay_engine("sqlite:///outbox.db").dialect.name
     'sqlite'
@@ -87,7 +87,7 @@ def _relay_engine(database: Database, pool_size: int, limits: Timeouts) -> Engin
     parsed = _with_driver(url_of(database))
     if parsed.get_backend_name() == "sqlite":
         if not parsed.database or parsed.database == ":memory:" or parsed.query.get("mode") == "memory":
-            raise BadUrl(
+            raise InvalidUrlError(
                 f"A relay cannot share the in-memory database {shown(parsed)}.", fix="Use a file: sqlite:///outbox.db."
             )
         return sqlite_engine(parsed, busy_timeout=limits.lock, pool_size=pool_size)
@@ -156,7 +156,7 @@ def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
 
 
 def check_schema(connection: Connection, part: str = "outbox", naming: Naming | None = None) -> None:
-    """Raise TablesMissing (PB-006), SchemaMismatch (PB-007) or AccessRefused (PB-008) unless the tables of ``part`` fit
+    """Raise TablesMissingError (PB-006), SchemaMismatchError (PB-007) or AccessDeniedError (PB-008) unless the tables of ``part`` fit
     this release, and their rows can be seen.
 
     ``part`` is outbox or inbox; ``naming`` as for :func:`.has_table`.
@@ -167,11 +167,11 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
     if not has_table(connection, plain, naming):
         elsewhere = unseen_schemas(connection, plain, naming)
         if elsewhere:
-            raise TablesMissing(
+            raise TablesMissingError(
                 f"{where} has no table {table} in the search_path of this connection, only in {', '.join(elsewhere)}.",
                 fix=f"Say where: Outbox(schema={elsewhere[0]!r}); in a URL ?options=-csearch_path%3D{elsewhere[0]}.",
             )
-        raise TablesMissing(f"{where} has no table {table}.", fix=_init(part, naming))
+        raise TablesMissingError(f"{where} has no table {table}.", fix=_init(part, naming))
     check_rows_seen(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
     if part == "inbox":
         return
@@ -179,12 +179,12 @@ def check_schema(connection: Connection, part: str = "outbox", naming: Naming | 
     version = connection.execute(text(sql)).scalar_one_or_none()
     if version is None:
         check_rows_seen(connection, [plain], naming, policies=True)
-        raise TablesMissing(
+        raise TablesMissingError(
             f"The table {table} in {where} is empty: somebody deleted its row, or `init` did not finish.",
             fix=_init(part, naming),
         )
     if version != SCHEMA_VERSION:
-        raise SchemaMismatch(
+        raise SchemaMismatchError(
             f"The tables in {where} have schema version {version}, this release works with {SCHEMA_VERSION}."
         )
 
@@ -206,7 +206,7 @@ def _with_driver(url: str | URL) -> URL:
         raise connect_error(error, url) from error
     if driver not in _SYNC_DRIVERS:
         hint = _DRIVERS.get(parsed.get_backend_name(), "sqlite")
-        raise BadUrl(
+        raise InvalidUrlError(
             f"The driver {driver!r} of {shown(parsed)} is not one that relay and commands work with.",
             fix=f"Use {hint}://….",
         )

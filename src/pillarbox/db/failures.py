@@ -13,15 +13,15 @@ from sqlalchemy import exc
 from sqlalchemy.engine import URL, make_url
 
 from pillarbox.errors import (
-    AccessRefused,
-    BadUrl,
-    DatabaseBusy,
-    DatabaseUnavailable,
-    MissingDriver,
+    AccessDeniedError,
+    DatabaseBusyError,
+    DatabaseUnavailableError,
+    InvalidUrlError,
+    MissingDependencyError,
     PillarboxError,
-    SchemaMismatch,
-    StatementRejected,
-    TablesMissing,
+    SchemaMismatchError,
+    StatementRejectedError,
+    TablesMissingError,
 )
 from pillarbox.masking import MASK, mask_url, mask_whole_url
 
@@ -145,8 +145,8 @@ def _without_code(error: BaseException) -> Fault:
 def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
     """The sentence for a user about an error met while using the database at ``url``; passwords are masked.
 
-    BadUrl (PB-002), MissingDriver (PB-003), or a DatabaseUnavailable (PB-004): TablesMissing (PB-006), SchemaMismatch
-    (PB-007), AccessRefused (PB-008), DatabaseBusy (PB-031) and StatementRejected (PB-157) are kinds of it.
+    InvalidUrlError (PB-002), MissingDependencyError (PB-003), or a DatabaseUnavailableError (PB-004): TablesMissingError (PB-006), SchemaMismatchError
+    (PB-007), AccessDeniedError (PB-008), DatabaseBusyError (PB-031) and StatementRejectedError (PB-157) are kinds of it.
     """
     if isinstance(error, PillarboxError):
         return error
@@ -156,26 +156,26 @@ def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
     if isinstance(error, RuntimeError) and "cryptography" in str(error):
         return missing_driver("cryptography", where)
     if isinstance(error, (exc.ArgumentError, exc.NoSuchModuleError, ValueError)):
-        return BadUrl(f"The database URL {where} cannot be used: {reason}.")
+        return InvalidUrlError(f"The database URL {where} cannot be used: {reason}.")
     match fault_of(error):
         case Fault.BUSY:
-            return DatabaseBusy(f"{where} refused the transaction because of a lock conflict: {reason}.")
+            return DatabaseBusyError(f"{where} refused the transaction because of a lock conflict: {reason}.")
         case Fault.REFUSED:
-            return AccessRefused(f"{where} refused access: {reason}.", fix=_hidden(url))
+            return AccessDeniedError(f"{where} refused access: {reason}.", fix=_hidden(url))
         case Fault.NO_DATABASE:
-            return TablesMissing(
+            return TablesMissingError(
                 f"The database of {where} does not exist: {reason}.", fix="Create it, or correct the URL's last part."
             )
         case Fault.NO_TABLE:
-            return TablesMissing(f"{where} has no Pillarbox tables: {reason}.")
+            return TablesMissingError(f"{where} has no Pillarbox tables: {reason}.")
         case Fault.NO_COLUMN:
-            return SchemaMismatch(f"The tables of {where} are of another version: {reason}.")
+            return SchemaMismatchError(f"The tables of {where} are of another version: {reason}.")
         case Fault.SETTING:
-            return DatabaseUnavailable(
+            return DatabaseUnavailableError(
                 f"{where} cannot be used: {reason}.", fix="Set binlog_format to ROW (or MIXED) on the server."
             )
         case Fault.READ_ONLY:
-            return DatabaseUnavailable(
+            return DatabaseUnavailableError(
                 f"{where} does not take writes: {reason}.",
                 fix="Point the URL at the primary; after a failover it recovers alone.",
             )
@@ -183,20 +183,20 @@ def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
             return _other_error(error, where, reason)
 
 
-def _other_error(error: BaseException, where: str, reason: str) -> DatabaseUnavailable:
+def _other_error(error: BaseException, where: str, reason: str) -> DatabaseUnavailableError:
     """Suggest checking the address only if the server did not answer."""
     code = _server_code(error)
     if code is None:
-        return DatabaseUnavailable(f"{where} does not answer as it should: {reason}.")
+        return DatabaseUnavailableError(f"{where} does not answer as it should: {reason}.")
     if fault_of(error) is Fault.LOST:
-        return DatabaseUnavailable(
+        return DatabaseUnavailableError(
             f"{where} reported error {code}: {reason}.",
             fix="Resolve the cause that the server names, then try again. Relays and consumers retry automatically.",
         )
     statement = " ".join((getattr(error, "statement", None) or "").split())
     # Only the beginning: it identifies the statement, and values come later.
     rejected = f"the statement `{statement[:60]}{'…' if statement[60:] else ''}`" if statement else "a statement"
-    return StatementRejected(
+    return StatementRejectedError(
         f"{where} rejected {rejected} with error {code}: {reason}.",
         fix=_PREPARE_NOTHING if code in _PREPARED_ELSEWHERE else None,
     )
@@ -223,28 +223,30 @@ def _hidden(url: str | URL) -> str | None:
     )
 
 
-def missing_driver(module: str, where: str) -> MissingDriver:
+def missing_driver(module: str, where: str) -> MissingDependencyError:
     """The error for a client library that cannot be imported, with the line that installs it."""
     install = _INSTALL.get(
         module.split(".")[0].lower(), f"pip install {module}" if module else "install the driver of the URL"
     )
-    return MissingDriver(f"The database driver {module or '?'} for {where} is not installed.", fix=f"{install}")
+    return MissingDependencyError(
+        f"The database driver {module or '?'} for {where} is not installed.", fix=f"{install}"
+    )
 
 
 def parse_url(url: str | URL) -> URL:
-    """Parse a database URL. Raises BadUrl (PB-002) if that fails, or would take part of a password for the host."""
+    """Parse a database URL. Raises InvalidUrlError (PB-002) if that fails, or would take part of a password for the host."""
     try:
         parsed = make_url(url.rstrip() if isinstance(url, str) else url)  # a secret's file ends with a newline
     except (exc.ArgumentError, ValueError):  # a port that is not a number is a ValueError
         # SQLAlchemy's message quotes the text, so it must not appear in a traceback either.
-        raise BadUrl(f"The database URL {shown(url)} cannot be parsed.") from None
+        raise InvalidUrlError(f"The database URL {shown(url)} cannot be parsed.") from None
     # SQLAlchemy ends the password at the first "@". The driver would look up the rest in DNS and quote it in errors.
     misplaced = "@" in (parsed.host or "")
     if isinstance(url, str) and parsed.password is not None:
         misplaced |= any("@" in part for part in (parsed.database or "", *parsed.query))
         misplaced |= _OPTION_AS_PASSWORD.match(parsed.password) is not None
     if misplaced:
-        raise BadUrl(
+        raise InvalidUrlError(
             f"The database URL {shown(url)} has an '@' that is not percent-encoded.",
             fix="Write each @ in a password or an option as %40.",
         )

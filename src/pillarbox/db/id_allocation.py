@@ -12,7 +12,7 @@ from typing import Final
 from sqlalchemy import Connection, text
 
 from pillarbox.db.naming import PLAIN, Naming
-from pillarbox.errors import UnorderedIds
+from pillarbox.errors import UnorderedIdsError
 
 _SINGLE_ALLOCATOR: Final = re.compile(r"\bAUTO_ID_CACHE=1\b", re.I)
 
@@ -28,14 +28,14 @@ def read_sequence(connection: Connection, naming: Naming = PLAIN) -> tuple[str, 
 
 
 def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
-    """Raise UnorderedIds (PB-156) if row IDs are allocated in blocks.
+    """Raise UnorderedIdsError (PB-156) if row IDs are allocated in blocks.
 
     Pass ``naming`` only if the connection does not add the outbox's table prefix by itself.
     """
     if connection.dialect.name == "postgresql":
         name, cache = read_sequence(connection, naming) or ("", 1)
         if cache > 1:
-            raise UnorderedIds(
+            raise UnorderedIdsError(
                 f"The sequence {name} has CACHE {cache}, so events would be published out of order.",
                 fix=f"Run `ALTER SEQUENCE {name} CACHE 1;`.",
             )
@@ -46,7 +46,7 @@ def check_id_allocation(connection: Connection, naming: Naming = PLAIN) -> None:
             return
         table, definition = connection.exec_driver_sql(naming("SHOW CREATE TABLE outbox_event")).one()
         if not _SINGLE_ALLOCATOR.search(definition):
-            raise UnorderedIds(
+            raise UnorderedIdsError(
                 f"The server is TiDB ({version}) and the table {table} does not have AUTO_ID_CACHE=1, so events "
                 "would be published out of order.",
                 fix="Create the tables from the output of `pillarbox init --sql`, with AUTO_ID_CACHE=1 added to the "

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Dialect, Engine, event
 
-from pillarbox.errors import BadTablePrefix, ConfigError
+from pillarbox.errors import ConfigError, InvalidTablePrefixError
 
 LONGEST: Final = 32
 """PostgreSQL cuts names at 63 bytes, and the longest that it makes of ours, `outbox_archive_delivery_pkey`, has 28."""
@@ -54,7 +54,7 @@ class Naming:
     """One outbox's way to say the names: ``naming(sql)`` for a statement, ``naming.name(…)`` for a name alone.
 
     ``schema`` is where the application's connections find the tables, whatever their search_path says (on MySQL and
-    MariaDB: a database); :meth:`on` a dialect puts it in. Raises BadTablePrefix (PB-033) unless the prefix is a-z, 0-9
+    MariaDB: a database); :meth:`on` a dialect puts it in. Raises InvalidTablePrefixError (PB-033) unless the prefix is a-z, 0-9
     and _, begins with a letter, and leaves room; ConfigError (PB-001) for what can be no schema.
 
     >>> Naming("shop_")("SELECT MAX(id) FROM outbox_event")
@@ -104,9 +104,9 @@ class Naming:
 
 
 def check_prefix(prefix: str) -> str:
-    """The prefix itself, or BadTablePrefix (PB-033)."""
+    """The prefix itself, or InvalidTablePrefixError (PB-033)."""
     if prefix and not (_PREFIX.fullmatch(prefix) and len(prefix) <= LONGEST):
-        raise BadTablePrefix(f"{prefix[:80]!r} is no table prefix.")
+        raise InvalidTablePrefixError(f"{prefix[:80]!r} is no table prefix.")
     return prefix
 
 
@@ -117,13 +117,13 @@ PLAIN: Final = Naming()
 def prefixed(engine: Engine, prefix: str) -> Engine:
     """The engine as an outbox with this prefix needs it: a copy on the same pool, whose statements are translated.
 
-    Raises BadTablePrefix (PB-033), also for a copy that has another prefix already.
+    Raises InvalidTablePrefixError (PB-033), also for a copy that has another prefix already.
     """
     naming, had = Naming(prefix), naming_of(engine)
     if had.prefix == naming.prefix or not naming.prefix:
         return engine
     if had.prefix:
-        raise BadTablePrefix(
+        raise InvalidTablePrefixError(
             f"The engine is for the prefix {had.prefix!r}, not {prefix!r}.", fix="Make another engine."
         )
     copy = engine.execution_options()
@@ -133,7 +133,7 @@ def prefixed(engine: Engine, prefix: str) -> Engine:
 
 def dedicate(engine: Engine, prefix: str) -> None:
     """Let the engine itself serve the outbox with this prefix, and no other: a little cheaper for each statement than a
-    copy, whose events SQLAlchemy joins from two. Raises BadTablePrefix (PB-033)."""
+    copy, whose events SQLAlchemy joins from two. Raises InvalidTablePrefixError (PB-033)."""
     naming = Naming(prefix)
     if not prefix:
         return

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session
 
-from pillarbox.errors import NotAwaited
+from pillarbox.errors import NotAwaitedError
 
 _PENDING: Final = "pillarbox.pending"
 
@@ -67,13 +67,13 @@ def waiting_on(side: Session | Connection) -> list[Pending[Any]]:
     return found
 
 
-def refusal(info: Info) -> NotAwaited | None:
+def refusal(info: Info) -> NotAwaitedError | None:
     """The error for calls that are still pending."""
     waiting = info.get(_PENDING)
     if not waiting:
         return None
     names = ", ".join(dict.fromkeys(one.what for one in waiting))
-    return NotAwaited(f"{len(waiting)} call(s) were not awaited, so nothing of them is written: {names}.")
+    return NotAwaitedError(f"{len(waiting)} call(s) were not awaited, so nothing of them is written: {names}.")
 
 
 def forget(info: Info) -> None:

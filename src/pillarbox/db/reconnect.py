@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from pillarbox.errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable, PillarboxError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError, PillarboxError
 from pillarbox.masking import mask_url
 
 REMINDERS: Final = 300.0
@@ -19,7 +19,7 @@ LONGEST: Final = 15.0
 
 def may_pass(error: BaseException) -> bool:
     """False for wrong usage, which no waiting can cure. What nobody expected may pass, too."""
-    may = isinstance(error, DatabaseUnavailable | BrokerUnavailable)
+    may = isinstance(error, DatabaseUnavailableError | BrokerUnavailableError)
     return may or not isinstance(error, PillarboxError | ImportError)
 
 
@@ -68,7 +68,7 @@ class Waiting:
                 more = "" if begins else f" for {lasted:.0f} s, {self._tries} attempts"
                 trace = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
                 self._log.warning("%s waits for %s%s: %s", self._who, self._what, more, self.reason, exc_info=trace)
-        return min(max(shortest, lasted if isinstance(error, AccessRefused) else lasted / 8), LONGEST)
+        return min(max(shortest, lasted if isinstance(error, AccessDeniedError) else lasted / 8), LONGEST)
 
     def over(self) -> None:
         """It works. Costs nothing when there was no outage."""

@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import Connection, text
 
 from pillarbox.db.naming import Naming
-from pillarbox.errors import AccessRefused
+from pillarbox.errors import AccessDeniedError
 
 _SECURED: Final = """
 SELECT c.relname, current_user FROM pg_class c
@@ -19,7 +19,7 @@ ORDER BY c.relname
 
 
 def check_rows_seen(connection: Connection, tables: Iterable[str], naming: Naming, *, policies: bool = False) -> None:
-    """Raise AccessRefused (PB-008) when the connection's user can see no row of one of the tables.
+    """Raise AccessDeniedError (PB-008) when the connection's user can see no row of one of the tables.
 
     That is certain where no policy exists; with ``policies``, those are blamed, too: the caller has seen nothing.
     """
@@ -30,7 +30,7 @@ def check_rows_seen(connection: Connection, tables: Iterable[str], naming: Namin
     if not found:
         return
     names, user = ", ".join(row[0] for row in found), found[0][1]
-    raise AccessRefused(
+    raise AccessDeniedError(
         f"Row level security hides the rows of {names} from the user {user}.",
         fix=f"ALTER TABLE … DISABLE ROW LEVEL SECURITY, or CREATE POLICY … TO {user} USING (true) WITH CHECK (true).",
     )

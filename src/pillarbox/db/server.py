@@ -9,7 +9,7 @@ from typing import Final, Literal
 from sqlalchemy import Connection
 
 from pillarbox.db.engines import check_schema
-from pillarbox.errors import BadUrl, ConfigError
+from pillarbox.errors import ConfigError, InvalidUrlError
 
 _OLDEST: Final = {"MySQL": (5, 7), "MariaDB": (10, 2), "PostgreSQL": (12,), "SQLite": (3, 24)}
 
@@ -29,7 +29,7 @@ class Capabilities:
 
 
 def detect(connection: Connection) -> Capabilities:
-    """Ask the server for its version, in one statement. BadUrl (PB-002) when Pillarbox does not work with it."""
+    """Ask the server for its version, in one statement. InvalidUrlError (PB-002) when Pillarbox does not work with it."""
     dialect = connection.dialect.name
     if dialect == "sqlite":
         return of_version("SQLite", str(connection.exec_driver_sql("SELECT sqlite_version()").scalar_one()))
@@ -38,7 +38,7 @@ def detect(connection: Connection) -> Capabilities:
     if dialect in {"mysql", "mariadb"}:
         text = str(connection.exec_driver_sql("SELECT VERSION()").scalar_one())
         return of_version("MariaDB" if "mariadb" in text.lower() else "MySQL", text)
-    raise BadUrl(f"Pillarbox does not work with {dialect}.")
+    raise InvalidUrlError(f"Pillarbox does not work with {dialect}.")
 
 
 def of_version(server: Literal["MySQL", "MariaDB", "PostgreSQL", "SQLite"], text: str) -> Capabilities:
@@ -46,7 +46,7 @@ def of_version(server: Literal["MySQL", "MariaDB", "PostgreSQL", "SQLite"], text
     version = _numbers(text)
     if version < _OLDEST[server]:
         oldest = ".".join(map(str, _OLDEST[server]))
-        raise BadUrl(f"{server} {text} is too old, {oldest} or newer is needed.", fix="Use a newer server.")
+        raise InvalidUrlError(f"{server} {text} is too old, {oldest} or newer is needed.", fix="Use a newer server.")
     return Capabilities(server, version, version >= _SKIPS_LOCKED[server])
 
 
@@ -59,7 +59,7 @@ def _numbers(text: str) -> tuple[int, ...]:
 def look_at(connection: Connection) -> Capabilities:
     """Check isolation level and tables, and say what the server can do.
 
-    Raises ConfigError (PB-001), TablesMissing (PB-006), SchemaMismatch (PB-007) or BadUrl (PB-002).
+    Raises ConfigError (PB-001), TablesMissingError (PB-006), SchemaMismatchError (PB-007) or InvalidUrlError (PB-002).
     """
     _check_isolation(connection)
     check_schema(connection)

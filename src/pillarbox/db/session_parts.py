@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from pillarbox.db.failures import shown
 from pillarbox.db.hidden_writes import describe_hidden_write, find_called_names
-from pillarbox.errors import ForeignEngine, PillarboxWarning
+from pillarbox.errors import EngineMismatchError, PillarboxWarning
 
 _PARTS: Final = "pillarbox.parts"
 _PART: Final = "pillarbox.part"
@@ -156,7 +156,7 @@ def _check(parts: Sequence[Part]) -> None:
         )
         return
     others = [part for part in written if part is not alone]
-    raise ForeignEngine(
+    raise EngineMismatchError(
         f"The session has written an event or inbox mark over one engine ({shown(alone.engine.url)}), and the rest of "
         f"its transaction over another ({_urls(others)}): they would commit apart. All was rolled back."
         + "".join(f" {reason}" for reason in hidden_writes),

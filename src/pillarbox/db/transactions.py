@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, exc
 
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.failures import Fault, connect_error, fault_of
-from pillarbox.errors import UsedAfterFork
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.db")
@@ -29,7 +29,7 @@ class Transactions:
     all, with growing pauses. A lost connection runs it once more on a new one, so that a restart of the database or a
     stale connection is not an outage; for that, a function must bear to be repeated after its commit went through
     unheard. An error that nobody knows may be the connection's, too (a prepared statement that is gone, a proxy's own
-    code), and counts as that. After that: DatabaseUnavailable (PB-004), or one of its kinds.
+    code), and counts as that. After that: DatabaseUnavailableError (PB-004), or one of its kinds.
 
     Safe between threads; ``pause`` and ``chance`` are for tests.
     """
@@ -65,7 +65,7 @@ class Transactions:
     def repeat(self, attempt: Callable[[], T]) -> T:
         """Run ``attempt`` by these rules; it must leave nothing open behind when it fails."""
         if os.getpid() != self._pid:
-            raise UsedAfterFork("A store that was opened before os.fork() is used in the child process.")
+            raise UsedAfterForkError("A store that was opened before os.fork() is used in the child process.")
         reconnects = 1
         for left in reversed(range(self._tries)):
             try:

@@ -21,7 +21,7 @@ from pillarbox.db.failures import shown
 from pillarbox.db.logins import Database
 from pillarbox.db.naming import check_prefix
 from pillarbox.db.pooler import is_pooled
-from pillarbox.errors import ConfigError, PillarboxError, UsedAfterFork
+from pillarbox.errors import ConfigError, PillarboxError, UsedAfterForkError
 from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def notify(connection: Connection, where: str = CHANNEL) -> None:
 def listening(database: Database, wake: Callable[[], None], *, table_prefix: str = "") -> Iterator[Listener]:
     """Call ``wake`` for every notification, on a thread of its own, for the length of the block.
 
-    Raises ConfigError (PB-001) when ``database`` is not PostgreSQL, BadUrl (PB-002), MissingDriver (PB-003). A server
+    Raises ConfigError (PB-001) when ``database`` is not PostgreSQL, InvalidUrlError (PB-002), MissingDependencyError (PB-003). A server
     that is away is waited for.
     """
     listener = Listener(database, wake, table_prefix=table_prefix)
@@ -89,9 +89,9 @@ class Listener:
         return self._connected.is_set()
 
     def start(self) -> None:
-        """Begin. UsedAfterFork (PB-028) in a process that did not make it."""
+        """Begin. UsedAfterForkError (PB-028) in a process that did not make it."""
         if os.getpid() != self._pid:
-            raise UsedAfterFork("This listener was made in another process.")
+            raise UsedAfterForkError("This listener was made in another process.")
         self._thread.start()
 
     def stop(self) -> None:

@@ -15,7 +15,7 @@ from pillarbox.celery.sending import call_of, submit
 from pillarbox.consumer.once import Function, check_function
 from pillarbox.django import conf, inbox, outbox
 from pillarbox.django.transactions import in_atomic
-from pillarbox.errors import HandlerEndedTransaction
+from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
@@ -63,7 +63,7 @@ def _marked(consumer: str, alias: str, ids: list[str]) -> Iterator[list[str]]:
         yield new
         # After an error that the task swallowed, Django or the database may roll back without a word.
         if connections[alias].needs_rollback or any(inbox.once(consumer, one, using=alias) for one in new):
-            raise HandlerEndedTransaction(
+            raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",
                 fix="Catch database errors around an inner transaction.atomic(), and leave the connection open.",
             )

@@ -16,14 +16,14 @@ from pillarbox.django import conf, engines
 from pillarbox.django.consumer import Consumer, discover
 from pillarbox.django.shared_connection import joined
 from pillarbox.errors import (
-    BadConsumer,
-    DatabaseBusy,
-    DatabaseUnavailable,
-    NotImportable,
-    NoTransaction,
+    DatabaseBusyError,
+    DatabaseUnavailableError,
+    InvalidConsumerError,
+    NoTransactionError,
+    ObjectImportError,
     PillarboxError,
-    SchemaMismatch,
-    TablesMissing,
+    SchemaMismatchError,
+    TablesMissingError,
 )
 from pillarbox.relay_factory import broker_of, publisher_for, relay_settings
 
@@ -60,30 +60,32 @@ def _in_use() -> list[str]:
 
 def _check_consumers() -> Iterator[checks.CheckMessage]:
     """Only warn, so that ``migrate`` and the web server still work. ``pillarbox consume`` refuses to start."""
-    import_errors: list[NotImportable] = []
+    import_errors: list[ObjectImportError] = []
     consumers = discover(import_errors.append)
     yield from (_message(checks.WARNING, error) for error in import_errors)
     for name, consumer in consumers.items():
         if isinstance(consumer, Consumer):
             try:
                 consumer.check_pool()
-            except BadConsumer as error:
+            except InvalidConsumerError as error:
                 error.message = f"The consumer {name!r} cannot start: {error.message}"
                 yield _message(checks.WARNING, error)
         else:
             said = f"The consumer {name!r} has connections of its own: ORM writes do not commit with its inbox."
-            yield _message(checks.WARNING, BadConsumer(said, fix="Import Consumer from pillarbox.django."))
+            yield _message(checks.WARNING, InvalidConsumerError(said, fix="Import Consumer from pillarbox.django."))
 
 
 def _of_database_settings(alias: str) -> Iterator[checks.CheckMessage]:
     url, settings = engines.url_of(alias), connections[alias].settings_dict
     if not settings["AUTOCOMMIT"]:
         said = f"The database {alias!r} has AUTOCOMMIT off: atomic() commits nothing there."
-        yield _message(checks.WARNING, NoTransaction(said, fix="Take AUTOCOMMIT out of its settings."))
+        yield _message(checks.WARNING, NoTransactionError(said, fix="Take AUTOCOMMIT out of its settings."))
     shared_file = url.drivername == "sqlite" and url.database != ":memory:"
     if shared_file and VERSION >= (5, 1) and "transaction_mode" not in settings["OPTIONS"]:
         said = f'Beside a relay, transactions on the SQLite database {alias!r} may fail with "database is locked".'
-        yield _message(checks.WARNING, DatabaseBusy(said, fix='Give it "OPTIONS": {"transaction_mode": "IMMEDIATE"}.'))
+        yield _message(
+            checks.WARNING, DatabaseBusyError(said, fix='Give it "OPTIONS": {"transaction_mode": "IMMEDIATE"}.')
+        )
 
 
 def _of_server(alias: str) -> Iterator[checks.CheckMessage]:
@@ -91,12 +93,12 @@ def _of_server(alias: str) -> Iterator[checks.CheckMessage]:
         if not connections[alias].features.supports_transactions:
             said = f"The database {alias!r} has no transactions: atomic() rolls nothing back there."
             yield _message(
-                checks.ERROR, NoTransaction(said, fix="Use InnoDB for its tables, and as default_storage_engine.")
+                checks.ERROR, NoTransactionError(said, fix="Use InnoDB for its tables, and as default_storage_engine.")
             )
         with joined(alias) as connection:
             check_schema(connection, "outbox")
             check_schema(connection, "inbox")
-    except (TablesMissing, SchemaMismatch) as error:
+    except (TablesMissingError, SchemaMismatchError) as error:
         error.how_to_fix = (
             f"Run `manage.py migrate --database {alias}`; routers must allow the app pillarbox there. If a router "
             f"skipped its migrations earlier, run `manage.py pillarbox init --database {alias}`."
@@ -105,7 +107,7 @@ def _of_server(alias: str) -> Iterator[checks.CheckMessage]:
     except PillarboxError as error:
         yield _message(checks.WARNING, error)
     except Error as error:
-        yield _message(checks.INFO, DatabaseUnavailable(f"The tables of {alias!r} were not checked: {error}"))
+        yield _message(checks.INFO, DatabaseUnavailableError(f"The tables of {alias!r} were not checked: {error}"))
 
 
 def _message(level: int, error: PillarboxError) -> checks.CheckMessage:

@@ -29,7 +29,13 @@ from pillarbox.consumer.workers import check_pool
 from pillarbox.django import conf
 from pillarbox.django.engines import login_of
 from pillarbox.django.shared_connection import atomic_engine
-from pillarbox.errors import BadConsumer, BadHandler, HandlerEndedTransaction, NotImportable, PillarboxError
+from pillarbox.errors import (
+    HandlerEndedTransactionError,
+    InvalidConsumerError,
+    InvalidHandlerError,
+    ObjectImportError,
+    PillarboxError,
+)
 from pillarbox.logs import get_logger
 from pillarbox.relay_factory import broker_to_read
 
@@ -112,12 +118,12 @@ class _DjangoConnection(InboxConnection):
                 super()._call(handler, events, session)
         finally:
             if django.closed_in_transaction:
-                raise HandlerEndedTransaction(
+                raise HandlerEndedTransactionError(
                     f"The handler {handler.name!r} closed the database connection.",
                     fix="Leave out close() and close_old_connections(): the consumer looks after connections.",
                 )
         if django.needs_rollback or len(django.atomic_blocks) != depth:
-            raise HandlerEndedTransaction(
+            raise HandlerEndedTransactionError(
                 f"The handler {handler.name!r} left its transaction broken, or an atomic() block open.",
                 fix="Catch database errors around an inner `with transaction.atomic():`, not inside it.",
             )
@@ -172,7 +178,7 @@ class Consumer(consume.Consumer):
         """Check that Django's connection pool has a connection for each worker.
 
         Raises:
-            BadConsumer: The pool is too small (PB-041).
+            InvalidConsumerError: The pool is too small (PB-041).
         """
         check_pool(atomic_engine(conf.alias_of(self.using)), self._settings.workers, _DjangoConnection)
 
@@ -181,7 +187,7 @@ class Consumer(consume.Consumer):
 
         def checked(function: H) -> H:
             if inspect.iscoroutinefunction(function):
-                raise BadHandler(
+                raise InvalidHandlerError(
                     f"The handler {function.__qualname__!r} is async; Django's transactions are not.",
                     fix="Write `def`, and call async code through async_to_sync.",
                 )
@@ -192,14 +198,14 @@ class Consumer(consume.Consumer):
     def _consume(self, ready: Callable[[], None]) -> None:
         django = connections[conf.alias_of(self.using)]
         if django.in_atomic_block or not django.settings_dict["AUTOCOMMIT"]:
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"The consumer {self.name!r} would acknowledge events that nobody commits.",
                 fix="Run it outside atomic(), with AUTOCOMMIT on; in a TestCase use events.deliver_to(consumer).",
             )
         super()._consume(ready)
 
 
-def discover(on_import_error: Callable[[NotImportable], None] | None = None) -> dict[str, consume.Consumer]:
+def discover(on_import_error: Callable[[ObjectImportError], None] | None = None) -> dict[str, consume.Consumer]:
     """Return the consumers in the ``consumers.py`` of all apps, by name.
 
     Args:
@@ -207,8 +213,8 @@ def discover(on_import_error: Callable[[NotImportable], None] | None = None) -> 
             consumer must not run with some of its handlers missing.
 
     Raises:
-        BadConsumer: Two consumers have the same name (PB-041).
-        NotImportable: A module that may define consumers or handlers cannot be imported (PB-051).
+        InvalidConsumerError: Two consumers have the same name (PB-041).
+        ObjectImportError: A module that may define consumers or handlers cannot be imported (PB-051).
     """
     found: dict[str, tuple[consume.Consumer, str]] = {}
     for app in apps.get_app_configs():
@@ -216,7 +222,7 @@ def discover(on_import_error: Callable[[NotImportable], None] | None = None) -> 
             continue
         try:
             values = _import_values(f"{app.name}.consumers")
-        except NotImportable as error:
+        except ObjectImportError as error:
             if on_import_error is None:
                 raise
             on_import_error(error)
@@ -225,7 +231,7 @@ def discover(on_import_error: Callable[[NotImportable], None] | None = None) -> 
             if issubclass(type(value), consume.Consumer):  # isinstance would evaluate lazy objects
                 first, where = found.setdefault(value.name, (value, app.name))
                 if first is not value:
-                    raise BadConsumer(
+                    raise InvalidConsumerError(
                         f"{where} and {app.name} each have a consumer {value.name!r}: they would share one inbox, and "
                         "each miss the events that the other took.",
                         fix="Rename one, or import the first and add the handlers to it.",
@@ -243,7 +249,7 @@ def _import_values(module: str) -> list[Any]:
             log.info("skipped %s, which does not use Pillarbox: %s", module, error)
             return []
         frame = traceback.extract_tb(error.__traceback__)[-1]
-        raise NotImportable(
+        raise ObjectImportError(
             f"{module} cannot be imported: {type(error).__name__}: {error} ({frame.filename}, line {frame.lineno}).",
             fix="Fix that error. If the module does not use Pillarbox, name the consumer in full: "
             "`manage.py pillarbox consume shop.consumers:stock`.",

@@ -15,7 +15,7 @@ from pillarbox.inbox.inbox import Inbox
 def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bool:
     """True: the event is new to this consumer, and marked in the open ``atomic`` block. False: leave it alone.
 
-    See :meth:`.Inbox.once`. Raises NoTransaction (PB-020) outside ``atomic``.
+    See :meth:`.Inbox.once`. Raises NoTransactionError (PB-020) outside ``atomic``.
     """
     alias = in_atomic(using, "inbox.once()").alias
     with transaction.mark_for_rollback_on_error(alias), joined(alias) as connection:

@@ -6,11 +6,11 @@ from typing import Any, NoReturn
 
 from django.db import models
 
-from pillarbox.errors import ReadOnlyModel
+from pillarbox.errors import ReadOnlyModelError
 
 
 def _refuse(*_: Any, **__: Any) -> NoReturn:
-    raise ReadOnlyModel("Pillarbox's models can only be read: an event is more than one row.")
+    raise ReadOnlyModelError("Pillarbox's models can only be read: an event is more than one row.")
 
 
 class _Rows(models.QuerySet):

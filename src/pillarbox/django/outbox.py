@@ -19,13 +19,13 @@ from pillarbox.django import conf, relays
 from pillarbox.django.shared_connection import joined
 from pillarbox.django.transactions import BrokenTransaction, in_atomic, is_atomic
 from pillarbox.errors import (
-    AggregateIdMissing,
+    AggregateIdMissingError,
     ConfigError,
-    ImplicitCommit,
-    NoDestination,
-    SchemaMismatch,
-    TablesMissing,
-    TransactionTooLarge,
+    ImplicitCommitError,
+    NoDestinationError,
+    SchemaMismatchError,
+    TablesMissingError,
+    TransactionTooLargeError,
 )
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, utc_moment
@@ -36,11 +36,11 @@ written: Final = Signal()
 """Sent with ``rows`` by the alias that they were written to; they are not committed yet."""
 
 _FIXES: Final = {
-    AggregateIdMissing: "Call save() first: it gives the row its primary key.",
-    NoDestination: 'Pass to="topic", or name the event type in PILLARBOX["ROUTES"].',
-    TransactionTooLarge: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
-    TablesMissing: "Run `manage.py migrate` for this database. On PostgreSQL, keep their schema in the search_path.",
-    SchemaMismatch: "Run `manage.py migrate` with the newest release in use.",
+    AggregateIdMissingError: "Call save() first: it gives the row its primary key.",
+    NoDestinationError: 'Pass to="topic", or name the event type in PILLARBOX["ROUTES"].',
+    TransactionTooLargeError: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
+    TablesMissingError: "Run `manage.py migrate` for this database. On PostgreSQL, keep their schema in the search_path.",
+    SchemaMismatchError: "Run `manage.py migrate` with the newest release in use.",
 }
 
 
@@ -50,7 +50,7 @@ def add(
     """Write one event in the open ``atomic`` block; it is sent if, and after, the outermost one commits.
 
     ``using`` is an alias, or a model or instance whose database the routers know. Else as :meth:`.Outbox.add`.
-    Raises NoTransaction (PB-020) outside ``atomic``, AddFailed (PB-029) in a broken one, ConfigError (PB-001) for a
+    Raises NoTransactionError (PB-020) outside ``atomic``, AddFailedError (PB-029) in a broken one, ConfigError (PB-001) for a
     database without relay. Errors of the database are Django's, and break the block as those of ``save()`` do.
     """
     return add_all((event,), to, using=using, available_at=available_at)[0]
@@ -144,7 +144,9 @@ def watch(connection: Any, **_: Any) -> None:
 def _watched(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
     django = context["connection"]
     if is_atomic(django) and ends_transaction(str(sql), "mysql") and _has_events(django):
-        raise ImplicitCommit(f"{' '.join(str(sql).split()[:2])} would commit the events of this atomic() block early.")
+        raise ImplicitCommitError(
+            f"{' '.join(str(sql).split()[:2])} would commit the events of this atomic() block early."
+        )
     try:
         return execute(sql, parameters, many, context)
     except DatabaseError as error:

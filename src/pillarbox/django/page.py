@@ -11,7 +11,7 @@ from django.utils.crypto import salted_hmac
 from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
-from pillarbox.errors import ConfigError, MissingDriver
+from pillarbox.errors import ConfigError, MissingDependencyError
 from pillarbox.relay_factory import config_for
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
         raise Http404
     try:
         site = site_of(conf.current(), alias)
-    except (MissingDriver, ConfigError) as error:
+    except (MissingDependencyError, ConfigError) as error:
         return HttpResponse(str(error), status=500, content_type="text/plain; charset=utf-8")
     from pillarbox.dashboard.messages import Request, User
 

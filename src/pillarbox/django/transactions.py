@@ -8,14 +8,14 @@ from django.db import connections
 from django.db.transaction import TransactionManagementError
 
 from pillarbox.django import conf
-from pillarbox.errors import AddFailed, ForeignEngine, NoTransaction, SessionClosed
+from pillarbox.errors import AddFailedError, EngineMismatchError, NoTransactionError, SessionClosedError
 
 
-class OutsideAtomic(NoTransaction, TransactionManagementError):
+class OutsideAtomic(NoTransactionError, TransactionManagementError):
     """There is no ``atomic`` block on this database."""
 
 
-class BrokenTransaction(AddFailed, TransactionManagementError):
+class BrokenTransaction(AddFailedError, TransactionManagementError):
     """The ``atomic`` block is going to be rolled back."""
 
 
@@ -28,12 +28,12 @@ def in_atomic(using: conf.Using, call: str) -> Any:
     # Any open transaction may hold the business write, also on a database without an outbox. Statements cannot tell:
     # the write may come after this call, or be hidden in a SELECT that calls a function.
     if using is None and len(several := _find_atomic_aliases()) > 1:
-        raise ForeignEngine(
+        raise EngineMismatchError(
             f"{call} is inside transactions on {' and '.join(several)}, which commit apart.",
             fix="Say which one has the rows: using=order, or using=its alias.",
         )
     if django.closed_in_transaction:
-        raise SessionClosed(
+        raise SessionClosedError(
             f"The connection to {django.alias!r} was closed inside atomic().", fix="Close it after the block."
         )
     if django.needs_rollback:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pillarbox.doctor.report import Evidence, Result, Skipped, Verdict
-from pillarbox.errors import BadUrl, CheckError, ConfigError, MissingDriver
+from pillarbox.errors import CheckError, ConfigError, InvalidUrlError, MissingDependencyError
 from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Check:
             evidence.append(error.evidence)
         except DoesNotApply as error:
             return Skipped(self.name, self.points, str(error))
-        except (ConfigError, BadUrl, MissingDriver):
+        except (ConfigError, InvalidUrlError, MissingDependencyError):
             raise  # the arguments are wrong, which concerns every check
         except Exception as error:  # an unfamiliar server may answer anything, and the other checks must still run
             log.debug("the check %s raised an error", self.name, exc_info=True)

@@ -15,7 +15,7 @@ from pillarbox.db.server import Capabilities, detect
 from pillarbox.doctor.check import DoesNotApply, NotVisible
 from pillarbox.doctor.patience import Patience
 from pillarbox.doctor.sql import activity, grants
-from pillarbox.errors import AccessRefused, DatabaseUnavailable, TablesMissing
+from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, TablesMissingError
 from pillarbox.relay_factory import refuse_missing_file
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ class Database:
         self.table = naming_of(engine).name
         self.quote = engine.dialect.identifier_preparer.quote
         self._engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})
-        self._errors = (exc.SQLAlchemyError, DatabaseUnavailable, OSError, engine.dialect.loaded_dbapi.Error)
+        self._errors = (exc.SQLAlchemyError, DatabaseUnavailableError, OSError, engine.dialect.loaded_dbapi.Error)
         self.part = part
         self._patience = patience
         self._tables_fit = False
@@ -44,9 +44,9 @@ class Database:
                 return question(connection, *more)
         except self._errors as error:
             found = connect_error(error, self.url)
-        if isinstance(found, AccessRefused) and question is not grants.account:
+        if isinstance(found, AccessDeniedError) and question is not grants.account:
             raise NotVisible(found.message, self.grant(right or self._to_read))
-        if isinstance(found, TablesMissing) and self.part == "inbox":  # consumers usually have their own database
+        if isinstance(found, TablesMissingError) and self.part == "inbox":  # consumers usually have their own database
             raise NotVisible(found.message, "pillarbox doctor --inbox URL_OF_THE_CONSUMERS_DATABASE")
         raise self._patience.no_answer(found)
 

@@ -28,7 +28,7 @@ def examine(config: Config, options: Options | None = None) -> Report:
     """Run the checks on the outbox and the broker of ``config``. It only reads, over connections of its own.
 
     A server that is away, slow or refuses makes checks "not visible". Raises only what is wrong with the arguments:
-    ConfigError (PB-001), BadUrl (PB-002), MissingDriver (PB-003).
+    ConfigError (PB-001), InvalidUrlError (PB-002), MissingDependencyError (PB-003).
 
     >>> from pillarbox import install, sqlite_engine
     >>> done = install(sqlite_engine("sqlite:///shop.db"))

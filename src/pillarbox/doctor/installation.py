@@ -15,7 +15,7 @@ from pillarbox.doctor.database import Database
 from pillarbox.doctor.options import Options
 from pillarbox.doctor.patience import Patience
 from pillarbox.doctor.sql import activity, rows
-from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.relay_factory import broker_to_read
 
@@ -25,7 +25,7 @@ _MOST_DESTINATIONS: Final = 50
 
 
 class Installation:
-    """Raises BadUrl (PB-002) or MissingDriver (PB-003) for the broker."""
+    """Raises InvalidUrlError (PB-002) or MissingDependencyError (PB-003) for the broker."""
 
     def __init__(self, config: Config, options: Options, outbox: Database, inbox: Database, patience: Patience) -> None:
         self.config = config
@@ -51,11 +51,11 @@ class Installation:
         self.patience.before_asking(self._url)
         try:
             return question(str(self._url), destinations)
-        except AccessRefused as error:
+        except AccessDeniedError as error:
             if self.broker == "amqp":  # the management API is a right that a relay does without
                 raise NotVisible(error.message, error.how_to_fix) from error
             raise self.patience.give_up(self._url, error) from error
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             raise self.patience.give_up(self._url, error) from error
 
     def destinations_left_out(self) -> Seen:

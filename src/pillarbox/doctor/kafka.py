@@ -18,7 +18,7 @@ from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, TopicReplication, r
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.doctor.check import NotVisible
 from pillarbox.doctor.patience import ANSWER_SECONDS
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
 
@@ -112,7 +112,7 @@ def _cluster(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[Ad
             there = client.admin().list_topics(timeout=ANSWER_SECONDS).topics  # all: to ask for one may create it
             yield client.admin(), {name: there[name] for name, _ in destinations if name in there}
         except (KafkaException, TimeoutError) as error:
-            raise BrokerUnavailable(f"Kafka at {parsed.shown} does not answer: {error}.") from error
+            raise BrokerUnavailableError(f"Kafka at {parsed.shown} does not answer: {error}.") from error
 
 
 def _config(answer: Any) -> dict[str, str] | None:

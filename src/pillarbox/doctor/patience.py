@@ -6,7 +6,7 @@ import time
 from typing import Final
 
 from pillarbox.doctor.check import NotVisible
-from pillarbox.errors import OutOfTime, PillarboxError
+from pillarbox.errors import DeadlineExceededError, PillarboxError
 
 ANSWER_SECONDS: Final = 5
 
@@ -26,7 +26,7 @@ class Patience:
             if place in self._away:
                 raise self.no_answer(self._away[place])
         if time.monotonic() > self._until:
-            raise self.no_answer(OutOfTime(f"The doctor's {self._seconds:g} s are over."))
+            raise self.no_answer(DeadlineExceededError(f"The doctor's {self._seconds:g} s are over."))
 
     def give_up(self, place: object, error: PillarboxError) -> NotVisible:
         """It is not asked again."""

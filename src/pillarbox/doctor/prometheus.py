@@ -13,7 +13,7 @@ from pillarbox.brokers.https import open_url
 from pillarbox.doctor.check import NotVisible, Seen, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.patience import ANSWER_SECONDS
-from pillarbox.errors import PrometheusUnavailable
+from pillarbox.errors import PrometheusUnavailableError
 
 T = TypeVar("T")
 
@@ -77,5 +77,5 @@ def _get(at: Installation, path: str, kind: type[_Answer[T]]) -> T:
         with open_url(f"{address.rstrip('/')}/api/v1/{path}", timeout=ANSWER_SECONDS) as answer:
             return msgspec.json.decode(answer.read(_MOST_BYTES), type=kind).data
     except (OSError, ValueError, HTTPException, msgspec.DecodeError) as error:
-        away = PrometheusUnavailable(f"Prometheus at {address} does not answer as it should: {error}.")
+        away = PrometheusUnavailableError(f"Prometheus at {address} does not answer as it should: {error}.")
         raise at.patience.give_up(address, away) from error

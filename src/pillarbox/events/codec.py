@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar, get_type_hints
 
 import msgspec
 
-from pillarbox.errors import CannotDecode, InvalidEvent, NotSerialisable
+from pillarbox.errors import DeserializationError, InvalidEventError, SerializationError
 from pillarbox.events.error_text import error_text
 from pillarbox.events.fields import children, field_names, find_difference, format_path, walk
 from pillarbox.events.types import has_event_type
@@ -39,7 +39,7 @@ _ROUND_TRIP_FIX: Final = (
 def encode(payload: object, *, event_type: str) -> bytes:
     """Encode ``payload`` as JSON bytes, for a reader that decodes them into plain JSON types.
 
-    Raises NotSerialisable (PB-011), naming the event type and the field.
+    Raises SerializationError (PB-011), naming the event type and the field.
     """
     return _encode(payload, event_type, _encode_unless_masked)
 
@@ -50,14 +50,14 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
     Every value is checked, not only its class: Python does not enforce annotations, and validators can do anything.
 
     Raises:
-        NotSerialisable: A handler of the payload's class would get a different value, or none (PB-011).
-        InvalidEvent: Consumers do not decode ``content_type`` into a class (PB-010).
+        SerializationError: A handler of the payload's class would get a different value, or none (PB-011).
+        InvalidEventError: Consumers do not decode ``content_type`` into a class (PB-010).
     """
     cls: Any = type(payload)
     if field_names(cls) is None and not has_event_type(cls):
         return encode(payload, event_type=event_type)
     if content_type != JSON and not is_json(content_type):
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The payload of {event_type!r} is encoded as JSON, but its content type is {content_type!r}.",
             fix="Leave content_type out, use one that ends in +json, or encode the payload yourself and pass bytes.",
         )
@@ -66,13 +66,13 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
         path = find_difference(payload, _decode(body, cls))
     except Exception as error:  # validators, __post_init__ and __eq__ are the user's code
         field = _find_undecodable_field(cls)
-        raise NotSerialisable(
+        raise SerializationError(
             f"A handler could not decode the payload of {event_type!r} into {cls.__qualname__}: "
             f"{f'{format_path((field,))}: ' if field else ''}{_reason(error)}.",
             fix=_ROUND_TRIP_FIX,
         ) from error
     if path is not None:
-        raise NotSerialisable(
+        raise SerializationError(
             f"The payload of {event_type!r} would change on its way to a handler: {format_path(path)} of "
             f"{cls.__qualname__} has a different value or type after it is encoded as JSON and decoded.",
             fix=_ROUND_TRIP_FIX,
@@ -86,7 +86,7 @@ def _encode(payload: object, event_type: str, hook: Callable[[Any], object]) -> 
     except _ENCODING_ERRORS as error:
         path = _find_unencodable_field(payload, hook)
         where = f"{format_path(path)}: " if path else ""
-        raise NotSerialisable(
+        raise SerializationError(
             f"The payload of {event_type!r} cannot be written as JSON: {where}{_reason(error)}."
         ) from error
 
@@ -134,7 +134,7 @@ def is_json(content_type: str) -> bool:
 def check_raw(payload: bytes, content_type: str | None, *, event_type: str) -> str:
     """Return the content type that raw bytes must carry."""
     if not content_type:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The payload of {event_type!r} is bytes, but no content type says what they are.",
             fix="Give Event(..., content_type='application/…').",
         )
@@ -144,13 +144,13 @@ def check_raw(payload: bytes, content_type: str | None, *, event_type: str) -> s
 def decode(body: bytes, into: type[T], *, event_type: str) -> T:
     """Decode JSON bytes into a dataclass, msgspec Struct or pydantic model; ``into=Any`` gives plain JSON types.
 
-    Raises CannotDecode (PB-016).
+    Raises DeserializationError (PB-016).
     """
     try:
         return _decode(body, into)  # type: ignore[no-any-return]
     except Exception as error:  # whatever the __post_init__ or validator of the user's class raises
         name = "plain JSON" if into is Any else getattr(into, "__name__", str(into))
-        raise CannotDecode(f"The body of {event_type!r} does not fit {name}: {_reason(error)}.") from error
+        raise DeserializationError(f"The body of {event_type!r} does not fit {name}: {_reason(error)}.") from error
 
 
 def _decode(body: bytes, into: Any) -> Any:

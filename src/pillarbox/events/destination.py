@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from pillarbox.errors import NoDestination
+from pillarbox.errors import NoDestinationError
 from pillarbox.events.limits import MAX_NAME, check_name
 
 
@@ -28,7 +28,7 @@ def Topic(name: str) -> Destination:
     """A Kafka topic, an embedded topic, a NATS subject, or on RabbitMQ the exchange of that name with the event type as
     routing key."""
     if not isinstance(name, str) or not name.strip():
-        raise NoDestination(f"The topic is empty ({name!r}).")
+        raise NoDestinationError(f"The topic is empty ({name!r}).")
     return Destination(check_name("topic", name))
 
 
@@ -38,9 +38,9 @@ def Exchange(name: str, routing_key: str) -> Destination:
     RabbitMQ's default exchange is ``""``: its routing key is a queue's name.
     """
     if not isinstance(name, str) or not isinstance(routing_key, str):
-        raise NoDestination(f"Exchange takes two strings, got {name!r} and {routing_key!r}.")
+        raise NoDestinationError(f"Exchange takes two strings, got {name!r} and {routing_key!r}.")
     if not name and not routing_key:
-        raise NoDestination("The default exchange needs a routing key: the name of the queue.")
+        raise NoDestinationError("The default exchange needs a routing key: the name of the queue.")
     check_name("routing key", routing_key, empty=True, most=255)
     return Destination(check_name("exchange", name, empty=True), routing_key)
 
@@ -60,11 +60,11 @@ def destinations(to: To) -> tuple[Destination, ...]:
     if isinstance(to, (list, tuple)):
         found = tuple(one for part in to for one in destinations(part))
         if not found:
-            raise NoDestination("The list of destinations is empty.")
+            raise NoDestinationError("The list of destinations is empty.")
         if len(set(found)) != len(found):
-            raise NoDestination(f"A destination is named twice: {[d.name for d in found]}.")
+            raise NoDestinationError(f"A destination is named twice: {[d.name for d in found]}.")
         return found
-    raise NoDestination(f"`to` takes a topic name, Topic, Exchange or a list of them, got {type(to).__name__}.")
+    raise NoDestinationError(f"`to` takes a topic name, Topic, Exchange or a list of them, got {type(to).__name__}.")
 
 
 __all__ = ["MAX_NAME", "Destination", "Exchange", "To", "Topic", "destinations"]

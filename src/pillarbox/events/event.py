@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Generic, TypeVar
 from uuid import UUID
 
-from pillarbox.errors import AggregateIdMissing, InvalidEvent, PayloadTooLarge
+from pillarbox.errors import AggregateIdMissingError, InvalidEventError, PayloadTooLargeError
 from pillarbox.events.codec import JSON, check_raw, encode_payload
 from pillarbox.events.destination import Destination
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES, MAX_HEADERS_BYTES, check_name
@@ -66,10 +66,10 @@ def to_message(
 ) -> Message:
     """Check and encode ``event``; ``event_id`` and ``occurred_at`` are used where the event has none.
 
-    Raises InvalidEvent, AggregateIdMissing, NotAnEventType, NotSerialisable or PayloadTooLarge; touches nothing.
+    Raises InvalidEventError, AggregateIdMissingError, UndeclaredEventTypeError, SerializationError or PayloadTooLargeError; touches nothing.
     """
     if not isinstance(event, Event):
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"add() takes an Event, got {type(event).__name__}.",
             fix="Wrap it: Event(payload, aggregate=(…)).",
         )
@@ -83,7 +83,7 @@ def to_message(
         content_type = check_name("content type", event.content_type or JSON)
         payload = encode_payload(body, content_type, event_type=name)
     if len(payload) > max_payload_bytes:
-        raise PayloadTooLarge(
+        raise PayloadTooLargeError(
             f"The payload of {name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."
         )
     return Message(
@@ -107,22 +107,22 @@ def _aggregate(event: Event[object], name: str) -> tuple[str | None, str | None]
     if given is None:
         return None, None
     if not isinstance(given, tuple) or len(given) != 2:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The aggregate of {name!r} must be (type, id), got {given!r}.",
             fix="Pass e.g. ('order', order.id).",
         )
     kind, number = given
     if number is None:
-        raise AggregateIdMissing(f"The aggregate id of {name!r} is None: ({kind!r}, None).")
+        raise AggregateIdMissingError(f"The aggregate id of {name!r} is None: ({kind!r}, None).")
     if isinstance(number, bool) or not isinstance(number, (str, int, UUID)):
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The aggregate id of {name!r} must be str, int or UUID, got {type(number).__name__}.",
             fix="Convert it to text first.",
         )
     try:
         text = str(number)
     except ValueError as error:  # CPython refuses to print ints of more than 4,300 digits
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The aggregate id of {name!r} is a number too long to print.", fix="Use a shorter id."
         ) from error
     return check_name("aggregate type", kind), check_name("aggregate id", text)
@@ -132,7 +132,7 @@ def _id(event: Event[object], made: UUID) -> UUID:
     if event.id is None:
         return made
     if not isinstance(event.id, UUID):
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The event id must be a UUID, got {type(event.id).__name__}.",
             fix="Pass uuid.UUID(text), or leave it out.",
         )
@@ -140,33 +140,37 @@ def _id(event: Event[object], made: UUID) -> UUID:
 
 
 def utc_moment(name: str, moment: object) -> datetime:
-    """The argument ``name`` in UTC. InvalidEvent (PB-010) when it is no datetime with a zone."""
+    """The argument ``name`` in UTC. InvalidEventError (PB-010) when it is no datetime with a zone."""
     if not isinstance(moment, datetime) or moment.utcoffset() is None:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"{name} must be a datetime with a zone, got {moment!r}.",
             fix="Use datetime.now(timezone.utc).",
         )
     try:
         return moment.astimezone(UTC)
     except OverflowError as error:
-        raise InvalidEvent(f"{name} is no moment in UTC: {moment!r}.", fix="Use datetime.now(timezone.utc).") from error
+        raise InvalidEventError(
+            f"{name} is no moment in UTC: {moment!r}.", fix="Use datetime.now(timezone.utc)."
+        ) from error
 
 
 def _headers(headers: Mapping[str, str] | None) -> str | None:
     if not headers:
         return None
     if not isinstance(headers, Mapping):
-        raise InvalidEvent(f"headers must be a mapping of strings, got {type(headers).__name__}.", fix="Pass a dict.")
+        raise InvalidEventError(
+            f"headers must be a mapping of strings, got {type(headers).__name__}.", fix="Pass a dict."
+        )
     for name, value in headers.items():
         check_name("header name", name)
         if name in RESERVED_HEADERS:
-            raise InvalidEvent(
+            raise InvalidEventError(
                 f"The header {name!r} is written by Pillarbox itself.", fix="Choose another header name."
             )
         check_name(f"header {name!r}", value, empty=True, most=MAX_HEADERS_BYTES)
     text = json.dumps(dict(headers), ensure_ascii=False, separators=(",", ":"))
     if len(text.encode()) > MAX_HEADERS_BYTES:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The headers have {len(text.encode()):,} bytes, the limit is {MAX_HEADERS_BYTES:,}.",
             fix="Send less in headers.",
         )

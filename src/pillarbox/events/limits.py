@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pillarbox.errors import InvalidEvent
+from pillarbox.errors import InvalidEventError
 
 MAX_NAME = 255
 """Characters in a type, aggregate, key, topic or routing key (what the columns hold, and AMQP's short string)."""
@@ -18,27 +18,31 @@ DEFAULT_MAX_PAYLOAD_BYTES = 1_000_000
 
 
 def check_name(what: str, value: object, *, empty: bool = False, most: int = MAX_NAME) -> str:
-    """Return ``value`` when it can travel through every database and broker, else raise InvalidEvent (PB-010)."""
+    """Return ``value`` when it can travel through every database and broker, else raise InvalidEventError (PB-010)."""
     if not isinstance(value, str):
-        raise InvalidEvent(f"The {what} must be a string, got {type(value).__name__}.", fix=f"Pass the {what} as str.")
+        raise InvalidEventError(
+            f"The {what} must be a string, got {type(value).__name__}.", fix=f"Pass the {what} as str."
+        )
     if not value and not empty:
-        raise InvalidEvent(f"The {what} is empty.", fix=f"Give the {what} a name.")
+        raise InvalidEventError(f"The {what} is empty.", fix=f"Give the {what} a name.")
     if len(value) > most:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The {what} has {len(value)} characters, the limit is {most}: {value[:40]!r}…",
             fix=f"Shorten the {what}.",
         )
     if "\0" in value:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The {what} holds a NUL character: {value!r}.", fix="Remove it: PostgreSQL cannot store it."
         )
     try:
         encoded = value.encode("utf-8")
     except UnicodeEncodeError as error:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The {what} holds a lone surrogate and is no valid text: {value!r}.",
             fix="Decode the input correctly first.",
         ) from error
     if what in _AMQP_SHORT and len(encoded) > MAX_NAME:
-        raise InvalidEvent(f"The {what} has {len(encoded)} bytes, AMQP takes {MAX_NAME}.", fix=f"Shorten the {what}.")
+        raise InvalidEventError(
+            f"The {what} has {len(encoded)} bytes, AMQP takes {MAX_NAME}.", fix=f"Shorten the {what}."
+        )
     return value

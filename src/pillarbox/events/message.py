@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from pillarbox.errors import CannotDecode
+from pillarbox.errors import DeserializationError
 from pillarbox.events.cloudevents import SOURCE, to_plain
 from pillarbox.events.codec import JSON, as_utc_text
 from pillarbox.events.identity import escape_invalid_bytes, read_event_id
@@ -89,19 +89,21 @@ def from_wire(
     """Rebuild the message from what a broker delivered; ``source`` is the topic or queue it was read from.
 
     Also from a CloudEvent in Kafka's binary mode (:mod:`.cloudevents`), with a ``time``.
-    Raises CannotDecode (PB-016) when the headers that identify an event are missing or malformed.
+    Raises DeserializationError (PB-016) when the headers that identify an event are missing or malformed.
     """
     headers = dict(headers)
     known, event_id = to_plain(headers), read_event_id(headers)
     try:
         original_id, event_type = known.pop(ID), known.pop(TYPE)
     except KeyError as error:
-        raise CannotDecode(
+        raise DeserializationError(
             f"A message on {source!r} has no {error.args[0]!r} header: it was not published by an outbox.",
             fix="Keep foreign messages off this source, or map them before.",
         ) from error
     if not event_id:
-        raise CannotDecode(f"A message on {source!r} has an empty event ID.", fix="Give every event a unique ID.")
+        raise DeserializationError(
+            f"A message on {source!r} has an empty event ID.", fix="Give every event a unique ID."
+        )
     try:
         version = int(known.pop(VERSION, "1"))
         occurred_at = datetime.fromisoformat(known.pop(OCCURRED_AT))
@@ -110,7 +112,7 @@ def from_wire(
         if PACKED in known:
             known |= unpacked(known.pop(PACKED))
     except (KeyError, ValueError) as error:
-        raise CannotDecode(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
+        raise DeserializationError(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
     if original_id != event_id:
         known[ORIGINAL_ID] = escape_invalid_bytes(original_id)
     if SOURCE in known:

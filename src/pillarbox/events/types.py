@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from pillarbox.errors import InvalidEvent, NotAnEventType
+from pillarbox.errors import InvalidEventError, UndeclaredEventTypeError
 from pillarbox.events.limits import check_name
 
 C = TypeVar("C", bound=type)
@@ -39,10 +39,10 @@ def event_type(name: str, *, version: int = 1, accept_newer: bool = False) -> Ca
 
 
 def declared_type(cls: type) -> EventType:
-    """The event type of a decorated class; NotAnEventType (PB-015) when it has none of its own."""
+    """The event type of a decorated class; UndeclaredEventTypeError (PB-015) when it has none of its own."""
     found = cls.__dict__.get(_ATTRIBUTE) if isinstance(cls, type) else None
     if not isinstance(found, EventType):
-        raise NotAnEventType(f"{getattr(cls, '__qualname__', cls)!s} carries no event type.")
+        raise UndeclaredEventTypeError(f"{getattr(cls, '__qualname__', cls)!s} carries no event type.")
     return found
 
 
@@ -59,7 +59,7 @@ def accepts_newer(cls: type) -> bool:
 def check_version(version: object) -> int:
     """Schema versions are whole numbers from 1 to 2**31 - 1."""
     if not isinstance(version, int) or isinstance(version, bool) or not 1 <= version < 2**31:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The schema version must be a whole number from 1, got {version!r}.", fix="Pass e.g. version=1."
         )
     return version

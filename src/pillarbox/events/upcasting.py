@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from pillarbox.errors import CannotDecode, InvalidEvent, NewerSchemaVersion, NotAnEventType
+from pillarbox.errors import DeserializationError, InvalidEventError, NewerSchemaVersionError, UndeclaredEventTypeError
 from pillarbox.events.error_text import error_text
 from pillarbox.events.types import EventType, accepts_newer, check_version, declared_type
 
@@ -23,7 +23,7 @@ def upcaster(cls: type, version: int) -> Callable[[U], U]:
     """Decorator: the function takes a payload of ``version``, as plain JSON types, and returns one of ``version + 1``.
 
     ``cls`` is an ``@event_type`` class of a higher version. A version without upcaster passes as it is: a field that
-    was added with a default needs none. Raises NotAnEventType (PB-015), and InvalidEvent (PB-010) for a version that
+    was added with a default needs none. Raises UndeclaredEventTypeError (PB-015), and InvalidEventError (PB-010) for a version that
     does not lead to the class's, or has an upcaster already.
 
     >>> from dataclasses import dataclass
@@ -39,7 +39,7 @@ def upcaster(cls: type, version: int) -> Callable[[U], U]:
     """
     declared = declared_type(cls)
     if check_version(version) >= declared.version:
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"{cls.__qualname__} has version {declared.version}: nothing leads there from {version}.",
             fix="Give the version that the function takes, which is below the class's.",
         )
@@ -47,7 +47,7 @@ def upcaster(cls: type, version: int) -> Callable[[U], U]:
     def register(function: U) -> U:
         known: dict[int, Upcaster] = cls.__dict__.get(_ATTRIBUTE, {})
         if version in known:
-            raise InvalidEvent(
+            raise InvalidEventError(
                 f"{cls.__qualname__} has an upcaster from version {version}.", fix="Keep one of the two."
             )
         setattr(cls, _ATTRIBUTE, {**known, version: function})
@@ -65,7 +65,7 @@ def upcasters_of(cls: object) -> dict[int, Upcaster]:
 def needs_lift(into: object, event_type: str, version: int) -> bool:
     """Whether a payload of this type and version must be lifted before it is decoded into the class ``into``.
 
-    Raises NewerSchemaVersion (PB-017) when the version is higher than the class's, unless the class accepts that.
+    Raises NewerSchemaVersionError (PB-017) when the version is higher than the class's, unless the class accepts that.
     """
     declared = _declared(into)
     if declared is None or not isinstance(into, type) or declared.name != event_type or version == declared.version:
@@ -73,14 +73,14 @@ def needs_lift(into: object, event_type: str, version: int) -> bool:
     if version > declared.version:
         if accepts_newer(into):
             return False
-        raise NewerSchemaVersion(
+        raise NewerSchemaVersionError(
             f"The event has version {version} of {event_type!r}, and this consumer knows {declared.version}."
         )
     return any(version <= one < declared.version for one in upcasters_of(into))
 
 
 def lift(into: type, payload: Any, version: int) -> Any:
-    """The payload of ``version``, in plain JSON types, as one of the class's version. Raises CannotDecode (PB-016) with
+    """The payload of ``version``, in plain JSON types, as one of the class's version. Raises DeserializationError (PB-016) with
     the upcaster's own error."""
     known = upcasters_of(into)
     # By the upcasters, and not by the versions between: who sends version -10**12 must not keep us for hours.
@@ -89,7 +89,7 @@ def lift(into: type, payload: Any, version: int) -> Any:
             payload = known[step](payload)
         except Exception as error:  # whatever the user's function raises
             name = getattr(known[step], "__qualname__", repr(known[step]))
-            raise CannotDecode(
+            raise DeserializationError(
                 f"The upcaster {name} from version {step} failed: {type(error).__name__}: {error_text(error)}.",
                 fix="Correct it, and replay the dead letter.",
             ) from error
@@ -99,5 +99,5 @@ def lift(into: type, payload: Any, version: int) -> Any:
 def _declared(into: object) -> EventType | None:
     try:
         return declared_type(into) if isinstance(into, type) else None
-    except NotAnEventType:
+    except UndeclaredEventTypeError:
         return None

@@ -11,7 +11,7 @@ from typing import Any, Final, TypedDict, Unpack, overload
 from uuid import uuid4
 
 from pillarbox.db.application import AsyncTarget, Target
-from pillarbox.errors import NotAnEventType
+from pillarbox.errors import UndeclaredEventTypeError
 from pillarbox.events.amqp import CORRELATION_ID
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination, Exchange, To
@@ -89,7 +89,7 @@ class BrokerOutbox:
 
 
 def _event(message: object) -> Event[Any]:
-    with suppress(NotAnEventType):
+    with suppress(UndeclaredEventTypeError):
         declared_type(type(message))
         return Event(message)
     name = type(message).__name__

@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer.once import SESSION, Function, OnceHandler, Sessions, check_function
-from pillarbox.errors import BadConsumer, BadHandler, CannotDecode
+from pillarbox.errors import DeserializationError, InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.cloudevents import SOURCE, to_plain
 from pillarbox.events.identity import decode_header, read_event_id
 from pillarbox.events.message import ID
@@ -34,7 +34,7 @@ def once(
 
     A parameter ``session`` is given that transaction's; without ``sessions`` it has to come by ``Depends``. A message
     that fails goes back to the broker after ``retry_in`` seconds; None leaves it to the subscriber's ``ack_policy``.
-    With ``AckPolicy.ACK_FIRST`` the broker does not start: BadConsumer (PB-041).
+    With ``AckPolicy.ACK_FIRST`` the broker does not start: InvalidConsumerError (PB-041).
     """
     inbox = Inbox(consumer)
 
@@ -86,8 +86,8 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
             raise self._without_subscriber()
         return super().__call__(*args, **kwargs)
 
-    def _without_subscriber(self) -> BadHandler:
-        return BadHandler(
+    def _without_subscriber(self) -> InvalidHandlerError:
+        return InvalidHandlerError(
             f"@once of {self._name} has no subscriber right above it, and would not see the ids of messages.",
             fix="Put @once directly below @broker.subscriber, and other decorators below @once.",
         )
@@ -96,7 +96,7 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
         for subscriber in self._subscribers:
             self._recorder._outer_config = subscriber._outer_config  # test brokers compare bodies by its codec
             if subscriber.ack_policy is AckPolicy.ACK_FIRST:
-                raise BadConsumer(
+                raise InvalidConsumerError(
                     f"{self._name} would acknowledge before it commits: its policy is ACK_FIRST, the default on Kafka.",
                     fix="Give the broker or subscriber ack_policy=AckPolicy.NACK_ON_ERROR, and on Kafka a group_id.",
                 )
@@ -123,7 +123,7 @@ class _Acknowledging(HandlerCallWrapper[..., Any]):
         # Never message_id: on Kafka that is offset and time, and another for an event that is sent again.
         ids = [_read_id(headers) for headers in message.batch_headers or [message.headers]]
         if not all(ids):
-            raise CannotDecode(
+            raise DeserializationError(
                 f"A message for {self._name} has no header {ID!r}, so its copies cannot be recognised.",
                 fix="Publish it through the outbox, or with headers={'id': …}.",
             )
@@ -143,7 +143,7 @@ def _read_id(headers: Mapping[str, Any]) -> str:
     }
     plain = to_plain(texts)
     if "\ufffd" in plain.get(ID, "") + plain.get(SOURCE, ""):
-        raise CannotDecode(
+        raise DeserializationError(
             "A message's ID is not valid UTF-8. The broker client replaced the invalid bytes, so the message cannot "
             "be distinguished from other messages.",
             fix="Send IDs as UTF-8, or read this source with pillarbox.Consumer.",
@@ -168,7 +168,7 @@ def _only_new(kwargs: dict[str, Any], ids: list[str], new: list[str]) -> dict[st
     for name, batch in kwargs.items():
         if isinstance(batch, (list, tuple)) and len(batch) == len(ids):
             return {**kwargs, name: type(batch)(batch[place] for place in places)}
-    raise BadHandler(
+    raise InvalidHandlerError(
         "A batch holds duplicates, and its handler takes no list to leave them out of.",
         fix="Take the bodies as the first parameter: orders: list[Order].",
     )
@@ -185,8 +185,8 @@ def _check_one_session(function: Function, sessions: Sessions | None) -> None:
         raise _not_one_session(function, "no session")
 
 
-def _not_one_session(function: Function, what: str) -> BadHandler:
-    return BadHandler(
+def _not_one_session(function: Function, what: str) -> InvalidHandlerError:
+    return InvalidHandlerError(
         f"{function.__name__} has {what} for its writes and the inbox mark.",
         fix="Either give @once a sessionmaker, or give the handler a parameter `session` by Depends.",
     )

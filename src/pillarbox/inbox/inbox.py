@@ -13,7 +13,7 @@ from pillarbox.db.application import AsyncTarget, Face, Target, async_side, conn
 from pillarbox.db.drivers import begins_by_itself, is_autocommit
 from pillarbox.db.pending import Pending, waiting_on
 from pillarbox.db.session_parts import follow_sessions
-from pillarbox.errors import InvalidEvent, NoTransaction, SavepointTrap
+from pillarbox.errors import InvalidEventError, NoTransactionError, UnsafeSavepointError
 from pillarbox.events.identity import MAX_EVENT_ID
 from pillarbox.events.limits import check_name
 from pillarbox.inbox.sql.inbox import mark, mark_many
@@ -53,8 +53,8 @@ class Inbox:
         """True: the event is new to this consumer, and marked in the session's transaction. False: leave it alone.
 
         Call it first in the transaction; after a rollback the mark is gone with the rest. If another transaction holds
-        the same mark, it waits for its outcome. Raises NoTransaction (PB-020), ForeignEngine (PB-021), SessionClosed
-        (PB-022), SavepointTrap (PB-024), WrongColour (PB-027).
+        the same mark, it waits for its outcome. Raises NoTransactionError (PB-020), EngineMismatchError (PB-021), SessionClosedError
+        (PB-022), UnsafeSavepointError (PB-024), SessionTypeError (PB-027).
         """
         return mark(self._connection(session), self.consumer, _text(event_id))
 
@@ -92,12 +92,14 @@ class Inbox:
         first."""
         connection = connection_of(session, self._bind, _SYNC)
         if is_autocommit(connection):
-            raise NoTransaction(
+            raise NoTransactionError(
                 "The connection is in AUTOCOMMIT: the mark would be committed before the handler's writes."
             )
         sqlite = connection.dialect.name == "sqlite"
         if sqlite and connection.in_nested_transaction() and begins_by_itself(connection):
-            raise SavepointTrap("The release of this SAVEPOINT may commit the mark before the handler's other writes.")
+            raise UnsafeSavepointError(
+                "The release of this SAVEPOINT may commit the mark before the handler's other writes."
+            )
         return connection
 
 
@@ -136,9 +138,11 @@ def _text(event_id: object) -> str:
     if isinstance(event_id, UUID):
         return str(event_id)
     if not isinstance(event_id, str):
-        raise InvalidEvent(f"The event id must be a UUID or str, got {type(event_id).__name__}.", fix="Pass event.id.")
+        raise InvalidEventError(
+            f"The event id must be a UUID or str, got {type(event_id).__name__}.", fix="Pass event.id."
+        )
     if event_id.startswith(KEY_MARK):
-        raise InvalidEvent(
+        raise InvalidEventError(
             f"The event id {event_id!r} begins with the character that marks business keys.",
             fix="Use once_by_key(session, key) for a key, and ids of printable characters.",
         )

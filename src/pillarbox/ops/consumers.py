@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 from pillarbox.brokers.https import open_url
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import MetricsUnavailable
+from pillarbox.errors import MetricsUnavailableError
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.effects import Effect, in_doubt
 from pillarbox.ops.sql import facts, marks, notes
@@ -103,7 +103,7 @@ def fate(
 
 
 def of_process(url: str) -> list[tuple[str, str, float]]:
-    """Metric, consumer and value from the ``/metrics`` of ``pillarbox consume --http``. MetricsUnavailable (PB-083)."""
+    """Metric, consumer and value from the ``/metrics`` of ``pillarbox consume --http``. MetricsUnavailableError (PB-083)."""
     body, deadline = b"", time.monotonic() + _SECONDS
     try:
         with open_url(url, timeout=_SECONDS) as answer:
@@ -112,7 +112,7 @@ def of_process(url: str) -> list[tuple[str, str, float]]:
                 if len(body) > _MOST_BYTES or time.monotonic() > deadline:
                     raise TimeoutError("the answer does not end")
     except (OSError, ValueError, HTTPException) as error:
-        raise MetricsUnavailable(f"{url} does not answer: {error}.") from error
+        raise MetricsUnavailableError(f"{url} does not answer: {error}.") from error
     if not (found := _SAMPLE.findall(body.decode(errors="replace"))):
-        raise MetricsUnavailable(f"{url} has no metrics of a consumer.")
+        raise MetricsUnavailableError(f"{url} has no metrics of a consumer.")
     return [(metric, name, float(value)) for metric, name, value in found]

@@ -61,7 +61,7 @@ def page(connection: Connection, which: DeadFilter, *, limit: int, after: str | 
 
 
 def details(connection: Connection, event_id: str) -> DeadLetterDetails:
-    """The message, its dead deliveries and its replays. DeadLetterNotFound (PB-050) when no delivery of it is dead."""
+    """The message, its dead deliveries and its replays. DeadLetterNotFoundError (PB-050) when no delivery of it is dead."""
     return inspect.dead_letter(connection, event_id)
 
 

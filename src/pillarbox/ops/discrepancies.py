@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from pillarbox.errors import BadFile
+from pillarbox.errors import InvalidFileError
 
 
 class Kind(StrEnum):
@@ -48,7 +48,7 @@ class Discrepancy:
 
 
 def read_file(path: Path) -> Iterator[Discrepancy]:
-    """Line by line. BadFile (PB-078) names the first line that is none of ours."""
+    """Line by line. InvalidFileError (PB-078) names the first line that is none of ours."""
     decoder, number = msgspec.json.Decoder(Discrepancy), 0
     try:
         with path.open("rb") as lines:
@@ -57,14 +57,14 @@ def read_file(path: Path) -> Iterator[Discrepancy]:
                 if line.strip():
                     yield decoder.decode(line)
     except OSError as error:
-        raise BadFile(f"{path} cannot be read: {error.strerror}.") from error
+        raise InvalidFileError(f"{path} cannot be read: {error.strerror}.") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BadFile(f"Line {number} of {path} is not one that `reconcile` writes: {error}.") from error
+        raise InvalidFileError(f"Line {number} of {path} is not one that `reconcile` writes: {error}.") from error
 
 
 def checked_file(path: Path) -> Iterator[Discrepancy]:
     """The same after a first reading to its end, so that nothing is done by a file that is damaged further down."""
     if path.exists() and not path.is_file():
-        raise BadFile(f"{path} is not a regular file, and it has to be read twice.")
+        raise InvalidFileError(f"{path} is not a regular file, and it has to be read twice.")
     deque(read_file(path), maxlen=0)
     return read_file(path)

@@ -10,7 +10,7 @@ from typing import Literal
 
 from sqlalchemy import Connection
 
-from pillarbox.errors import ConfigError, EffectNotFound, InvalidEvent
+from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError
 from pillarbox.inbox.sql.effects import IN_DOUBT
 from pillarbox.ops.sql import effects
 from pillarbox.ops.sql.effects import Effect, EffectDetails, Resolution
@@ -37,7 +37,7 @@ class Decision:
             json.loads(self.answer or "null")
         except (ValueError, RecursionError) as error:
             fix = 'Write it like {"id": 7} or "paid". In a shell, put single quotes around that.'
-            raise InvalidEvent(f"The answer is no JSON: {error}.", fix=fix) from error
+            raise InvalidEventError(f"The answer is no JSON: {error}.", fix=fix) from error
 
 
 def in_doubt(
@@ -54,10 +54,10 @@ def in_doubt(
 
 
 def details(connection: Connection, effect_id: str) -> EffectDetails:
-    """One effect; EffectNotFound (PB-047)."""
+    """One effect; EffectNotFoundError (PB-047)."""
     found = effects.details(connection, effect_id)
     if found is None:
-        raise EffectNotFound(f"There is no effect {effect_id!r}.")
+        raise EffectNotFoundError(f"There is no effect {effect_id!r}.")
     return found
 
 
@@ -65,11 +65,11 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
     """Settle it by a person's word, and keep that; returns what it was.
 
     One that is ``started`` may be at work this very moment: ``started`` says that it is not. What is done is not
-    touched. Raises EffectNotFound (PB-047).
+    touched. Raises EffectNotFoundError (PB-047).
     """
     found = details(connection, effect_id).effect
     if found.state not in IN_DOUBT or (found.state == "started" and not started):
-        raise EffectNotFound(
+        raise EffectNotFoundError(
             f"The effect {effect_id} is not in doubt but {found.state}.",
             fix="If you know that its process is gone: --started." if found.state == "started" else "Nothing to do.",
         )
@@ -85,5 +85,5 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
         reason=decision.reason,
     )
     if not changed:
-        raise EffectNotFound(f"The effect {effect_id} has just been settled.", fix="Look again.")
+        raise EffectNotFoundError(f"The effect {effect_id} has just been settled.", fix="Look again.")
     return found

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BadEventId, ConfigError, DatabaseUnavailable
+from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidEventIdError
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
 from pillarbox.ops.sql.events import EventRow, Query
@@ -38,7 +38,7 @@ class Found:
 
 
 def event_id_of(text: str) -> str:
-    """An event id as the outbox writes it. BadEventId (PB-077) for what is no UUID.
+    """An event id as the outbox writes it. InvalidEventIdError (PB-077) for what is no UUID.
 
     >>> event_id_of(" 0197C2A47A5E7C1B9D3E0F6A1B2C3D4E ")
     '0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e'
@@ -46,7 +46,7 @@ def event_id_of(text: str) -> str:
     try:
         return str(UUID(text.strip()))
     except ValueError as error:
-        raise BadEventId(f"{text[:80]!r} is not an event id.") from error
+        raise InvalidEventIdError(f"{text[:80]!r} is not an event id.") from error
 
 
 def moment_of(tables: Transactions, when: When) -> datetime:
@@ -59,7 +59,7 @@ def find(
 ) -> Found:
     """Up to ``limit`` events below the row id ``before``. No step begins after ``seconds``, but for the first.
 
-    Raises BadEventId (PB-077), ConfigError (PB-001) for a text that no column can hold, DatabaseUnavailable (PB-004).
+    Raises InvalidEventIdError (PB-077), ConfigError (PB-001) for a text that no column can hold, DatabaseUnavailableError (PB-004).
     """
     _check(query)
     deadline = time.monotonic() + seconds
@@ -79,7 +79,7 @@ def find(
             found, left = so_far, left - count
             if not left or time.monotonic() > deadline:
                 break
-    except DatabaseUnavailable as error:
+    except DatabaseUnavailableError as error:
         if found.next is None:
             raise
         return Found(found.deliveries, found.back_to, found.next, error.message)

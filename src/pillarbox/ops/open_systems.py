@@ -14,7 +14,7 @@ from pillarbox.db.engines import Timeouts
 from pillarbox.db.failures import shown
 from pillarbox.db.logins import Database
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
 from pillarbox.relay_factory import broker_to_read, config_for, open_engine, refuse_missing_file
 
@@ -29,7 +29,7 @@ def open_places(
 ) -> Iterator[Places]:
     """``inboxes`` are URLs of databases beside those of the outboxes. ``deadline``: seconds for each answer.
 
-    Raises ConfigError (PB-001), BadUrl (PB-002), MissingDriver (PB-003), TablesMissing (PB-006) for a SQLite file.
+    Raises ConfigError (PB-001), InvalidUrlError (PB-002), MissingDependencyError (PB-003), TablesMissingError (PB-006) for a SQLite file.
     """
     timeouts = Timeouts(connect=min(deadline, 5), statement=deadline, lock=min(deadline, 5))
     with ExitStack() as stack:
@@ -67,7 +67,9 @@ def _set_aside(url: str, deadline: int, consumer: str, source: str, event_id: st
             if one.event_id == event_id:
                 return SetAside(one.place, _moment(one.given_up_at), one.reason)
             if time.monotonic() > until:
-                raise BrokerUnavailable(f"It is not among the first {seen:,}; no more could be read in {deadline} s.")
+                raise BrokerUnavailableError(
+                    f"It is not among the first {seen:,}; no more could be read in {deadline} s."
+                )
     return None
 
 

@@ -9,7 +9,7 @@ from datetime import datetime
 
 from pillarbox.brokers.browsing import Browser
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BadFile, PillarboxError
+from pillarbox.errors import InvalidFileError, PillarboxError
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ def asking(place: str, gaps: list[Gap]) -> Iterator[None]:
     """A server's error within becomes a gap, and the other places are still asked."""
     try:
         yield
-    except BadFile:
+    except InvalidFileError:
         raise
     except PillarboxError as error:
         gaps.append(Gap(place, f"[{error.code}] {error.message}", failed=True))

@@ -60,7 +60,7 @@ def requeue(tables: Transactions, found: Batches, *, by: str, reason: str, dry_r
     """Put back what :func:`orphans` or :func:`listed` finds, each with a row in ``outbox_replay``.
 
     It may be ended at any time, run again, and run by two at once. A dry run needs the right to read only.
-    Raises ConfigError (PB-001) when ``by`` is empty or too long, DatabaseUnavailable (PB-004).
+    Raises ConfigError (PB-001) when ``by`` is empty or too long, DatabaseUnavailableError (PB-004).
     """
     check_name(by)
     done = Requeued(0, 0, ())

@@ -17,7 +17,7 @@ from pillarbox.db import clock
 from pillarbox.db.engines import Timeouts, check_schema
 from pillarbox.db.failures import shown
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusy, DatabaseUnavailable
+from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding, Note
 from pillarbox.ops.sql import facts, history, inspect, notes
@@ -80,7 +80,7 @@ class Status(NamedTuple):
 class Monitor:
     """Looks at one outbox, and at the inboxes in its database and in others. Needs only the right to read.
 
-    Each look raises DatabaseUnavailable (PB-004) or one of its kinds when there is no outbox to look at. A part that
+    Each look raises DatabaseUnavailableError (PB-004) or one of its kinds when there is no outbox to look at. A part that
     does not answer is left out, and is a finding.
     """
 
@@ -112,7 +112,7 @@ class Monitor:
 
     def _facts(self, look: _Look) -> Facts:
         now = Transactions(self._engine, tries=2).read(clock.read)  # twice: the connection may be stale
-        look.part("schema", check_schema, None, bears=DatabaseBusy)
+        look.part("schema", check_schema, None, bears=DatabaseBusyError)
         found = Facts(
             now,
             mode=look.part("mode", facts.mode, "polling"),
@@ -163,7 +163,7 @@ class _Look:
         name: str,
         read: Callable[[Connection], T],
         otherwise: T,
-        bears: type[DatabaseUnavailable] = DatabaseUnavailable,
+        bears: type[DatabaseUnavailableError] = DatabaseUnavailableError,
     ) -> T:
         if self._lost < PATIENCE:
             began = time.monotonic()

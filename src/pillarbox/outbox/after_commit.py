@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
-from pillarbox.errors import ConfigError, WrongColour
+from pillarbox.errors import ConfigError, SessionTypeError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.after_commit")
@@ -51,7 +51,7 @@ def after_commit(session: AnySession, function: Callable[[], object], *, fallbac
     nothing will make up for it. Use it for what may be missed: clearing a cache, waking a worker, a counter. For what
     must happen, add an event to the outbox.
 
-    Raises WrongColour (PB-027) for anything but a session, and for an async function where nothing could await it.
+    Raises SessionTypeError (PB-027) for anything but a session, and for an async function where nothing could await it.
 
     >>> from pillarbox import sqlite_engine
     >>> with Session(sqlite_engine("sqlite://")) as session, session.begin():
@@ -178,11 +178,11 @@ def _finish(hook: _Hook, answer: Any) -> None:
 
 def _check_awaitable(hook: _Hook, *, within_transaction: bool) -> None:
     if not hook.is_async:
-        raise WrongColour(
+        raise SessionTypeError(
             f"{hook.name} is async, the session is not: nobody would await it.", fix="Register a plain function."
         )
     if hook.fallback == "run" and not within_transaction:
-        raise WrongColour(
+        raise SessionTypeError(
             f"{hook.name} is async, and without a transaction there is no commit to await it in.",
             fix="Await it yourself: `if not session.in_transaction(): await …`.",
         )
@@ -195,7 +195,7 @@ def _sync_session(session: AnySession) -> tuple[Session, bool]:
         return session.sync_session, True
     if isinstance(session, Session):
         return session, False
-    raise WrongColour(
+    raise SessionTypeError(
         f"after_commit takes a Session or AsyncSession, got {type(session).__name__}.",
         fix="Pass the session: a connection does not tell when it has committed.",
     )

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from pillarbox.clock import Clock
-from pillarbox.errors import InvalidEvent, NoDestination
+from pillarbox.errors import InvalidEventError, NoDestinationError
 from pillarbox.events.destination import Destination, To, destinations
 from pillarbox.events.event import Event, to_message, type_of
 from pillarbox.events.ids import EventIds
@@ -64,7 +64,7 @@ class Drafter:
     def _route(self, event: Event[Any]) -> tuple[Destination, ...]:
         name = type_of(event).name if isinstance(event, Event) else type(event).__name__
         if name not in self._routes:
-            raise NoDestination(f"The event {name!r} has no destination: no `to`, and no route for its type.")
+            raise NoDestinationError(f"The event {name!r} has no destination: no `to`, and no route for its type.")
         return self._routes[name]
 
 
@@ -72,7 +72,9 @@ def _refuse_doubles(drafts: Sequence[Draft]) -> None:
     if len({draft.id for draft in drafts}) == len(drafts):
         return
     ((twice, _),) = Counter(draft.id for draft in drafts).most_common(1)
-    raise InvalidEvent(f"An event id is twice in the list: {twice}.", fix="Leave the ids out, or make each its own.")
+    raise InvalidEventError(
+        f"An event id is twice in the list: {twice}.", fix="Leave the ids out, or make each its own."
+    )
 
 
 def _by_name(routes: Routes) -> dict[str, tuple[Destination, ...]]:

@@ -16,15 +16,15 @@ from pillarbox.db.failures import Fault, connect_error, fault_of, server_message
 from pillarbox.db.id_allocation import check_id_allocation
 from pillarbox.db.naming import Naming
 from pillarbox.errors import (
-    AddFailed,
-    InvalidEvent,
-    NoTransaction,
-    PayloadTooLarge,
+    AddFailedError,
+    InvalidEventError,
+    NoTransactionError,
+    PayloadTooLargeError,
     PillarboxError,
-    SavepointTrap,
-    SchemaMismatch,
-    TablesMissing,
-    TransactionTooLarge,
+    SchemaMismatchError,
+    TablesMissingError,
+    TransactionTooLargeError,
+    UnsafeSavepointError,
 )
 from pillarbox.events.partitions import HASH_NAME
 from pillarbox.outbox.sql.insert import Executor, OverCore, Row, is_past
@@ -43,13 +43,13 @@ class Limits(NamedTuple):
     max_bytes: int
 
     def check(self, events: int, size: int) -> None:
-        """Refuse a transaction with so many events and bytes of them: TransactionTooLarge (PB-025)."""
+        """Refuse a transaction with so many events and bytes of them: TransactionTooLargeError (PB-025)."""
         if events > self.max_events:
-            raise TransactionTooLarge(
+            raise TransactionTooLargeError(
                 f"This transaction would hold {events:,} events, the limit is {self.max_events:,}."
             )
         if size > self.max_bytes:
-            raise TransactionTooLarge(
+            raise TransactionTooLargeError(
                 f"The events of this transaction would have {size:,} bytes, the limit is {self.max_bytes:,}."
             )
 
@@ -74,14 +74,14 @@ class TableFacts(NamedTuple):
 
 
 def read_tables(connection: Connection, naming: Naming) -> TableFacts:
-    """Check the tables, once for an engine: TablesMissing (PB-006), SchemaMismatch (PB-007), UnorderedIds (PB-156)."""
+    """Check the tables, once for an engine: TablesMissingError (PB-006), SchemaMismatchError (PB-007), UnorderedIdsError (PB-156)."""
     check_schema(connection, naming=naming)
     naming = naming.on(connection.dialect)
     check_id_allocation(connection, naming)
     sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE one = 1")
     found = connection.execute(text(sql)).one()
     if found.hash_name != HASH_NAME or found.mode not in modes.KNOWN:
-        raise SchemaMismatch(
+        raise SchemaMismatchError(
             f"The outbox uses the hash {found.hash_name!r} in mode {found.mode!r}; this release writes "
             f"{HASH_NAME!r} in the modes {', '.join(sorted(modes.KNOWN))}."
         )
@@ -145,13 +145,13 @@ def due_or_later(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> S
 
 def _check_transaction(connection: Connection, driver: Driver, ledger: Ledger) -> None:
     if is_autocommit(connection):
-        raise NoTransaction("The connection is in AUTOCOMMIT: the event would be committed alone, at once.")
+        raise NoTransactionError("The connection is in AUTOCOMMIT: the event would be committed alone, at once.")
     if connection.dialect.name == "sqlite" and _is_trapped(connection, ledger):
-        raise SavepointTrap(
+        raise UnsafeSavepointError(
             "The SAVEPOINT of this session is no part of a transaction: its release would commit the event."
         )
     if ledger.undone:
-        raise AddFailed(
+        raise AddFailedError(
             "A deadlock has rolled this transaction back, and its error was swallowed: the event's rows may be gone.",
             fix="Roll back, and run the whole transaction again.",
         )
@@ -175,15 +175,15 @@ def _is_broken(connection: Connection, execute: OverCore) -> bool:
 
 
 def check_narrow(rows: Sequence[Row]) -> None:
-    """InvalidEvent (PB-010) for text that three-byte utf8 cannot carry."""
+    """InvalidEventError (PB-010) for text that three-byte utf8 cannot carry."""
     for row in rows:
         for text_of in (*row.message, row.more_destinations):
             if isinstance(text_of, str) and text_of and max(text_of) > "\uffff":
                 raise _unspeakable(repr(text_of[:40]))
 
 
-def _unspeakable(what: str) -> InvalidEvent:
-    return InvalidEvent(
+def _unspeakable(what: str) -> InvalidEventError:
+    return InvalidEventError(
         f"The database connection's character set cannot carry a name, key or header of this event: {what}.",
         fix="Add ?charset=utf8mb4 to the engine's URL (Django: \"charset\" in the database's OPTIONS).",
     )
@@ -196,20 +196,20 @@ def _explained(error: BaseException, connection: Connection) -> PillarboxError |
     if not isinstance(error, DBAPIError) or fault_of(error) is Fault.BUSY:
         return None
     if isinstance(error, IntegrityError) and "event_id" in str(error.orig):
-        return InvalidEvent(
+        return InvalidEventError(
             "The outbox already holds an event with this id.", fix="Leave the id out, or use a new one."
         )
     if "outbox_ready_partition" in str(error.orig):
-        return SchemaMismatch(
+        return SchemaMismatchError(
             "The number of partitions of this outbox was changed while this process runs.", fix="Restart it."
         )
     if error.orig is not None and error.orig.args[:1] == (_PACKET_TOO_LARGE,):
-        return PayloadTooLarge(
+        return PayloadTooLargeError(
             f"The server refuses a statement of this size: {server_message(error, connection.engine.url)}.",
             fix="Raise max_allowed_packet, or send a reference.",
         )
     if fault_of(error) is Fault.NO_TABLE:  # they were there when this engine was first used
-        return TablesMissing(
+        return TablesMissingError(
             f"The outbox's tables are no longer found: {server_message(error, connection.engine.url)}.",
             fix='If the search_path was changed, name their schema: Outbox(schema="public"). '
             "If they were dropped, run `pillarbox init`.",

@@ -59,7 +59,7 @@ class Outbox:
     the price of one lock at each commit (:mod:`pillarbox.db.wakeup`). ``table_prefix`` goes before the
     names of the tables: one schema can hold several outboxes, and one transaction may add to more than one. ``schema``
     says where they are, whatever the search_path of the session is (on MySQL and MariaDB: another database of the
-    server). One Outbox serves any number of threads. Raises BadTablePrefix (PB-033).
+    server). One Outbox serves any number of threads. Raises InvalidTablePrefixError (PB-033).
 
     >>> from sqlalchemy.orm import Session
     >>> from pillarbox.db.engines import sqlite_engine
@@ -111,10 +111,10 @@ class Outbox:
         Nothing is sent: the relay does that after the commit, and not before ``available_at`` (a datetime with a zone;
         by the database's clock), if that is given. Such an event enters the order of its key when it is due.
 
-        Raises InvalidEvent (PB-010), NotSerialisable (PB-011), PayloadTooLarge (PB-012), AggregateIdMissing (PB-013),
-        NoDestination (PB-014), NotAnEventType (PB-015) for the event; TablesMissing (PB-006), SchemaMismatch (PB-007),
-        NoTransaction (PB-020), ForeignEngine (PB-021), SessionClosed (PB-022), ImplicitCommit (PB-023), SavepointTrap
-        (PB-024), TransactionTooLarge (PB-025), WrongColour (PB-027), UsedAfterFork (PB-028) for the transaction.
+        Raises InvalidEventError (PB-010), SerializationError (PB-011), PayloadTooLargeError (PB-012), AggregateIdMissingError (PB-013),
+        NoDestinationError (PB-014), UndeclaredEventTypeError (PB-015) for the event; TablesMissingError (PB-006), SchemaMismatchError (PB-007),
+        NoTransactionError (PB-020), EngineMismatchError (PB-021), SessionClosedError (PB-022), ImplicitCommitError (PB-023), UnsafeSavepointError
+        (PB-024), TransactionTooLargeError (PB-025), SessionTypeError (PB-027), UsedAfterForkError (PB-028) for the transaction.
         """
         return self.add_all(session, (event,), to, available_at=available_at)[0]
 
@@ -175,7 +175,7 @@ class Outbox:
 class AsyncOutbox:
     """The same for AsyncSession, async_scoped_session and AsyncConnection: ``await outbox.add(session, event)``.
 
-    A call that is never awaited makes the commit fail with NotAwaited (PB-026).
+    A call that is never awaited makes the commit fail with NotAwaitedError (PB-026).
 
     >>> AsyncOutbox(routes={"order.created": "orders"}).add.__name__
     'add'

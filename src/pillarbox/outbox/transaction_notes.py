@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN, Naming
-from pillarbox.errors import AddFailed, ImplicitCommit, PillarboxError, UsedAfterFork
+from pillarbox.errors import AddFailedError, ImplicitCommitError, PillarboxError, UsedAfterForkError
 from pillarbox.outbox.sql.insert import OverCore, standing
 
 _LEDGER: Final = "pillarbox.ledger"
@@ -93,16 +93,16 @@ class Ledger:
     def refusal(self) -> PillarboxError | None:
         """Why the transaction must not go on, or None."""
         if self.torn:
-            return AddFailed("An add failed in this transaction, which can no longer commit as a whole.")
+            return AddFailedError("An add failed in this transaction, which can no longer commit as a whole.")
         if self.was_still_open:
-            return ImplicitCommit(
+            return ImplicitCommitError(
                 "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "
                 f"commits on this connection, so it rolled the transaction back; {len(self.events)} of its events "
                 "were committed.",
                 fix="Connect directly to the database, or through a proxy that forwards the transaction status flag.",
             )
         if self.ended_by is not None:
-            return ImplicitCommit(self._what_stands())
+            return ImplicitCommitError(self._what_stands())
         return None
 
     def end(self, by: str, connection: Connection) -> None:
@@ -167,14 +167,14 @@ def own(info: dict[str, object]) -> None:
 
 
 def check_process(connection: Connection, inherited: list[object]) -> None:
-    """UsedAfterFork (PB-028) for a connection that another process opened or used before.
+    """UsedAfterForkError (PB-028) for a connection that another process opened or used before.
 
     The connection goes to ``inherited``, to be kept and never closed.
     """
     opened_by = connection.info.setdefault(_PROCESS, os.getpid())
     if opened_by != os.getpid():
         inherited.append(_let_go(connection))
-        raise UsedAfterFork(f"The connection was opened by process {opened_by}, this is process {os.getpid()}.")
+        raise UsedAfterForkError(f"The connection was opened by process {opened_by}, this is process {os.getpid()}.")
 
 
 def _let_go(connection: Connection) -> object:

@@ -20,7 +20,7 @@ from pillarbox.db.drivers import DRIVERS, driver_of
 from pillarbox.db.endings import undid_transaction
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.wakeup import notify
-from pillarbox.errors import AddFailed, PillarboxError
+from pillarbox.errors import AddFailedError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.outbox.transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
 
@@ -84,7 +84,7 @@ def _check_standing(connection: Connection, ledger: Ledger) -> None:
     except DBAPIError:  # PostgreSQL refuses everything but the end of the transaction, and makes COMMIT a ROLLBACK
         lost = len(ledger.events)
     if lost:
-        raise AddFailed(
+        raise AddFailedError(
             f"A statement failed in this transaction and its error was swallowed; the server has rolled back {lost} "
             "event(s) and what was written beside them.",
             fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, IdentifiesBroker, Publisher
-from pillarbox.errors import BrokerUnavailable, WrongBroker
+from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.relay")
@@ -33,9 +33,9 @@ class BrokerGuard:
         self._retry_at = 0.0
         self._may_publish = registry is None
         self.connected = self._identity is None
-        self.refusal: WrongBroker | None = None
+        self.refusal: BrokerMismatchError | None = None
 
-    def check(self, acquired: int, now: float) -> WrongBroker | None:
+    def check(self, acquired: int, now: float) -> BrokerMismatchError | None:
         """Return the reason why the relay must not publish, or None. Called on the relay's main thread.
 
         Args:
@@ -50,7 +50,7 @@ class BrokerGuard:
             return self.refusal
         try:
             self._registry.check(broker, connected=connected)
-        except WrongBroker as error:
+        except BrokerMismatchError as error:
             if str(error) != str(self.refusal):
                 log.error("the relay refuses to publish: %s", error)
             self.refusal, self._retry_at = error, now + self._interval
@@ -63,7 +63,7 @@ class BrokerGuard:
         return self.refusal
 
     def require_checked_broker(self) -> None:
-        """Raise BrokerUnavailable unless the broker has passed the check. Called on the sender thread for each batch.
+        """Raise BrokerUnavailableError unless the broker has passed the check. Called on the sender thread for each batch.
 
         If the broker was unreachable at start-up, this connects to it. The batch stays in the outbox, and the main
         thread checks the broker before the next attempt.
@@ -73,4 +73,4 @@ class BrokerGuard:
         if not self.connected:
             self._publisher.open()
             self.connected = True
-        raise BrokerUnavailable("The broker is reachable, but its identity has not been accepted yet.")
+        raise BrokerUnavailableError("The broker is reachable, but its identity has not been accepted yet.")

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from pillarbox.db.reconnect import Waiting
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.relay.stats import RelayStats
 from pillarbox.relay.store import Lease, Ownership
 
@@ -110,7 +110,7 @@ class Heartbeat:
         began, held = self._monotonic(), self._held
         try:
             lost = self._store.stay(self._lease, held)
-        except DatabaseUnavailable as error:
+        except DatabaseUnavailableError as error:
             self._stats.database_errors += 1
             self.failing = True
             self._waiting.pause(error, 0.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.relay.owned import OwnedPartition, OwnedPartitions
 from pillarbox.relay.settings import RelaySettings
@@ -21,7 +21,7 @@ SWEEP_SECONDS: Final = 60.0
 
 
 class Housekeeping:
-    """Every method takes the monotonic time. All may raise DatabaseUnavailable, and are then simply due again."""
+    """Every method takes the monotonic time. All may raise DatabaseUnavailableError, and are then simply due again."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class Housekeeping:
             moved = (
                 self._store.move_due([one.lease for one in free], self._settings.batch_of("polling")) if free else {}
             )
-        except DatabaseUnavailable:
+        except DatabaseUnavailableError:
             for one in free:  # it may be committed: then rows are ready below the watermarks
                 _lower(one, 0)
             raise

@@ -13,16 +13,16 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import (
-    AccessRefused,
-    BrokerUnavailable,
-    DatabaseUnavailable,
-    LogLost,
-    LogUnfit,
-    SchemaMismatch,
-    TablesMissing,
-    UnorderedIds,
-    UsedAfterFork,
-    WrongSource,
+    AccessDeniedError,
+    BrokerUnavailableError,
+    DatabaseUnavailableError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    SchemaMismatchError,
+    SourceMismatchError,
+    TablesMissingError,
+    UnorderedIdsError,
+    UsedAfterForkError,
 )
 from pillarbox.logs import get_logger
 from pillarbox.relay.breaker import Breaker
@@ -79,13 +79,13 @@ class Lifecycle:
 
         A broker or database that is away is waited for, and so are logins and tables that are not there yet: the log
         says what is missing, and ``health()`` that the relay is not ready. An error that nobody expected is logged, and
-        the relay begins anew. It raises only what no waiting can cure, such as BadUrl, MissingDriver or RelayIdTaken.
+        the relay begins anew. It raises only what no waiting can cure, such as InvalidUrlError, MissingDependencyError or DuplicateRelayIdError.
 
         A relay whose broker is not the one recorded for the outbox publishes nothing and waits for
-        ``pillarbox switch-broker``. With ``until_empty`` it raises WrongBroker (PB-155) instead.
+        ``pillarbox switch-broker``. With ``until_empty`` it raises BrokerMismatchError (PB-155) instead.
 
-        With ``until_empty`` it raises everything but outages: AccessRefused, TablesMissing, SchemaMismatch, too. A
-        broker is then waited for ``patience`` seconds at most, if given; after that it is BrokerUnavailable (PB-005).
+        With ``until_empty`` it raises everything but outages: AccessDeniedError, TablesMissingError, SchemaMismatchError, too. A
+        broker is then waited for ``patience`` seconds at most, if given; after that it is BrokerUnavailableError (PB-005).
         """
         self._check_process()
         self._patience = patience
@@ -181,8 +181,8 @@ class Lifecycle:
         try:
             self._publisher.open()
             self._publisher_opened = True
-        except BrokerUnavailable as error:
-            if self._is_drain and isinstance(error, AccessRefused):
+        except BrokerUnavailableError as error:
+            if self._is_drain and isinstance(error, AccessDeniedError):
                 raise
             # An outage must not make relays crash in a loop: start, and let the breaker probe.
             self._breaker.trouble(self._clock.monotonic())
@@ -192,7 +192,7 @@ class Lifecycle:
     def _check_patience(self) -> None:
         outage = self._breaker.away_for(self._clock.monotonic())
         if self._patience is not None and outage >= self._patience:
-            raise BrokerUnavailable(
+            raise BrokerUnavailableError(
                 f"The broker has been out of reach for {outage:.0f} s; what is left waits in the outbox, uncharged.",
                 fix="Check that it runs and that its URL is right, then run the command again.",
             )
@@ -202,17 +202,24 @@ class Lifecycle:
         while not self._stopping:
             try:
                 work()
-            except DatabaseUnavailable as error:
+            except DatabaseUnavailableError as error:
                 self._rest(self._note_outage(error))
             else:
                 self._pulse.moved()
                 return True
         return False
 
-    def _note_outage(self, error: DatabaseUnavailable) -> float:
+    def _note_outage(self, error: DatabaseUnavailableError) -> float:
         """Seconds until the next attempt. A relay that is to end does not wait for tables or a login."""
         if self._is_drain and isinstance(
-            error, AccessRefused | TablesMissing | SchemaMismatch | LogUnfit | LogLost | WrongSource | UnorderedIds
+            error,
+            AccessDeniedError
+            | TablesMissingError
+            | SchemaMismatchError
+            | LogMisconfiguredError
+            | LogPositionLostError
+            | SourceMismatchError
+            | UnorderedIdsError,
         ):
             raise error
         self.stats.database_errors += 1
@@ -226,7 +233,7 @@ class Lifecycle:
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
-            raise UsedAfterFork(
+            raise UsedAfterForkError(
                 f"This relay was made in process {self._pid}, this is process {os.getpid()}.",
                 fix="Make and start the relay in the worker, after the fork: each worker then runs one relay more.",
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from pillarbox.errors import RelayIdTaken
+from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.logs import get_logger
 from pillarbox.relay import crash_loop
 from pillarbox.relay.assignment import assign, next_look, quota
@@ -23,7 +23,7 @@ REST_SECONDS: Final = 60.0  # while idle, with its share complete
 
 
 class Rebalancing:
-    """Every method takes the monotonic time. All may raise DatabaseUnavailable, and are then simply due again."""
+    """Every method takes the monotonic time. All may raise DatabaseUnavailableError, and are then simply due again."""
 
     def __init__(
         self, store: Store, owned: OwnedPartitions, heartbeat: Heartbeat, settings: RelaySettings, stats: RelayStats
@@ -77,11 +77,13 @@ class Rebalancing:
             self._acquire(todo.take, now)
 
     def _check_duplicate_id(self, members: Members, now: float) -> None:
-        """A predecessor that died is waited for, and said so once; RelayIdTaken (PB-034) when it turns out to live."""
+        """A predecessor that died is waited for, and said so once; DuplicateRelayIdError (PB-034) when it turns out to live."""
         finding = self._duplicate_id.look(members, self._owned.by_number.keys(), now)
         numbers = ", ".join(map(str, self._duplicate_id.partitions))
         if finding == "lives":
-            raise RelayIdTaken(f"Another relay named {self._store.relay_id!r} lives: it owns partitions {numbers}.")
+            raise DuplicateRelayIdError(
+                f"Another relay named {self._store.relay_id!r} lives: it owns partitions {numbers}."
+            )
         if finding == "waiting" and not self._told_of_duplicate:
             log.warning(
                 "partitions %s are owned under this relay's own name %r: by one that died and is replaced when its"

@@ -16,7 +16,7 @@ from pillarbox import faultpoints
 from pillarbox.brokers.outcomes import Confirmed, Outcome
 from pillarbox.brokers.publishing import BrokerRegistry, Publisher
 from pillarbox.clock import Clock
-from pillarbox.errors import AccessRefused, BrokerUnavailable, DatabaseUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.relay import crash_loop
 from pillarbox.relay.batch import Batch
@@ -141,7 +141,7 @@ class Relay(Lifecycle):
 
     def _state(self) -> RelayState:
         if reason := self._for_database.reason:
-            return RelayState("refused" if AccessRefused.code in reason else "database-away", reason)
+            return RelayState("refused" if AccessDeniedError.code in reason else "database-away", reason)
         if refusal := self._guard.refusal:
             return RelayState("wrong-broker", refusal.message)
         if reason := self._for_broker.reason:
@@ -182,7 +182,7 @@ class Relay(Lifecycle):
                     self._rest(max(pause, self._breaker.wait_for(self._clock.monotonic())))
                     if self._clock.monotonic() > self._active_until:
                         pause = min(pause * 2, self.settings.poll_max)
-            except DatabaseUnavailable as error:
+            except DatabaseUnavailableError as error:
                 self._database_lost(error)
             else:
                 # While it is not sure of its leases, it waits for the heartbeat to reach the database.
@@ -191,13 +191,13 @@ class Relay(Lifecycle):
                 if is_there:
                     self._for_database.over()
 
-    def _database_lost(self, error: DatabaseUnavailable) -> None:
+    def _database_lost(self, error: DatabaseUnavailableError) -> None:
         pause = self._note_outage(error)
         self._unsure_since = self._clock.monotonic()
         self._heartbeat.renew_now()
         self._rest(pause)
 
-    def _await_database(self, error: DatabaseUnavailable, seconds: float) -> None:
+    def _await_database(self, error: DatabaseUnavailableError, seconds: float) -> None:
         """While there is something to record, at a pace of its own."""
         self._note_outage(error)
         self._rest(seconds)
@@ -279,7 +279,7 @@ class Relay(Lifecycle):
             owned.busy = True
         try:
             self._make_known(batch)
-        except DatabaseUnavailable:
+        except DatabaseUnavailableError:
             for owned in batch.owned.values():
                 owned.busy = False
             raise
@@ -296,7 +296,7 @@ class Relay(Lifecycle):
         before = {number: one.handed_to for number, one in batch.owned.items()}
         try:
             self._tell_bounds(batch)
-        except DatabaseUnavailable:
+        except DatabaseUnavailableError:
             for number, handed_to in before.items():
                 batch.owned[number].handed_to = handed_to
             raise
@@ -364,7 +364,7 @@ class Relay(Lifecycle):
             self._reporter.note(batch, decided)
             try:
                 self._finish(batch, decided)
-            except DatabaseUnavailable:
+            except DatabaseUnavailableError:
                 for later in finished[at + 1 :]:
                     self._settling.abandon(later.batch, len(later.batch.send))
                 raise
@@ -425,10 +425,10 @@ class Relay(Lifecycle):
             self._heartbeat.stop()  # a renewal after the end would register this relay again: a ghost that has a share
             self._rebalancing.release_all()
             self._store.leave()
-        except DatabaseUnavailable as error:
+        except DatabaseUnavailableError as error:
             if self._owned:
                 log.warning("the partitions could not be released, others wait for their leases: %s", error)
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             log.warning("the last events under way are not known to have arrived: %s", error)
         finally:
             self._heartbeat.stop()

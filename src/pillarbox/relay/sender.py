@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox.brokers.columns import key_hashes_of, messages_of
 from pillarbox.brokers.outcomes import Outcome, Unavailable
-from pillarbox.brokers.publishing import PipelinesBatches, Publisher, UnderWay
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.relay.batch import Batch
 from pillarbox.telemetry import tracing
@@ -48,13 +48,13 @@ class Sender:
     """
 
     def __init__(self, publisher: Publisher, before_publish: Callable[[], None] = lambda: None) -> None:
-        self._before_publish = before_publish  # raises BrokerUnavailable to keep a batch in the outbox
+        self._before_publish = before_publish  # raises BrokerUnavailableError to keep a batch in the outbox
         self._publisher = publisher
         self._todo: queue.SimpleQueue[Batch | None] = queue.SimpleQueue()
         self._finished: deque[Finished] = deque()
         self._news = threading.Condition()
         self._error: BaseException | None = None
-        self._begun: deque[tuple[Batch, int, UnderWay]] = deque()
+        self._begun: deque[tuple[Batch, int, InFlightBatch]] = deque()
         self._ahead = publisher if isinstance(publisher, PipelinesBatches) else None
         self._at_once = 1 if self._ahead is None else DEPTH
         self._ending = False
@@ -136,10 +136,10 @@ class Sender:
                 self._begun.append((batch, time.time_ns(), self._begin(batch)))
         return bool(self._begun)
 
-    def _begin(self, batch: Batch) -> UnderWay:
+    def _begin(self, batch: Batch) -> InFlightBatch:
         try:
             self._before_publish()
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             outcomes: list[Outcome] = [Unavailable(error.message)] * len(batch.send)
             return lambda seconds: outcomes
         messages = messages_of(batch.send)
@@ -153,7 +153,7 @@ class Sender:
         may_begin_another = len(self._begun) < self._at_once and not self._ending
         try:
             outcomes = wait(_LOOK_EVERY if may_begin_another else _LONG)
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             outcomes = [Unavailable(error.message)] * len(batch.send)
         if outcomes is not None:
             self._begun.popleft()

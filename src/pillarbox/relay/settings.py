@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from pillarbox.errors import ConfigError, DeadlineTooLong
+from pillarbox.errors import ConfigError, DeadlineTooLongError
 from pillarbox.retry import RetryPolicy
 
 
@@ -44,7 +44,7 @@ class RelaySettings:
 
     def __post_init__(self) -> None:
         if self.broker_deadline <= 0 or self.broker_deadline >= self.lease / 2:
-            raise DeadlineTooLong(
+            raise DeadlineTooLongError(
                 f"The broker deadline of {self.broker_deadline:g} s does not fit the lease of {self.lease:g} s."
             )
         if self.batch is not None and not 1 <= self.batch <= 10_000:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.columns import ids_of
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.relay.batch import Batch
@@ -32,7 +32,7 @@ class Patience(NamedTuple):
 
     lease: float
     monotonic: Callable[[], float]
-    rest: Callable[[DatabaseUnavailable, float], None]
+    rest: Callable[[DatabaseUnavailableError, float], None]
     stopping: Callable[[], bool]
 
 
@@ -47,7 +47,7 @@ class Settler:
         self._repeats = LogLimit()
 
     def settle(self, batch: Batch, decided: Decided) -> None:
-        """Record the batch. DatabaseUnavailable when it could not be: its events will go out again."""
+        """Record the batch. DatabaseUnavailableError when it could not be: its events will go out again."""
         parked = [*batch.parked, *decided.parked]
         holds = {**{hold.ordering_key: hold for hold in batch.holds}, **decided.holds}
         settlement = Settlement(
@@ -61,7 +61,7 @@ class Settler:
         )
         try:
             settled = self._record(settlement)
-        except DatabaseUnavailable:
+        except DatabaseUnavailableError:
             self.abandon(batch, len(decided.sent) + len(decided.sent_parked) + len(parked))
             raise
         self._apply(batch, decided, settlement, settled)
@@ -80,7 +80,7 @@ class Settler:
         while True:
             try:
                 return self._store.settle(settlement)
-            except DatabaseUnavailable as error:
+            except DatabaseUnavailableError as error:
                 if monotonic() >= until or stopping():
                     self._stats.database_errors += 1
                     log.error("outcomes are not recorded, their events will be sent again: %s", error)

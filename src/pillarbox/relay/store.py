@@ -208,7 +208,7 @@ class Settled(NamedTuple):
 
 
 class Ownership(Protocol):
-    """Who owns which partition. All may raise DatabaseUnavailable (PB-004), and may then be repeated."""
+    """Who owns which partition. All may raise DatabaseUnavailableError (PB-004), and may then be repeated."""
 
     def enter(self, seconds: float) -> None:
         """Register as a living relay for ``seconds``."""

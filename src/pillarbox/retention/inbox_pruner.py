@@ -12,7 +12,7 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.catalog import has_table
 from pillarbox.db.schema import inbox_effect
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusy
+from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.logs import get_logger
 from pillarbox.ops.sql.effects import count_done, remove_done
 from pillarbox.retention.policy import Pace
@@ -71,7 +71,7 @@ class InboxPruner:
         while not (step := pruner.step()).finished:
             stopping.wait(step.pause)
 
-    Raises what :class:`.Transactions` raises, except DatabaseBusy, which only makes it pause.
+    Raises what :class:`.Transactions` raises, except DatabaseBusyError, which only makes it pause.
     """
 
     def __init__(self, engine: Engine, rules: InboxRules, *, clock: Clock | None = None, dry: bool = False) -> None:
@@ -94,7 +94,7 @@ class InboxPruner:
         try:
             began = self._clock.monotonic()
             removed = self._effects() if self._marks_over else self._batch()
-        except DatabaseBusy as error:
+        except DatabaseBusyError as error:
             log.info("the database is busy, pausing: %s", error.message)
             return Step(0, self._pace.after_conflict())
         return Step(removed, self._pace.after(removed, self._clock.monotonic() - began), self._over)

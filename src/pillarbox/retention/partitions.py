@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 from pillarbox.cdc.ranges import drop_stale
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import PartitionsUnfit, PrunerElsewhere
+from pillarbox.errors import PruneLockedError, UnsupportedPartitioningError
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.sql.bounds import Bounds, bounds
 from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
@@ -26,20 +26,20 @@ def drop_partitions(engine: Engine, keep: Keep, *, dry_run: bool = False) -> Ite
     The lowest first, and no further than the first one that must stay. Receipts go after their events. The highest id
     is never in a partition that goes. With ``dry_run`` nothing is dropped, and only partitions of events are found.
 
-    Raises PartitionsUnfit (PB-072), PrunerElsewhere (PB-070), DatabaseBusy (PB-031) when a long transaction keeps the
+    Raises UnsupportedPartitioningError (PB-072), PruneLockedError (PB-070), DatabaseBusyError (PB-031) when a long transaction keeps the
     table's lock away: run it again.
     """
     tables = Transactions(engine, tries=1)
     dialect = dialect_of(tables.read(detect))
     mine = turn(engine)
     if not mine.take():
-        raise PrunerElsewhere("Another pruner is at work on this database.")
+        raise PruneLockedError("Another pruner is at work on this database.")
     try:
         limits = tables.read(partial(bounds, dialect=dialect, keep=keep))
         of_events = tables.read(partial(partitions_of, dialect=dialect, table="outbox_event"))
         of_receipts = tables.read(partial(partitions_of, dialect=dialect, table="outbox_receipt"))
         if not of_events and not of_receipts:
-            raise PartitionsUnfit("Neither outbox_event nor outbox_receipt is partitioned by RANGE (id).")
+            raise UnsupportedPartitioningError("Neither outbox_event nor outbox_receipt is partitioned by RANGE (id).")
         yield from _events(tables, dialect, of_events, limits, dry_run)
         if not dry_run:
             yield from _receipts(tables, dialect, of_receipts, limits)

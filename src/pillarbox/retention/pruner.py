@@ -19,7 +19,7 @@ from pillarbox.cdc.ranges import expand
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ArchiveFailed, DatabaseBusy
+from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.logs import get_logger
 from pillarbox.retention.policy import Keep, Pace, within_bytes
 from pillarbox.retention.sql.archive import (
@@ -104,7 +104,7 @@ class Pruner:
             pause = pruner.step().pause
         pruner.close()
 
-    Raises what :class:`.Transactions` raises, except DatabaseBusy, which only makes it pause; ArchiveFailed (PB-071).
+    Raises what :class:`.Transactions` raises, except DatabaseBusyError, which only makes it pause; ArchiveFailedError (PB-071).
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class Pruner:
             return Step(0, self._rules.interval, elsewhere=True)
         try:
             return self._step()
-        except DatabaseBusy as error:
+        except DatabaseBusyError as error:
             log.info("the database is busy, pausing: %s", error.message)
             return Step(0, self._pace.after_conflict())
         except Exception:
@@ -270,7 +270,7 @@ class Pruner:
         try:
             hand_over(rows)
         except Exception as error:
-            raise ArchiveFailed(
+            raise ArchiveFailedError(
                 f"The archive function failed for {len(rows)} events: {type(error).__name__}: {error}."
             ) from error
         faultpoints.reach("prune.handed-over")

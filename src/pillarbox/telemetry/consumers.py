@@ -19,7 +19,7 @@ _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2
 class ConsumerPages:
     """``counters`` and ``health`` must answer at once. ``timed`` takes the seconds of a transaction.
 
-    Raises MissingDriver (PB-003) without prometheus_client.
+    Raises MissingDependencyError (PB-003) without prometheus_client.
     """
 
     def __init__(self, name: str, counters: Callable[[], Mapping[str, int]], health: Callable[[], Health]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
 
-from pillarbox.errors import MissingDriver
+from pillarbox.errors import MissingDependencyError
 from pillarbox.telemetry.backlog import BacklogReading
 from pillarbox.telemetry.snapshot import Observed, Snapshot
 
@@ -146,7 +146,7 @@ Render = Callable[[str], tuple[bytes, str]]
 
 
 def make_renderer(observed: Observed) -> Render:
-    """The renderer. MissingDriver (PB-003) when prometheus_client is not installed."""
+    """The renderer. MissingDependencyError (PB-003) when prometheus_client is not installed."""
     return renderer_of(_Collector(observed))
 
 
@@ -156,7 +156,7 @@ def renderer_of(collector: Collector) -> Render:
         from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
         from prometheus_client.exposition import choose_encoder
     except ModuleNotFoundError as error:
-        raise MissingDriver(
+        raise MissingDependencyError(
             "The metrics need the package 'prometheus_client', which is not installed.",
             fix="pip install 'pillarbox[metrics]'",
         ) from error

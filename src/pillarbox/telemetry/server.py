@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
-from pillarbox.errors import CannotListen, ConfigError
+from pillarbox.errors import ConfigError, ListenError
 from pillarbox.logs import get_logger
 from pillarbox.telemetry.metrics import Render, make_renderer
 from pillarbox.telemetry.snapshot import Observed, Snapshot
@@ -63,7 +63,7 @@ class ListenAddress(NamedTuple):
 def serving(address: ListenAddress, observed: Observed) -> AbstractContextManager[ListenAddress]:
     """Answer on ``address`` for the length of the block; gives the address with its true port.
 
-    Raises CannotListen (PB-080), and MissingDriver (PB-003) without prometheus_client.
+    Raises ListenError (PB-080), and MissingDependencyError (PB-003) without prometheus_client.
     """
     return serving_pages(address, _pages(observed, make_renderer(observed)))
 
@@ -74,7 +74,7 @@ def serving_pages(address: ListenAddress, pages: dict[str, Page]) -> Iterator[Li
     try:
         server = _Server(address, pages)
     except OSError as error:  # also what name resolution raises
-        raise CannotListen(f"{address} cannot be listened on: {error.strerror or error}.") from error
+        raise ListenError(f"{address} cannot be listened on: {error.strerror or error}.") from error
     thread = threading.Thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
     thread.start()
     bound = ListenAddress(address.host, server.server_address[1])

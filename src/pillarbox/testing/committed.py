@@ -81,7 +81,7 @@ class CommittedEvents(Sequence[CommittedEvent[P]]):
 
 
 def as_committed(stored: Stored, into: Any) -> CommittedEvent[Any]:
-    """Decode the payload into the class, or Any for plain JSON types; raises CannotDecode (PB-016)."""
+    """Decode the payload into the class, or Any for plain JSON types; raises DeserializationError (PB-016)."""
     first = stored.messages[0]
     places = tuple(Destination(message.destination, message.routing_key) for message in stored.messages)
     aggregate = None

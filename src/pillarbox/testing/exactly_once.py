@@ -11,7 +11,7 @@ from uuid import UUID
 from sqlalchemy import ColumnElement, Connection, Engine, FromClause, Select, select
 from sqlalchemy.orm import InstrumentedAttribute, Session
 
-from pillarbox.errors import WrongColour
+from pillarbox.errors import SessionTypeError
 
 Effects = Select[Any] | ColumnElement[Any] | InstrumentedAttribute[Any] | FromClause | type[Any]
 _LISTED = 10  # ids of each kind in the message
@@ -81,7 +81,9 @@ def _read(database: Engine | Connection | Session, query: Select[Any]) -> list[A
             return list(connection.scalars(query))
     if isinstance(database, Connection | Session):
         return list(database.scalars(query))
-    raise WrongColour(f"The effects are read through an Engine, Connection or Session, not {type(database).__name__}.")
+    raise SessionTypeError(
+        f"The effects are read through an Engine, Connection or Session, not {type(database).__name__}."
+    )
 
 
 def _id(value: object) -> str:

@@ -18,7 +18,7 @@ from pillarbox.cdc.switching import use_connector, use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import NotForDebezium, WrongSource
+from pillarbox.errors import SourceMismatchError, UnsupportedWithDebeziumError
 from tests.acceptance.processes import Inline
 from tests.servers import bootstrap_of
 from tests.services_fixtures import MakeTopic
@@ -39,15 +39,15 @@ def test_what_debezium_cannot_do_is_refused_and_no_relay_is_missed(
     engine: Engine, database_url: str, inline: Inline, tmp_path: Path
 ) -> None:
     use_connector(engine, "shop")
-    with pytest.raises(NotForDebezium), engine.begin() as connection:
+    with pytest.raises(UnsupportedWithDebeziumError), engine.begin() as connection:
         Outbox().add(connection, EVENT, ["a", "b"])
-    with pytest.raises(NotForDebezium), engine.begin() as connection:
+    with pytest.raises(UnsupportedWithDebeziumError), engine.begin() as connection:
         Outbox().add(connection, EVENT, "a", available_at=datetime(2200, 1, 1, tzinfo=UTC))
     with engine.begin() as connection:
         Outbox().add(connection, EVENT, "a")
-    with pytest.raises(WrongSource):
+    with pytest.raises(SourceMismatchError):
         relay_for(database_url, f"embedded:///{tmp_path}/log").run(until_empty=True)
-    with pytest.raises(WrongSource):
+    with pytest.raises(SourceMismatchError):
         use_log(engine)
     assert inline.run("status", "--database", database_url, "--json").json["findings"] == []
 

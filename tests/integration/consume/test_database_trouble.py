@@ -17,7 +17,7 @@ from pillarbox.consumer import inbox_connection
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import AccessRefused, BadConsumer, DatabaseUnavailable, TablesMissing
+from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.inbox.sql.at_once import mark_at_once
 from pillarbox.inbox.sql.inbox import mark
 from pillarbox.testing.faults.proxy import FaultProxy
@@ -307,17 +307,17 @@ def consumer_at(database: Engine | str) -> Consumer:
 
 
 def test_a_database_without_the_inbox_is_named_with_its_fix(database_url: str) -> None:
-    with pytest.raises(TablesMissing, match=r"PB-006.*init --part inbox"):
+    with pytest.raises(TablesMissingError, match=r"PB-006.*init --part inbox"):
         consumer_at(database_url).start()
 
 
 def test_a_database_that_is_away_at_the_start_is_a_clear_error(direct: Engine) -> None:
-    with pytest.raises(DatabaseUnavailable, match="PB-004"):
+    with pytest.raises(DatabaseUnavailableError, match="PB-004"):
         consumer_at(direct.url.set(port=1).render_as_string(hide_password=False)).start()
 
 
 def test_a_wrong_password_is_a_clear_error(mysql_url: str) -> None:
-    with pytest.raises(AccessRefused, match="PB-008") as caught:
+    with pytest.raises(AccessDeniedError, match="PB-008") as caught:
         consumer_at(make_url(mysql_url).set(password="s3cr3t-wrong").render_as_string(hide_password=False)).start()
     assert "s3cr3t" not in str(caught.value)
 
@@ -383,7 +383,7 @@ def test_an_engine_in_autocommit_is_used_in_transactions_or_refused(direct: Engi
     engine.dispose()
     sqlite = create_engine(sqlite_url, isolation_level="AUTOCOMMIT")
     install(consumer_engine(sqlite_url), ["inbox"])
-    with pytest.raises(BadConsumer, match="AUTOCOMMIT"):
+    with pytest.raises(InvalidConsumerError, match="AUTOCOMMIT"):
         consumer_at(sqlite).run()
     sqlite.dispose()
 

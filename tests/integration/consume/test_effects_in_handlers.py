@@ -12,7 +12,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.effects import EffectInDoubt, EffectPending, Effects, Lookup, Refused, idempotency_key
+from pillarbox.inbox.effects import EffectInDoubtError, EffectPendingError, Effects, Lookup, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, resolve
 
 WAIT = 30.0
@@ -114,4 +114,4 @@ def test_a_lookup_that_finds_nothing_is_waited_for_and_not_given_up(database_url
 
 
 def test_what_will_be_known_is_in_doubt_too_for_those_who_catch_it() -> None:
-    assert issubclass(EffectPending, EffectInDoubt)
+    assert issubclass(EffectPendingError, EffectInDoubtError)

@@ -12,7 +12,7 @@ from pillarbox import Received
 from pillarbox.brokers.embedded.source import EmbeddedSource
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_embedded import Embedded
 
@@ -63,6 +63,6 @@ def test_a_file_that_cannot_be_used_is_named_at_the_start(tmp_path: Path) -> Non
     (tmp_path / "text").write_text("this is no log, and long enough to be looked at as a file header " * 20)
     for url in (f"embedded://{tmp_path / 'text'}", f"embedded://{tmp_path}", "embedded:///no/such/folder/x.log"):
         source = EmbeddedSource(url, "c", ["orders"])
-        with pytest.raises((BadUrl, AccessRefused, BrokerUnavailable), match=r"PB-00\d"):
+        with pytest.raises((InvalidUrlError, AccessDeniedError, BrokerUnavailableError), match=r"PB-00\d"):
             source.open()
         source.close()

@@ -17,7 +17,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BadConsumer, BadUrl, BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.servers import bootstrap_of
@@ -129,24 +129,24 @@ def test_a_cluster_that_is_away_at_the_start_is_a_clear_error(sqlite_url: str) -
         "x", database=engine, broker="kafka://127.0.0.1:1", sources=["orders"], options={"deadline": 1.0}
     )
     consumer.on("thing.happened")(_ignore)
-    with pytest.raises(BrokerUnavailable, match="PB-005"):
+    with pytest.raises(BrokerUnavailableError, match="PB-005"):
         consumer.start()
     engine.dispose()
 
 
 def test_settings_that_would_break_the_promise_are_refused() -> None:
     for name in ("group.id", "enable.auto.commit"):
-        with pytest.raises(BadUrl, match=name):
+        with pytest.raises(InvalidUrlError, match=name):
             KafkaSource(f"kafka://nowhere?{name}=x", "c", ["orders"])
     source = KafkaSource("kafka://nowhere", "c", ["orders"], config={"no.such.setting": 1})
-    with pytest.raises(BadUrl, match=r"no\.such\.setting"):
+    with pytest.raises(InvalidUrlError, match=r"no\.such\.setting"):
         source.open()
     source.close()
 
 
 def test_a_dead_letter_topic_with_too_long_a_name_is_refused(world: ConsumerWorld, kafka_url: str) -> None:
     source = KafkaSource(kafka_url, "c" * 240, [world.source])
-    with pytest.raises(BadConsumer, match="Shorten"):
+    with pytest.raises(InvalidConsumerError, match="Shorten"):
         source.open()
     source.close()
 

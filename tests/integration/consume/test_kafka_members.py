@@ -17,7 +17,7 @@ from confluent_kafka import Producer, TopicPartition
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.kafka import topic_ids
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.errors import BadConsumer, BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from tests.kafka_broker import KafkaBroker
 
 QUICK = {"session.timeout.ms": 6000, "heartbeat.interval.ms": 300}
@@ -218,7 +218,7 @@ def test_of_two_processes_with_one_instance_id_the_older_one_ends_with_the_reaso
     with group.member(instance_id="a") as older:
         group.send(1)
         fetch([older], lambda got: len(got[0]) == 6)
-        with group.member(instance_id="a") as newer, pytest.raises(BrokerUnavailable, match="instance"):
+        with group.member(instance_id="a") as newer, pytest.raises(BrokerUnavailableError, match="instance"):
             fetch([newer, older], lambda _: False)
 
 
@@ -231,7 +231,7 @@ def test_a_broker_that_was_away_is_waited_for_and_what_is_in_hand_is_committed_a
         member.acknowledge(got)
         while time.monotonic() - started < 7:  # longer than the session: the group forgets the member
             assert member.poll(0.2, 10) == []
-        with pytest.raises(BrokerUnavailable):
+        with pytest.raises(BrokerUnavailableError):
             member.set_aside(got[0], "no way", 1)
         group.broker.proxy.heal()
         group.send(1)
@@ -274,7 +274,7 @@ def test_a_topic_deleted_and_made_again_is_read_from_its_beginning_whatever_is_i
 
 def test_fetching_ahead_is_bounded_by_messages_and_bytes(group: Group) -> None:
     for option in ({"prefetch": 0}, {"prefetch_bytes": 0}):
-        with pytest.raises(BadConsumer, match="prefetch"):
+        with pytest.raises(InvalidConsumerError, match="prefetch"):
             KafkaSource(group.broker.url, "c", ["t"], **option)  # type: ignore[arg-type]
     for _ in range(40):
         group.producer.produce(group.topic, bytes(900_000), partition=0)

@@ -11,7 +11,7 @@ from confluent_kafka import Producer, TopicPartition
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.retries import DelayedMessages
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from tests.kafka_broker import KafkaBroker
 from tests.sql_outbox import wait_until
 
@@ -82,7 +82,7 @@ def test_a_topic_for_dead_letters_that_somebody_deleted_is_made_again(lone_kafka
         wait_until(lambda: name not in admin.list_topics(timeout=10).topics)
 
         def is_set_aside() -> bool:
-            with suppress(BrokerUnavailable):
+            with suppress(BrokerUnavailableError):
                 member.set_aside(incoming, "no", 1)
                 return True
             return False

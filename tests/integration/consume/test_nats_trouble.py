@@ -20,7 +20,7 @@ from pillarbox.brokers.nats.own_streams import durable_of
 from pillarbox.brokers.sources import make_source, open_dead_letters
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST
 from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, Thing, a_message, write_effect
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
@@ -241,9 +241,9 @@ def test_a_process_that_does_not_know_a_source_yet_gets_nothing_of_it(nats: Nats
 
 def test_a_source_in_two_streams_and_a_stream_that_is_missing_are_named(nats: Nats) -> None:
     one, _ = nats.streams.make("twin.{}"), nats.streams.make("twin.{}")
-    with pytest.raises(BadConsumer, match="spread over the streams"):
+    with pytest.raises(InvalidConsumerError, match="spread over the streams"):
         _member(nats.broker, "twin.*").open()
-    with pytest.raises(SourceMissing, match=r"PB-042.*'nowhere'"):
+    with pytest.raises(SourceMissingError, match=r"PB-042.*'nowhere'"):
         _member(f"{nats.broker}?stream=nowhere", "twin.*").open()
     chosen_one = _member(f"{nats.broker}?stream={one}", f"twin.{one}")
     chosen_one.open()
@@ -266,12 +266,12 @@ def test_a_consumer_made_by_somebody_else_that_would_lose_events_is_refused(
     durable = durable_of("stock", name)
     body = {"stream_name": name, "config": {"durable_name": durable, "name": durable, **config}}
     assert "error" not in nats.streams.api(f"CONSUMER.CREATE.{name}.{durable}", body)
-    with pytest.raises(BadConsumer, match=why):
+    with pytest.raises(InvalidConsumerError, match=why):
         _member(nats.broker, name).open()
 
 
 def test_nobody_there_is_said_at_the_start() -> None:
-    with pytest.raises(BrokerUnavailable, match="PB-005"):
+    with pytest.raises(BrokerUnavailableError, match="PB-005"):
         _member("nats://127.0.0.1:1", "orders").open()
 
 

@@ -11,7 +11,7 @@ from sqlalchemy import make_url
 
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.errors import BadConsumer, BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.retry import RetryPolicy
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
@@ -54,7 +54,7 @@ def test_a_message_is_not_put_back_while_the_broker_is_away_and_comes_again_afte
     (event_id,) = behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
     behind.proxy.refuse()
-    with pytest.raises(BrokerUnavailable):
+    with pytest.raises(BrokerUnavailableError):
         member.put_back(incoming, 0.1, "later", 1)
     behind.proxy.heal()
     (again,) = fetch(member, 1)
@@ -72,7 +72,7 @@ def test_a_lost_answer_puts_a_message_back_twice_rather_than_not_at_all(behind: 
     (incoming,) = fetch(member, 1)
     member.put_back(incoming, 0.0, "opens the connection", 1)
     behind.proxy.lose_answers()
-    with pytest.raises(BrokerUnavailable):
+    with pytest.raises(BrokerUnavailableError):
         member.put_back(incoming, 0.0, "nobody hears of it", 2)
     behind.proxy.heal()
     held: dict[int, Incoming] = {}
@@ -136,7 +136,7 @@ def test_a_deleted_waiting_queue_is_made_again_at_the_second_try(behind: Behind)
     (incoming,) = fetch(member, 1)
     member.put_back(incoming, 60.0, "much later", 1)
     behind.rabbit.channel.queue_delete(f"{behind.retry_queue}.60000")
-    with pytest.raises(BrokerUnavailable, match="was it deleted"):
+    with pytest.raises(BrokerUnavailableError, match="was it deleted"):
         member.put_back(incoming, 60.0, "much later", 1)
     member.put_back(incoming, 60.0, "much later", 1)
     member.acknowledge([incoming])
@@ -161,7 +161,7 @@ def test_the_queues_are_of_the_kind_that_was_asked_for_and_somebody_elses_are_us
 
 
 def test_arguments_that_the_broker_does_not_know_are_named_at_once(behind: Behind) -> None:
-    with pytest.raises(BadConsumer, match="x-queue-type"):
+    with pytest.raises(InvalidConsumerError, match="x-queue-type"):
         behind.member(dead_queue_arguments={"x-queue-type": "no-such-type"})
-    with pytest.raises(BadConsumer, match="prefetch"):
+    with pytest.raises(InvalidConsumerError, match="prefetch"):
         behind.member(prefetch=0)

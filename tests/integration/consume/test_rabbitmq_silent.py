@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.source_world import fetch
 from tests.integration.consume.test_rabbitmq_retries import Behind, behind
 from tests.integration.consume.test_rabbitmq_trouble import BehindProxy, engine
@@ -38,7 +38,7 @@ def test_an_attempt_that_its_caller_gave_up_ends_with_it(behind: Behind) -> None
     behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
     behind.proxy.freeze()
-    with pytest.raises(BrokerUnavailable):
+    with pytest.raises(BrokerUnavailableError):
         member.put_back(incoming, 0.0, "nobody waits for it", 1)
     behind.proxy.heal()
     until = time.monotonic() + 4

@@ -16,7 +16,7 @@ from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_rabbitmq import Rabbit
@@ -177,14 +177,14 @@ def test_dead_letters_keep_their_properties_and_the_queue_has_the_arguments_that
 
 def test_a_broker_that_is_away_at_the_start_is_a_clear_error(behind: BehindProxy) -> None:
     behind.proxy.refuse()
-    with pytest.raises(BrokerUnavailable, match="PB-005"):
+    with pytest.raises(BrokerUnavailableError, match="PB-005"):
         behind.consumer().start()
 
 
 @pytest.mark.parametrize("change", [{"password": "wrong-s3cr3t"}, {"database": "no-such-vhost"}])
 def test_refused_access_is_a_clear_error(behind: BehindProxy, change: dict[str, str]) -> None:
     url = make_url(behind.url).set(**change).render_as_string(hide_password=False)
-    with pytest.raises(AccessRefused, match="PB-008") as caught:
+    with pytest.raises(AccessDeniedError, match="PB-008") as caught:
         behind.world.consumer_of_things(broker=url).start()
     assert "s3cr3t" not in str(caught.value)
 
@@ -199,5 +199,5 @@ def test_a_frozen_broker_does_not_hold_up_the_end(behind: BehindProxy) -> None:
 
 
 def test_a_dead_letter_queue_with_too_long_a_name_is_refused_before_anything_is_read() -> None:
-    with pytest.raises(BadConsumer, match="Shorten"):
+    with pytest.raises(InvalidConsumerError, match="Shorten"):
         RabbitSource("amqp://nowhere", "c" * 100, ["q" * 200])

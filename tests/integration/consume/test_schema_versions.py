@@ -17,7 +17,7 @@ from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.consumer.settings import Policy
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import NewerSchemaVersion
+from pillarbox.errors import NewerSchemaVersionError
 from tests.services_fixtures import MakeTopic
 
 WAIT = 60.0
@@ -148,6 +148,6 @@ def test_a_newer_version_may_end_the_consumer_so_that_nothing_passes_before_it_i
     consumer: Callable[..., tuple[Consumer, MemoryBroker, list[Any]]],
 ) -> None:
     made, broker, seen = consumer(newer="raise")
-    with pytest.raises(NewerSchemaVersion):
+    with pytest.raises(NewerSchemaVersionError):
         made.run()
     assert (seen, made.stats.acknowledged, broker.records("orders.stock.dead")) == ([], 0, [])

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import Consumer, install
-from pillarbox.errors import BadConsumer
+from pillarbox.errors import InvalidConsumerError
 
 
 def test_a_consumer_is_refused_while_another_needs_the_rest_of_the_pool(postgres_url: str, tmp_path: Path) -> None:
@@ -19,7 +19,11 @@ def test_a_consumer_is_refused_while_another_needs_the_rest_of_the_pool(postgres
     for consumer in (stock, mail):
         consumer.on("order.placed")(lambda event: None)
 
-    with stock.start(), pytest.raises(BadConsumer, match=r"4 workers.*other consumers.*pool_size=4"), mail.start():
+    with (
+        stock.start(),
+        pytest.raises(InvalidConsumerError, match=r"4 workers.*other consumers.*pool_size=4"),
+        mail.start(),
+    ):
         pass
     with mail.start():
         pass

@@ -16,7 +16,7 @@ from pillarbox.cdc import state
 from pillarbox.cdc.mysql.stream import Packets
 from pillarbox.cdc.source import Logged
 from pillarbox.cdc.sources import source_of
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql.insert import Row, insert, row_of
@@ -115,7 +115,7 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
     lengths = [whole.index(value, 40) - back for value in (b"TYPE", b"KEY", b"BODY") for back in (1, 2)]
     hostile = [whole[:at] + bytes([n]) + whole[at + 1 :] for at in lengths for n in range(256) if n != whole[at]]
     for data in [*hostile, *(whole[:end] for end in range(40, len(whole))), whole + b"\0"]:
-        with pytest.raises(LogLost):
+        with pytest.raises(LogPositionLostError):
             tap.again(sealed(data))
 
     @settings(fuzzed, max_examples=400)
@@ -125,7 +125,7 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
         before, data = tap.kinds[kind]
         decoder, data = copy.copy(before), data if is_postgres else data[:-4]
         at %= len(data)
-        with suppress(LogLost):
+        with suppress(LogPositionLostError):
             for one in (data[:at] + put + data[at + cut :], whole):
                 type(decoder).decode(decoder, sealed(one))
 

@@ -11,7 +11,7 @@ from pillarbox import faultpoints
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db import modes
 from pillarbox.db.migrations.install import downgrade
-from pillarbox.errors import InitBusy, SchemaMismatch
+from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.ops.status import Monitor
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
 
@@ -42,7 +42,7 @@ def test_a_running_application_and_relay_follow_there_and_back(database_url: str
 def test_the_way_back_waits_for_a_transaction_that_has_events_alone(world: World) -> None:
     with world.app.begin() as connection:
         world.add(on=connection)
-        with pytest.raises(InitBusy, match="still open"):
+        with pytest.raises(MigrationLockedError, match="still open"):
             use_polling(world.engine, deadline=0.1)
         world.add(on=connection)
 
@@ -135,7 +135,7 @@ def test_tables_from_a_version_with_no_table_mode_are_refused_and_keep_their_slo
     world.sql("ALTER TABLE outbox_log ADD messages SMALLINT DEFAULT 1", "UPDATE outbox_meta SET mode = 'message'")
 
     for switch in (use_polling, use_log):
-        with pytest.raises(SchemaMismatch, match="ALTER TABLE outbox_log DROP COLUMN messages"):
+        with pytest.raises(SchemaMismatchError, match="ALTER TABLE outbox_log DROP COLUMN messages"):
             switch(world.engine)
     assert world.sql(slot)
 

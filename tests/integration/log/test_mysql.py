@@ -10,7 +10,7 @@ from pillarbox.cdc.mysql.login import by_pymysql
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.status_view import WITHOUT_ROWS
-from pillarbox.errors import LogUnfit
+from pillarbox.errors import LogMisconfiguredError
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
 
 
@@ -131,7 +131,7 @@ def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: 
 
     world.sql("ALTER TABLE outbox_event ADD tenant VARCHAR(9) AFTER event_type")
     world.add()
-    with pytest.raises(LogUnfit, match="another layout"):
+    with pytest.raises(LogMisconfiguredError, match="another layout"):
         world.drain()
     world.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_lane")
     check_loss_is_said_and_cured(world, "another layout")
@@ -162,14 +162,14 @@ def test_what_init_asks_of_the_administrator_is_all_that_it_takes(mysql_url: str
         ):
             world.sql(f"SET GLOBAL {name} = '{value}'")
             try:
-                with pytest.raises(LogUnfit, match=f"{name} is {value}.*SET .* {name} = '?{right}"):
+                with pytest.raises(LogMisconfiguredError, match=f"{name} is {value}.*SET .* {name} = '?{right}"):
                     use_log(world.engine)
             finally:
                 world.sql(f"SET GLOBAL {name} = '{right}'")
         world.sql("CREATE USER humble IDENTIFIED BY 'pillarbox'", f"GRANT ALL ON {world.app.url.database}.* TO humble")
         world.url = world.url.replace("//pillarbox", "//humble")
         for _ in ("to look at the log", "to read it"):
-            with pytest.raises(LogUnfit, match="may not read the binary log") as refusal:
+            with pytest.raises(LogMisconfiguredError, match="may not read the binary log") as refusal:
                 use_log(relay_engine(world.url))
             world.sql("GRANT REPLICATION CLIENT ON *.* TO humble")
         world.sql(refusal.value.how_to_fix.removeprefix("As an administrator: "))

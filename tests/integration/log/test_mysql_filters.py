@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from pillarbox.cdc.switching import use_log
-from pillarbox.errors import LogUnfit
+from pillarbox.errors import LogMisconfiguredError
 from services.mysql import MySQL, mariadb, mysql9
 from services.place import Place
 from tests.integration.log.world import world_at
@@ -28,7 +28,7 @@ def test_init_refuses_a_database_that_is_excluded_from_the_binary_log(
     with own_mysql(*options, kind=kind) as server:
         server.execute("CREATE DATABASE shop")
         with world_at(server.url.rpartition("/")[0] + "/shop", log=False) as excluded:
-            with pytest.raises(LogUnfit, match=f"database shop .*{options[0][2:]}"):
+            with pytest.raises(LogMisconfiguredError, match=f"database shop .*{options[0][2:]}"):
                 use_log(excluded.engine)
             assert excluded.count("outbox_log") == 0
         with world_at(server.url) as included:
@@ -38,6 +38,6 @@ def test_init_refuses_a_database_that_is_excluded_from_the_binary_log(
 
 def test_init_refuses_a_comma_separated_list_that_matches_no_database() -> None:
     with own_mysql("--binlog-do-db=pillarbox,shop") as server, world_at(server.url, log=False) as world:
-        with pytest.raises(LogUnfit, match="separate binlog-do-db line"):
+        with pytest.raises(LogMisconfiguredError, match="separate binlog-do-db line"):
             use_log(world.engine)
         assert world.count("outbox_log") == 0

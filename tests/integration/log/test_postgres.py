@@ -14,7 +14,7 @@ from pillarbox.cdc.postgres import source
 from pillarbox.cdc.switching import use_log
 from pillarbox.db import status_view as view
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import LogLost, LogUnfit
+from pillarbox.errors import LogMisconfiguredError, LogPositionLostError
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, metric
 from tests.integration.log.world import World, check_loss_is_said_and_cured, findings, until, world_at
@@ -127,7 +127,7 @@ def test_a_copy_of_the_database_leaves_the_originals_slot_alone(world: World, po
     try:
         with world_at(str(make_url(postgres.url).set(database="a_copy")), log=False) as copy:
             copy.added = 2
-            with pytest.raises(LogLost, match=r"belongs to the database.*copied or renamed"):
+            with pytest.raises(LogPositionLostError, match=r"belongs to the database.*copied or renamed"):
                 copy.drain()
             assert "belongs to the database" in findings(copy)["log-lost"]
             use_log(copy.engine)
@@ -163,7 +163,7 @@ def test_what_init_asks_of_the_administrator_is_all_that_it_takes(postgres_url: 
         arguments = "boolean, text, text" + ", boolean" * (VERSION >= 17)
         world.sql(f"REVOKE EXECUTE ON FUNCTION pg_logical_emit_message({arguments}) FROM PUBLIC")
         for lacking in ("no REPLICATION right; humble may not mark", "may not create the publication"):
-            with pytest.raises(LogUnfit, match=lacking) as refusal:
+            with pytest.raises(LogMisconfiguredError, match=lacking) as refusal:
                 use_log(relay_engine(world.url))
             assert "log-lost" not in findings(world)
             world.sql(refusal.value.how_to_fix.removeprefix("As an administrator: "))
@@ -187,6 +187,6 @@ def test_an_engine_that_makes_its_own_connections_will_do(postgres_url: str) -> 
 @pytest.mark.long
 def test_wal_level_replica_is_refused_with_its_statement() -> None:
     with own_postgres() as server, world_at(server.url, log=False) as world:
-        with pytest.raises(LogUnfit, match="ALTER SYSTEM SET wal_level = logical"):
+        with pytest.raises(LogMisconfiguredError, match="ALTER SYSTEM SET wal_level = logical"):
             use_log(world.engine)
         assert world.count("outbox_log") == 0

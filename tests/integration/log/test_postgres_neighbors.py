@@ -16,7 +16,7 @@ from pillarbox.cdc.debezium.connect import Connect, Connector
 from pillarbox.cdc.debezium.settings import Choices
 from pillarbox.cdc.postgres import source, stream
 from pillarbox.cdc.switching import use_log, use_polling
-from pillarbox.errors import InitBusy, LogUnfit
+from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
 from tests.integration.doctor.patient import Patient
 from tests.integration.log.test_postgres import configure, world  # noqa: F401 - a fixture
 from tests.integration.log.world import World, findings, until, world_at
@@ -97,7 +97,7 @@ def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
     capture = Capture(world.engine, Connect("http://127.0.0.1:9"))
     with standby_names(world, "FIRST 1 (a, *)"):
         assert "synchronous-standby" in {problem.cause for problem in problems(capture.status())}
-        with pytest.raises(LogUnfit, match="synchronous_standby_names"):
+        with pytest.raises(LogMisconfiguredError, match="synchronous_standby_names"):
             capture.register("kafka://127.0.0.1:9", Choices())
     with standby_names(world, "FIRST 1 (a, b)"):
         assert "synchronous-standby" not in {problem.cause for problem in problems(capture.status())}
@@ -144,13 +144,13 @@ def test_init_names_the_open_transactions_that_block_it(
     with world_at(postgres_url, log=False) as world:
         with other_database.connect() as other:
             pid = other.exec_driver_sql("SELECT pg_backend_pid(), txid_current()").scalar()
-            with pytest.raises(InitBusy, match=f"process {pid} .*database postgres.*application 'report'"):
+            with pytest.raises(MigrationLockedError, match=f"process {pid} .*database postgres.*application 'report'"):
                 use_log(world.engine, deadline=0.3)
             assert f"process {pid} " in caplog.text
 
             other.exec_driver_sql("PREPARE TRANSACTION 'forgotten'")
             try:
-                with pytest.raises(InitBusy, match="prepared transaction 'forgotten'"):
+                with pytest.raises(MigrationLockedError, match="prepared transaction 'forgotten'"):
                     use_log(world.engine, deadline=0.3)
             finally:
                 other.rollback()
@@ -161,7 +161,7 @@ def test_init_names_the_open_transactions_that_block_it(
         with world.app.begin() as writer:
             world.add(on=writer)
             pid = writer.exec_driver_sql("SELECT pg_backend_pid()").scalar()
-            with pytest.raises(InitBusy, match=f"process {pid} "):
+            with pytest.raises(MigrationLockedError, match=f"process {pid} "):
                 use_polling(world.engine, deadline=0.3)
         assert world.drain() == [1]
 
@@ -176,7 +176,7 @@ def test_init_names_a_transaction_that_begins_just_before_the_slot_is_created(
             source, "_publish", lambda *a: (publish(*a), other.exec_driver_sql("SELECT txid_current()"))
         )
 
-        with pytest.raises(InitBusy, match=f"process {pid} "):
+        with pytest.raises(MigrationLockedError, match=f"process {pid} "):
             use_log(world.engine, deadline=0.3)
 
 

@@ -10,7 +10,7 @@ from pillarbox.brokers.outcomes import Rejected
 from pillarbox.cdc import buffer, feed
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import WrongSource
+from pillarbox.errors import SourceMismatchError
 from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.replay import replay
 from pillarbox.retention.policy import Keep
@@ -149,9 +149,9 @@ def test_erasing_the_last_event_of_a_range_leaves_the_others_sent(world: World) 
 
 def test_two_outboxes_of_one_database_each_have_their_own_source(world: World) -> None:
     with world_at(world.url, prefix="shop_", log=False) as shop:
-        with pytest.raises(WrongSource, match="init --source log"):
+        with pytest.raises(SourceMismatchError, match="init --source log"):
             shop.drain(source="log")
-        with pytest.raises(WrongSource, match="init --source polling"):
+        with pytest.raises(SourceMismatchError, match="init --source polling"):
             world.drain(source="polling")
         use_log(shop.engine)
         shop.add(2)

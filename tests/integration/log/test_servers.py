@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pillarbox.errors import LogUnfit
+from pillarbox.errors import LogMisconfiguredError
 from services import apt
 from services.mysql import MySQL, mariadb, mariadb102, mysql9, mysql57
 from services.place import Place
@@ -28,7 +28,7 @@ from tests.own_postgres import VERSION
 def test_a_pooler_before_the_relay_is_refused_and_one_before_the_application_will_do(postgres_url: str) -> None:
     with world_at(postgres_url) as world, own_pgbouncer(postgres_url) as url, world_at(url, log=False) as pooled:
         pooled.add()
-        with pytest.raises(LogUnfit, match="PgBouncer"):
+        with pytest.raises(LogMisconfiguredError, match="PgBouncer"):
             pooled.drain()
         assert world.drain() == [1]
 
@@ -93,7 +93,7 @@ def test_what_harms_a_binary_log_is_found_on_the_other_servers_too(kind: Callabl
         if kind is not mysql57:
             world.sql("SET GLOBAL log_bin_compress = ON, GLOBAL log_bin_compress_min_len = 10")
             world.add(2)
-            with pytest.raises(LogUnfit, match="SET GLOBAL log_bin_compress = OFF"):
+            with pytest.raises(LogMisconfiguredError, match="SET GLOBAL log_bin_compress = OFF"):
                 world.drain()
             world.sql("SET GLOBAL log_bin_compress = OFF")
             check_loss_is_said_and_cured(world, "are compressed")

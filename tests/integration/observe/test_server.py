@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pillarbox.errors import CannotListen, ConfigError
+from pillarbox.errors import ConfigError, ListenError
 from pillarbox.relay.health_rules import Health
 from pillarbox.telemetry import server
 from pillarbox.telemetry.backlog import BacklogReading
@@ -105,13 +105,13 @@ def test_a_flood_of_connections_costs_no_threads(address: ListenAddress) -> None
 
 
 def test_a_port_that_is_taken_is_said_with_its_code(address: ListenAddress, shown: Shown) -> None:
-    with pytest.raises(CannotListen, match=rf"127.0.0.1:{address.port} cannot be listened on: Address already in use"):
+    with pytest.raises(ListenError, match=rf"127.0.0.1:{address.port} cannot be listened on: Address already in use"):
         serving(address, shown).__enter__()
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
 def test_an_address_of_another_machine_is_said_with_its_code(shown: Shown, host: str) -> None:
-    with pytest.raises(CannotListen):
+    with pytest.raises(ListenError):
         serving(ListenAddress(host, 0), shown).__enter__()
 
 

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 
-from pillarbox.errors import NotAwaited, PillarboxError, SessionClosed, WrongColour
+from pillarbox.errors import NotAwaitedError, PillarboxError, SessionClosedError, SessionTypeError
 from pillarbox.inbox.inbox import AsyncInbox, Inbox
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.outbox.shop import Order, events, insert_order, new_name, orders, with_driver
@@ -160,7 +160,7 @@ def test_an_add_that_nobody_awaited_fails_the_commit_and_nothing_is_committed(
         async with calling(async_engine) as caller:
             await save(caller, name)
             outbox.add(caller, order_created(name), to="orders")
-            with pytest.raises(NotAwaited, match=r"PB-026.*add\(\).*Fix: Write `await"):
+            with pytest.raises(NotAwaitedError, match=r"PB-026.*add\(\).*Fix: Write `await"):
                 await caller.commit()
             await caller.rollback()
             await outbox.add(caller, order_created(later), to="orders")
@@ -174,7 +174,7 @@ def test_an_add_that_nobody_awaited_fails_the_commit_of_a_session_that_did_nothi
     async_engine: AsyncEngine,
 ) -> None:
     async def story() -> None:
-        with pytest.raises(NotAwaited):
+        with pytest.raises(NotAwaitedError):
             async with AsyncSession(async_engine) as session, session.begin():
                 AsyncOutbox(async_engine).add_all(session, [order_created("x")], to="orders")
 
@@ -209,13 +209,15 @@ def test_a_forgotten_add_does_not_outlive_the_rollback(async_engine: AsyncEngine
 def test_the_wrong_class_for_the_session_names_the_right_one_at_the_call(async_engine: AsyncEngine) -> None:
     async def story() -> None:
         async with AsyncSession(async_engine) as session:
-            with pytest.raises(WrongColour, match=r"PB-027.*Outbox takes a Session.*got AsyncSession.*Use AsyncOutbox"):
+            with pytest.raises(
+                SessionTypeError, match=r"PB-027.*Outbox takes a Session.*got AsyncSession.*Use AsyncOutbox"
+            ):
                 Outbox().add(session, order_created("x"), to="orders")  # type: ignore[arg-type]
-            with pytest.raises(WrongColour, match=r"AsyncOutbox takes an AsyncSession.*got Session.*Use Outbox"):
+            with pytest.raises(SessionTypeError, match=r"AsyncOutbox takes an AsyncSession.*got Session.*Use Outbox"):
                 AsyncOutbox().add(session.sync_session, order_created("x"), to="orders")  # type: ignore[arg-type]
-            with pytest.raises(WrongColour, match=r"Use AsyncInbox"):
+            with pytest.raises(SessionTypeError, match=r"Use AsyncInbox"):
                 Inbox("stock").once(session, "e")  # type: ignore[arg-type]
-            with pytest.raises(WrongColour, match=r"Use Inbox"):
+            with pytest.raises(SessionTypeError, match=r"Use Inbox"):
                 AsyncInbox("stock").once(session.sync_session, "e")  # type: ignore[arg-type]
 
     run(async_engine, story)
@@ -235,11 +237,11 @@ def test_inside_run_sync_the_session_is_a_sync_one(async_engine: AsyncEngine, re
 def test_a_closed_async_connection_is_refused(async_engine: AsyncEngine) -> None:
     async def story() -> None:
         connection = async_engine.connect()
-        with pytest.raises(SessionClosed, match="PB-022"):
+        with pytest.raises(SessionClosedError, match="PB-022"):
             AsyncOutbox().add(connection, order_created("x"), to="orders")
         await connection.start()
         await connection.close()
-        with pytest.raises(SessionClosed, match="PB-022"):
+        with pytest.raises(SessionClosedError, match="PB-022"):
             AsyncOutbox().add(connection, order_created("x"), to="orders")
 
     run(async_engine, story)
@@ -258,7 +260,7 @@ def test_the_inbox_marks_once(async_engine: AsyncEngine) -> None:
             await session.rollback()
             answers.append(await AsyncInbox("mail").once(session, name))
             inbox.once(session, "another")
-            with pytest.raises(NotAwaited, match=r"once\(\)"):
+            with pytest.raises(NotAwaitedError, match=r"once\(\)"):
                 await session.commit()
 
     run(async_engine, story)

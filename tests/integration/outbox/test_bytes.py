@@ -14,7 +14,7 @@ from sqlalchemy import Connection, Engine, create_engine, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.db.schema import outbox_event
-from pillarbox.errors import InvalidEvent
+from pillarbox.errors import InvalidEventError
 from pillarbox.events.codec import encode
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
@@ -130,7 +130,7 @@ def test_a_connection_that_cannot_carry_a_key_is_refused_and_not_damaged(engine:
         engine.url.update_query_dict({"charset": charset}), connect_args={"init_command": "SET sql_mode = ''"}
     )
     with narrow.connect() as connection:
-        with pytest.raises(InvalidEvent, match=r"character set.*charset=utf8mb4"):
+        with pytest.raises(InvalidEventError, match=r"character set.*charset=utf8mb4"):
             Outbox().add(connection, Event({}, type="t", key="🛒"), to="orders")
         queued = Outbox().add(connection, Event({"x": "🛒"}, type="t", key="plain"), to="orders")
         assert [row.payload for row in stored(connection, [str(queued.id)])] == ['{"x":"🛒"}'.encode()]

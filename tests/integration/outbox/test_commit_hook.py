@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.orm.session import JoinTransactionMode
 
 from pillarbox import after_commit, sqlite_engine
-from pillarbox.errors import ConfigError, WrongColour
+from pillarbox.errors import ConfigError, SessionTypeError
 from tests.integration.outbox.shop import Order, new_name, orders, through
 
 SYNC = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
@@ -249,13 +249,13 @@ def test_what_is_no_session_and_what_nobody_would_await_is_refused(engine: Engin
     async def later() -> None: ...
 
     wrong: Any = engine
-    with pytest.raises(WrongColour):
+    with pytest.raises(SessionTypeError):
         after_commit(wrong, print)
-    with Session(engine) as session, pytest.raises(WrongColour):
+    with Session(engine) as session, pytest.raises(SessionTypeError):
         after_commit(session, later)
     with Session(engine) as session, pytest.raises(ConfigError):
         after_commit(session, print, fallback="perhaps")  # type: ignore[arg-type]
-    with pytest.raises(WrongColour):
+    with pytest.raises(SessionTypeError):
         after_commit(AsyncSession(), later, fallback="run")
 
 

@@ -10,8 +10,8 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from pillarbox import Event, Inbox, Outbox, faultpoints, sqlite_engine
-from pillarbox.errors import ConfigError, EffectNotFound, InvalidEvent, NotSerialisable
-from pillarbox.inbox.effects import SAME_KEY, EffectInDoubt, Effects, Lookup, NotDone, Refused, idempotency_key
+from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError, SerializationError
+from pillarbox.inbox.effects import SAME_KEY, EffectInDoubtError, Effects, Lookup, NotDone, Refused, idempotency_key
 from pillarbox.ops.effects import Decision, details, in_doubt, resolve
 from pillarbox.ops.sql.effects import remove_done
 from tests.integration.outbox.shop import Order, events, new_name, orders, through
@@ -90,9 +90,9 @@ def test_an_error_that_tells_nothing_leaves_the_effect_in_doubt_for_the_user_to_
     provider = Provider(TimeoutError("no answer"), {"id": 8})
     with pytest.raises(TimeoutError):
         effects.call(event, "charge", provider)
-    with pytest.raises(EffectInDoubt, match="pillarbox effects resolve"):
+    with pytest.raises(EffectInDoubtError, match="pillarbox effects resolve"):
         effects.call(event, "charge", provider)
-    with pytest.raises(EffectInDoubt, match="is believed after 60 s"):
+    with pytest.raises(EffectInDoubtError, match="is believed after 60 s"):
         effects.call(event, "charge", provider, in_doubt=Lookup(lambda key: None, wait=60.0))
     assert len(provider.keys) == 1
     assert effects.call(event, "charge", provider, in_doubt=SAME_KEY) == {"id": 8}
@@ -120,7 +120,7 @@ def test_what_was_not_done_is_called_again_and_refused_after_so_many_tries(effec
     with pytest.raises(NotDone):
         effects.call(event, "charge", provider, tries=3)
     for _ in range(2):
-        with pytest.raises(Refused, match="not done in 3 attempts: EffectNotDone"):
+        with pytest.raises(Refused, match="not done in 3 attempts: EffectNotDoneError"):
             effects.call(event, "charge", provider, tries=3)
     assert len(provider.keys) == 3
 
@@ -136,15 +136,15 @@ def test_a_final_no_is_remembered(effects: Effects) -> None:
 
 def test_an_answer_that_cannot_be_kept_is_in_doubt_and_not_lost_in_silence(engine: Engine) -> None:
     effects, event = Effects("billing", engine), new_name()
-    with pytest.raises(NotSerialisable):
+    with pytest.raises(SerializationError):
         effects.call(event, "charge", Provider(object()))
-    with pytest.raises(EffectInDoubt):
+    with pytest.raises(EffectInDoubtError):
         effects.call(event, "charge", Provider({"id": 1}))
 
 
 @pytest.mark.parametrize("step", ["", ":undo charge", "x" * 91, "a\0"])
 def test_a_step_needs_a_name_of_its_own(step: str) -> None:
-    with pytest.raises(InvalidEvent):
+    with pytest.raises(InvalidEventError):
         Effects("billing", "sqlite:///nowhere.db").call("e", step, print)
     with pytest.raises(ConfigError):
         Lookup(lambda key: None, wait=-1)
@@ -248,7 +248,7 @@ def test_an_undo_that_fails_keeps_the_event_and_one_that_is_refused_is_for_a_per
     with pytest.raises(RuntimeError, match="too late to refund"):
         handle()
     for _ in range(2):
-        with pytest.raises(EffectInDoubt, match=":undo charge"):
+        with pytest.raises(EffectInDoubtError, match=":undo charge"):
             handle()
 
 
@@ -262,7 +262,7 @@ def test_an_error_or_a_doubt_undoes_nothing_and_an_empty_handed_end_neither(effe
             steps.call("charge", lambda key: "charged", undo=lambda key, answer: undone.append(answer))
             steps.call("ship", provider)
 
-    for error in (TimeoutError, EffectInDoubt):
+    for error in (TimeoutError, EffectInDoubtError):
         with pytest.raises(error):
             handle()
     with effects.steps(new_name()) as steps:
@@ -315,7 +315,7 @@ def test_a_person_sees_what_is_in_doubt_and_every_verdict_is_kept(engine: Engine
         effects.call(event, "charge", Provider(TimeoutError()))
     with engine.begin() as connection:
         resolve(connection, effect_id, Decision("done", "bert", "found it", '{"id": 11}'))
-        with pytest.raises(EffectNotFound, match="not in doubt but done"):
+        with pytest.raises(EffectNotFoundError, match="not in doubt but done"):
             resolve(connection, effect_id, Decision("refused", "carl", "no"))
         found = details(connection, effect_id)
     assert [(one.resolved_by, one.was, one.verdict) for one in found.resolutions] == [
@@ -333,17 +333,17 @@ def test_what_is_at_work_is_not_resolved_by_mistake(engine: Engine, dying: Calla
     with pytest.raises(Died):
         effects.call(event, "charge", Provider())
     with engine.begin() as connection:
-        with pytest.raises(EffectNotFound, match="--started"):
+        with pytest.raises(EffectNotFoundError, match="--started"):
             resolve(connection, effect_id, Decision("refused", "anna", "sold out"))
         resolve(connection, effect_id, Decision("refused", "anna", "sold out"), started=True)
-        with pytest.raises(EffectNotFound):
+        with pytest.raises(EffectNotFoundError):
             details(connection, "nothing")
     with pytest.raises(Refused, match="sold out"):
         effects.call(event, "charge", Provider())
     for bad in ({"by": ""}, {"reason": ""}):
         with pytest.raises(ConfigError):
             Decision("refused", **{"by": "anna", "reason": "because"} | bad)
-    with pytest.raises(InvalidEvent):
+    with pytest.raises(InvalidEventError):
         Decision("done", "anna", "because", "no json")
 
 
@@ -361,7 +361,7 @@ def test_old_effects_go_when_they_are_done_and_stay_while_they_are_in_doubt(engi
             connection.execute(sql, {"id": one})
         assert remove_done(connection, keep=3_600, limit=10_000) == 1
         assert details(connection, ids[1]).effect.state == "unknown"
-        with pytest.raises(EffectNotFound):
+        with pytest.raises(EffectNotFoundError):
             details(connection, ids[0])
 
 

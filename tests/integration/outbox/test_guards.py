@@ -18,18 +18,18 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import (
-    AddFailed,
-    ForeignEngine,
-    ImplicitCommit,
-    InvalidEvent,
-    NoTransaction,
+    AddFailedError,
+    EngineMismatchError,
+    ImplicitCommitError,
+    InvalidEventError,
+    NoTransactionError,
     PillarboxWarning,
-    SavepointTrap,
-    SchemaMismatch,
-    SessionClosed,
-    TablesMissing,
-    TransactionTooLarge,
-    WrongColour,
+    SchemaMismatchError,
+    SessionClosedError,
+    SessionTypeError,
+    TablesMissingError,
+    TransactionTooLargeError,
+    UnsafeSavepointError,
 )
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
@@ -46,7 +46,7 @@ def test_autocommit_by_option_is_refused(engine: Engine) -> None:
     name = new_name()
     with (
         engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection,
-        pytest.raises(NoTransaction, match="PB-020"),
+        pytest.raises(NoTransactionError, match="PB-020"),
     ):
         Outbox(engine).add(connection, order_created(name), to="orders")
     assert events(engine, name) == 0
@@ -54,7 +54,7 @@ def test_autocommit_by_option_is_refused(engine: Engine) -> None:
 
 def test_autocommit_of_a_session_is_refused(engine: Engine) -> None:
     name = new_name()
-    with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, pytest.raises(NoTransaction):
+    with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, pytest.raises(NoTransactionError):
         Outbox(engine).add(session, order_created(name), to="orders")
     assert events(engine, name) == 0
 
@@ -62,7 +62,7 @@ def test_autocommit_of_a_session_is_refused(engine: Engine) -> None:
 def test_autocommit_by_engine_is_refused(engine: Engine) -> None:
     autocommit = create_engine(engine.url, isolation_level="AUTOCOMMIT")
     name = new_name()
-    with autocommit.connect() as connection, pytest.raises(NoTransaction):
+    with autocommit.connect() as connection, pytest.raises(NoTransactionError):
         Outbox().add(connection, order_created(name), to="orders")
     autocommit.dispose()
     assert events(engine, name) == 0
@@ -70,7 +70,7 @@ def test_autocommit_by_engine_is_refused(engine: Engine) -> None:
 
 def test_autocommit_by_engine_is_refused_inside_a_savepoint_of_sqlite_too(shops: Any) -> None:
     autocommit = create_engine(shops.url("sqlite"), isolation_level="AUTOCOMMIT")
-    with autocommit.connect() as connection, connection.begin_nested(), pytest.raises(NoTransaction):
+    with autocommit.connect() as connection, connection.begin_nested(), pytest.raises(NoTransactionError):
         Outbox().add(connection, order_created("x"), to="orders")
     autocommit.dispose()
 
@@ -88,7 +88,7 @@ def test_autocommit_by_driver_is_refused(engine: Engine) -> None:
     name = new_name()
     with plain.connect() as connection:
         switch_on(connection.connection.dbapi_connection)
-        with pytest.raises(NoTransaction):
+        with pytest.raises(NoTransactionError):
             Outbox().add(connection, order_created(name), to="orders")
         connection.invalidate()
     plain.dispose()
@@ -101,7 +101,7 @@ def test_autocommit_of_an_async_connection_is_refused(async_engine: AsyncEngine,
     async def story() -> None:
         async with async_engine.connect() as connection:
             await connection.execution_options(isolation_level="AUTOCOMMIT")
-            with pytest.raises(NoTransaction):
+            with pytest.raises(NoTransactionError):
                 await AsyncOutbox(async_engine).add(connection, order_created(name), to="orders")
         await async_engine.dispose()
 
@@ -115,11 +115,11 @@ def test_autocommit_of_an_async_connection_is_refused(async_engine: AsyncEngine,
 def test_another_engine_than_the_bound_one_is_refused_also_for_the_same_database(engine: Engine) -> None:
     other = create_engine(engine.url)
     outbox = Outbox(engine)
-    with Session(other) as session, pytest.raises(ForeignEngine, match="PB-021"):
+    with Session(other) as session, pytest.raises(EngineMismatchError, match="PB-021"):
         outbox.add(session, order_created("x"), to="orders")
-    with other.connect() as connection, pytest.raises(ForeignEngine):
+    with other.connect() as connection, pytest.raises(EngineMismatchError):
         outbox.add(connection, order_created("x"), to="orders")
-    with Session(binds={Order: other}) as session, pytest.raises(ForeignEngine):
+    with Session(binds={Order: other}) as session, pytest.raises(EngineMismatchError):
         outbox.add(session, order_created("x"), to="orders")
     name = new_name()
     with Session(other) as session, session.begin():
@@ -132,7 +132,7 @@ def test_a_session_of_several_engines_needs_a_bound_outbox_and_writes_there(engi
     elsewhere = Table("elsewhere", MetaData(), Column("id", Integer))
     other, name = create_engine("sqlite://"), new_name()
     with Session(binds={Order: engine, elsewhere: other}) as session, session.begin():
-        with pytest.raises(ForeignEngine, match=r"several engines.*Outbox\(bind=engine\)"):
+        with pytest.raises(EngineMismatchError, match=r"several engines.*Outbox\(bind=engine\)"):
             Outbox().add(session, order_created(name), to="orders")
         session.add(Order(name=name))
         Outbox(engine).add(session, order_created(name), to="orders")
@@ -151,15 +151,15 @@ def test_a_session_that_chooses_its_engine_itself_is_asked_for_the_one_of_an_ins
         session.flush()
         Outbox().add(session, order_created(name), to="orders")
         Outbox(engine).add(session, order_created(name), to="orders")
-        with pytest.raises(ForeignEngine):
+        with pytest.raises(EngineMismatchError):
             Outbox(replica).add(session, order_created(name), to="orders")
     assert events(engine, name) == 2
 
 
 def test_an_engine_is_no_transaction_and_the_arguments_have_an_order(engine: Engine) -> None:
-    with pytest.raises(NoTransaction, match="got an Engine"):
+    with pytest.raises(NoTransactionError, match="got an Engine"):
         Outbox().add(engine, order_created("x"), to="orders")  # type: ignore[arg-type]
-    with pytest.raises(WrongColour, match="Pass the session, then the event"):
+    with pytest.raises(SessionTypeError, match="Pass the session, then the event"):
         Outbox().add(order_created("x"), order_created("x"), to="orders")  # type: ignore[arg-type]
 
 
@@ -170,18 +170,18 @@ def test_a_closed_session_or_connection_is_refused(engine: Engine) -> None:
     outbox = Outbox(engine)
     with Session(engine, close_resets_only=False) as session:
         outbox.add(session, order_created(new_name()), to="orders")
-    with pytest.raises(SessionClosed, match=r"PB-022.*permanently closed"):
+    with pytest.raises(SessionClosedError, match=r"PB-022.*permanently closed"):
         outbox.add(session, order_created("x"), to="orders")
     with engine.connect() as connection:
         pass
-    with pytest.raises(SessionClosed):
+    with pytest.raises(SessionClosedError):
         outbox.add(connection, order_created("x"), to="orders")
 
 
 def test_a_session_whose_transaction_is_over_inside_its_block_is_refused(engine: Engine) -> None:
     with Session(engine) as session, session.begin() as transaction:
         transaction.commit()
-        with pytest.raises(SessionClosed):
+        with pytest.raises(SessionClosedError):
             Outbox(engine).add(session, order_created("x"), to="orders")
 
 
@@ -193,7 +193,7 @@ def test_tables_that_are_missing_are_named_and_the_transaction_goes_on(database_
     Base.metadata.create_all(engine)
     for outbox in (Outbox(), Outbox(engine)):
         with Session(engine) as session, session.begin():
-            with pytest.raises(TablesMissing, match=r"PB-006.*outbox_meta.*pillarbox init"):
+            with pytest.raises(TablesMissingError, match=r"PB-006.*outbox_meta.*pillarbox init"):
                 outbox.add(session, order_created("x"), to="orders")
             session.add(Order(name="kept"))
     with engine.connect() as connection:
@@ -209,10 +209,10 @@ def test_tables_of_another_version_or_hash_are_refused_and_the_check_runs_once(d
             connection.execute(text("UPDATE outbox_meta SET schema_version = 99"))
         with engine.begin() as connection:
             known.add(connection, order_created(new_name()), to="orders")
-            with pytest.raises(SchemaMismatch, match=r"PB-007.*99"):
+            with pytest.raises(SchemaMismatchError, match=r"PB-007.*99"):
                 Outbox().add(connection, order_created("x"), to="orders")
             connection.execute(text("UPDATE outbox_meta SET schema_version = 3, hash_name = 'crc'"))
-            with pytest.raises(SchemaMismatch, match="crc"):
+            with pytest.raises(SchemaMismatchError, match="crc"):
                 Outbox().add(connection, order_created("x"), to="orders")
 
 
@@ -230,12 +230,14 @@ def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Eng
     with Session(engine) as session:
         insert_order(session.connection(), name)
         queued = outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(ImplicitCommit, match=rf"PB-023.*{statement[:6]}.*stands committed.*1 event.*{queued.id}"):
+        with pytest.raises(
+            ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*stands committed.*1 event.*{queued.id}"
+        ):
             session.execute(text(statement))
-        with pytest.raises(ImplicitCommit):
+        with pytest.raises(ImplicitCommitError):
             outbox.add(session, order_created(later), to="orders")
         insert_order(session.connection(), later)
-        with pytest.raises(ImplicitCommit):
+        with pytest.raises(ImplicitCommitError):
             session.commit()
         session.rollback()
         session.execute(text("DROP TABLE IF EXISTS made_inside"))
@@ -252,7 +254,7 @@ def test_an_implicit_commit_behind_sqlalchemys_back_is_found_at_the_next_add(eng
         raw = connection.connection.cursor()
         raw.execute("CREATE TABLE made_behind (a INT)")
         raw.execute("DROP TABLE made_behind")
-        with pytest.raises(ImplicitCommit, match="since the last add"):
+        with pytest.raises(ImplicitCommitError, match="since the last add"):
             outbox.add(connection, order_created(name), to="orders")
         connection.rollback()
         outbox.add(connection, order_created(name), to="orders")
@@ -266,7 +268,7 @@ def test_an_implicit_commit_behind_sqlalchemys_back_is_found_before_the_commit(e
     with engine.connect() as connection:
         Outbox(engine).add(connection, order_created(name), to="orders")
         connection.connection.cursor().execute("DROP TABLE IF EXISTS nothing")
-        with pytest.raises(ImplicitCommit, match="before this commit"):
+        with pytest.raises(ImplicitCommitError, match="before this commit"):
             connection.commit()
     assert events(engine, name) == 1
 
@@ -291,9 +293,9 @@ def test_an_implicit_commit_is_reported_through_aiomysql(async_engine: AsyncEngi
     async def story() -> None:
         async with AsyncSession(async_engine) as session:
             await AsyncOutbox(async_engine).add(session, order_created(name), to="orders")
-            with pytest.raises(ImplicitCommit):
+            with pytest.raises(ImplicitCommitError):
                 await session.execute(text("CREATE TABLE made_async (a INT)"))
-            with pytest.raises(ImplicitCommit):
+            with pytest.raises(ImplicitCommitError):
                 await session.commit()
         await async_engine.dispose()
 
@@ -307,7 +309,7 @@ def test_a_commit_by_hand_is_found_on_every_driver_that_tells(engine: Engine) ->
     with engine.connect() as connection:
         Outbox(engine).add(connection, order_created(name), to="orders")
         connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
-        with pytest.raises(ImplicitCommit):
+        with pytest.raises(ImplicitCommitError):
             connection.commit()
     assert events(engine, name) == 1
 
@@ -332,7 +334,7 @@ def test_a_savepoint_that_sqlite_would_commit_alone_is_refused_with_the_recipe(
         with session.begin_nested():
             session.add(Order(name=name))
             session.flush()
-            with pytest.raises(SavepointTrap, match=r"PB-024.*sqlite_engine"):
+            with pytest.raises(UnsafeSavepointError, match=r"PB-024.*sqlite_engine"):
                 outbox.add(session, order_created(name), to="orders")
         session.rollback()
     assert orders(plain_sqlite, name) == 1, "this is the trap: the outer rollback undid nothing"
@@ -344,7 +346,7 @@ def test_after_a_savepoint_that_committed_alone_add_is_refused_too(plain_sqlite:
     with Session(plain_sqlite) as session:
         with session.begin_nested():
             session.add(Order(name=name))
-        with pytest.raises(SavepointTrap):
+        with pytest.raises(UnsafeSavepointError):
             outbox.add(session, order_created(name), to="orders")
 
 
@@ -369,11 +371,11 @@ def test_too_many_events_in_one_transaction_are_refused_and_savepoints_count_dow
         outbox.add(session, order_created(names[0]), to="orders")
         savepoint = session.begin_nested()
         outbox.add_all(session, [order_created(names[1])] * 2, to="orders")
-        with pytest.raises(TransactionTooLarge, match=r"PB-025.*4 events, the limit is 3"):
+        with pytest.raises(TransactionTooLargeError, match=r"PB-025.*4 events, the limit is 3"):
             outbox.add(session, order_created("x"), to="orders")
         savepoint.rollback()
         outbox.add_all(session, [order_created(names[2])] * 2, to="orders")
-        with pytest.raises(TransactionTooLarge):
+        with pytest.raises(TransactionTooLargeError):
             outbox.add(session, order_created("x"), to="orders")
     with Session(engine) as session, session.begin():
         outbox.add_all(session, [order_created(names[3])] * 3, to="orders")
@@ -384,7 +386,7 @@ def test_too_many_bytes_in_one_transaction_are_refused(engine: Engine) -> None:
     outbox, name = Outbox(engine, max_bytes=1_000), new_name()
     with Session(engine) as session, session.begin():
         outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(TransactionTooLarge, match=r"bytes, the limit is 1,000"):
+        with pytest.raises(TransactionTooLargeError, match=r"bytes, the limit is 1,000"):
             outbox.add(session, order_created(name, headers={"big": "€" * 350}), to="orders")
     assert events(engine, name) == 1
 
@@ -392,10 +394,10 @@ def test_too_many_bytes_in_one_transaction_are_refused(engine: Engine) -> None:
 def test_the_default_limits_hold_and_nothing_is_written_beyond_them(engine: Engine) -> None:
     name = new_name()
     with Session(engine) as session, session.begin():
-        with pytest.raises(TransactionTooLarge, match="the limit is 1,000"):
+        with pytest.raises(TransactionTooLargeError, match="the limit is 1,000"):
             Outbox(engine).add_all(session, [order_created(name)] * 1_001, to="orders")
         big = Event("x" * 900_000, type="order.created", aggregate=("order", name))
-        with pytest.raises(TransactionTooLarge, match="the limit is 16,777,216"):
+        with pytest.raises(TransactionTooLargeError, match="the limit is 16,777,216"):
             Outbox(engine).add_all(session, [big] * 19, to="orders")
     assert events(engine, name) == 0
 
@@ -415,7 +417,7 @@ def test_an_add_that_failed_half_way_cannot_commit_but_its_savepoint_can_be_roll
         session.commit()
         with failing(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
             outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(AddFailed, match="PB-029"):
+        with pytest.raises(AddFailedError, match="PB-029"):
             session.commit()
         session.rollback()
     assert (events(engine, kept), events(engine, name)) == (1, 0)
@@ -425,7 +427,7 @@ def test_an_id_that_is_there_already_is_refused(engine: Engine) -> None:
     outbox, name = Outbox(engine), new_name()
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, order_created(name), to="orders")
-    with Session(engine) as session, pytest.raises(InvalidEvent, match=r"PB-010.*already holds"):
+    with Session(engine) as session, pytest.raises(InvalidEventError, match=r"PB-010.*already holds"):
         outbox.add(session, order_created(name, id=queued.id), to="orders")
     assert events(engine, name) == 1
 
@@ -439,13 +441,13 @@ def test_after_a_swallowed_error_postgresql_would_roll_back_without_a_word_so_th
         queued = outbox.add(session, order_created(new_name()), to="orders")
     with engine.connect() as connection:
         insert_order(connection, name)
-        with pytest.raises(InvalidEvent):
+        with pytest.raises(InvalidEventError):
             outbox.add(connection, order_created(name, id=queued.id), to="orders")
-        with pytest.raises(AddFailed):
+        with pytest.raises(AddFailedError):
             connection.commit()
         connection.rollback()
         insert_order(connection, name)
-        with pytest.raises(InvalidEvent), connection.begin_nested():
+        with pytest.raises(InvalidEventError), connection.begin_nested():
             outbox.add(connection, order_created(name, id=queued.id), to="orders")
         connection.commit()
     assert (orders(engine, name), events(engine, name)) == (1, 0)
@@ -460,7 +462,7 @@ def test_a_swallowed_error_of_another_statement_is_found_before_the_commit_unles
         outbox.add(session, order_created(lost), to="orders")
         with pytest.raises(DBAPIError):
             session.execute(text("SELECT 1 / 0"))
-        with pytest.raises(AddFailed, match=r"PB-029.*1 event"):
+        with pytest.raises(AddFailedError, match=r"PB-029.*1 event"):
             session.commit()
         session.rollback()
         outbox.add(session, order_created(kept), to="orders")
@@ -490,9 +492,9 @@ def test_a_swallowed_deadlock_that_rolled_the_events_back_is_found_before_the_co
         waiting.result(30)
         other.rollback()
         insert_order(one, after)
-        with pytest.raises(AddFailed, match="deadlock"):
+        with pytest.raises(AddFailedError, match="deadlock"):
             outbox.add(one, order_created(after), to="orders")
-        with pytest.raises(AddFailed, match=r"PB-029.*1 event"):
+        with pytest.raises(AddFailedError, match=r"PB-029.*1 event"):
             one.commit()
     assert (orders(engine, after), events(engine, lost)) == (0, 0)
 
@@ -533,7 +535,7 @@ def test_a_bad_event_among_good_ones_writes_none_and_the_transaction_goes_on(eng
     outbox, name, kept = Outbox(engine), new_name(), new_name()
     with Session(engine) as session, session.begin():
         outbox.add(session, order_created(kept), to="orders")
-        with pytest.raises(InvalidEvent):
+        with pytest.raises(InvalidEventError):
             outbox.add_all(session, [order_created(name), order_created(name, key="k\0")], to="orders")
         session.add(Order(name=kept))
     assert (orders(engine, kept), events(engine, kept), events(engine, name)) == (1, 1, 0)

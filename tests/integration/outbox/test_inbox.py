@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from pillarbox.errors import ForeignEngine, InvalidEvent, NoTransaction, SavepointTrap
+from pillarbox.errors import EngineMismatchError, InvalidEventError, NoTransactionError, UnsafeSavepointError
 from pillarbox.inbox.inbox import Inbox
 from tests.integration.outbox.shop import SYNC, Order, installed, new_name, orders, through
 
@@ -57,22 +57,25 @@ def test_names_compare_as_bytes_and_ids_may_be_uuids(engine: Engine) -> None:
 @pytest.mark.parametrize("bad", ["", "x" * 101, "a\0", "a ", None, 5])
 def test_a_consumer_or_event_id_that_cannot_be_stored_is_refused(bad: Any) -> None:
     engine = create_engine("sqlite://")
-    with engine.connect() as connection, pytest.raises(InvalidEvent):
+    with engine.connect() as connection, pytest.raises(InvalidEventError):
         Inbox(bad).once(connection, "e")
-    with engine.connect() as connection, pytest.raises(InvalidEvent):
+    with engine.connect() as connection, pytest.raises(InvalidEventError):
         Inbox("stock").once(connection, bad)
 
 
 def test_autocommit_and_other_engines_are_refused(engine: Engine) -> None:
-    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection, pytest.raises(NoTransaction):
+    with (
+        engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection,
+        pytest.raises(NoTransactionError),
+    ):
         Inbox("stock").once(connection, new_name())
-    with create_engine("sqlite://").connect() as connection, pytest.raises(ForeignEngine):
+    with create_engine("sqlite://").connect() as connection, pytest.raises(EngineMismatchError):
         Inbox("stock", engine).once(connection, new_name())
 
 
 def test_a_savepoint_that_sqlite_would_commit_alone_is_refused(shops: Any) -> None:
     plain = create_engine(shops.url("sqlite"))
-    with Session(plain) as session, session.begin_nested(), pytest.raises(SavepointTrap, match="PB-024"):
+    with Session(plain) as session, session.begin_nested(), pytest.raises(UnsafeSavepointError, match="PB-024"):
         Inbox("stock").once(session, new_name())
     plain.dispose()
 

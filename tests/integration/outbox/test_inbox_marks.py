@@ -14,7 +14,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.errors import InvalidEvent, NotAwaited
+from pillarbox.errors import InvalidEventError, NotAwaitedError
 from pillarbox.inbox.inbox import KEY_MARK, AsyncInbox, Inbox
 from pillarbox.inbox.sql.inbox import ROWS, mark, mark_many
 from tests.integration.outbox.shop import SYNC, Order, installed, new_name, orders, through
@@ -56,7 +56,7 @@ def test_marks_of_a_batch_roll_back_with_it_and_the_transaction_goes_on_after_du
 def test_a_batch_with_an_id_that_cannot_be_held_marks_nothing(engine: Engine) -> None:
     name = new_name()
     with engine.begin() as connection:
-        with pytest.raises(InvalidEvent):
+        with pytest.raises(InvalidEventError):
             mark_many(connection, "stock", [name, f"{name} "])
         assert mark(connection, "stock", name)
 
@@ -135,11 +135,11 @@ def test_a_business_key_is_marked_beside_event_ids_and_never_meets_one(engine: E
     with Session(engine) as session:
         assert not inbox.once_by_key(session, name)
         for key in ("", "x" * 100, "a\0", "a "):
-            with pytest.raises(InvalidEvent):
+            with pytest.raises(InvalidEventError):
                 inbox.once_by_key(session, key)
-        with pytest.raises(InvalidEvent, match="marks business keys"):
+        with pytest.raises(InvalidEventError, match="marks business keys"):
             inbox.once(session, KEY_MARK + name)
-        with pytest.raises(InvalidEvent, match="marks business keys"):
+        with pytest.raises(InvalidEventError, match="marks business keys"):
             inbox.once_each(session, [name, KEY_MARK + name])
 
 
@@ -199,7 +199,7 @@ def test_async_sessions_mark_by_key_and_in_batches_too(async_engine: AsyncEngine
             assert await inbox.once_each(session, [f"{name}-1", f"{name}-2"]) == [f"{name}-2"]
         async with AsyncSession(async_engine) as session:
             forgotten = inbox.once_each(session, [f"{name}-3"])
-            with pytest.raises(NotAwaited, match=r"once_each\(\)"):
+            with pytest.raises(NotAwaitedError, match=r"once_each\(\)"):
                 await session.commit()
             forgotten.close()
 

@@ -9,7 +9,7 @@ from sqlalchemy import Engine, inspect, text
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import downgrade, install
-from pillarbox.errors import InitBusy
+from pillarbox.errors import MigrationLockedError
 from pillarbox.inbox.effects import Effects
 from pillarbox.inbox.inbox import Inbox
 
@@ -55,5 +55,5 @@ def test_no_way_back_while_an_effect_is_in_doubt(engine: Engine) -> None:
 
     with pytest.raises(TimeoutError):
         Effects("stock", engine).call("e-1", "charge", fail)
-    with pytest.raises(InitBusy, match="in doubt"):
+    with pytest.raises(MigrationLockedError, match="in doubt"):
         downgrade(engine, "0001", part="inbox")

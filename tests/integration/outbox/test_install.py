@@ -19,7 +19,7 @@ from sqlalchemy.event import listens_for
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.migrations.install import ddl, include_object, install
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
-from pillarbox.errors import BadUrl, ConfigError, InitBusy, SchemaMismatch
+from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
 from pillarbox.outbox import Outbox
 from tests.integration.outbox.shop import Base, event, events, new_name, open_engine
 
@@ -116,7 +116,7 @@ def test_an_install_that_waits_too_long_says_that_another_one_is_at_work(engine:
             assert holder.execute(text(f"SELECT GET_LOCK({lock}, 1)")).scalar() == 1
         else:
             holder.execute(text("SELECT 1"))
-        with pytest.raises(InitBusy, match=r"PB-009.*more than 0.6 s"):
+        with pytest.raises(MigrationLockedError, match=r"PB-009.*more than 0.6 s"):
             install(engine, deadline=0.6)
     other.dispose()
     assert install(engine)[0].startswith("Created")
@@ -142,7 +142,7 @@ def test_a_foreign_table_of_one_of_our_names_is_refused_before_anything_is_made(
     """As Debezium's outbox router would have it."""
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE outbox_event (id INTEGER PRIMARY KEY, payload VARCHAR(100))"))
-    with pytest.raises(SchemaMismatch, match=r"PB-007.*outbox_event already.*event_id"):
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*outbox_event already.*event_id"):
         install(engine)
     assert inspect(engine).get_table_names() == ["outbox_event"]
 
@@ -152,7 +152,7 @@ def test_tables_of_a_newer_release_are_left_alone(engine: Engine) -> None:
     install(engine)
     with engine.begin() as connection:
         connection.execute(text("UPDATE outbox_alembic SET version_num = '0999'"))
-    with pytest.raises(SchemaMismatch, match=r"PB-007.*'0999'.*newest release"):
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*'0999'.*newest release"):
         install(engine)
 
 
@@ -173,7 +173,7 @@ def outbox_only(_item: Any, name: str | None, kind: str, *_rest: Any) -> bool:
 
 
 def test_the_ddl_of_an_unknown_database_is_refused() -> None:
-    with pytest.raises(BadUrl, match=r"oracle.*mysql, mariadb, postgresql, sqlite"):
+    with pytest.raises(InvalidUrlError, match=r"oracle.*mysql, mariadb, postgresql, sqlite"):
         ddl("oracle")
 
 

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
-from pillarbox.errors import ConfigError, TablesMissing, WrongColour
+from pillarbox.errors import ConfigError, SessionTypeError, TablesMissingError
 from tests.integration.outbox.shop import ASYNC, open_async_engine, open_engine, with_driver
 from tests.integration.outbox.test_install import on
 
@@ -76,7 +76,7 @@ def test_async_engines_and_their_connections(name: str, request: pytest.FixtureR
         assert "up to date" in install(engine.sync_engine, ["inbox"])[0]
         async with engine.begin() as connection:
             assert (await connection.run_sync(install))[0] == "Created the outbox (revision 0006)."
-            with pytest.raises(WrongColour, match=r"PB-027.*run_sync\(install\)"):
+            with pytest.raises(SessionTypeError, match=r"PB-027.*run_sync\(install\)"):
                 install(connection)  # type: ignore[arg-type]
         async with engine.begin() as connection:
             await AsyncOutbox(bind=engine).add(connection, EVENT, to="orders")
@@ -150,7 +150,7 @@ def test_a_search_path_that_changes_with_each_request_finds_the_outbox_all_the_s
             session.execute(text("INSERT INTO orders VALUES ((SELECT count(*) FROM orders))"))
             outbox.add(session, EVENT, to="orders")
 
-    with pytest.raises(TablesMissing, match=r"PB-006.*search_path.*only in public.*Outbox\(schema='public'\)"):
+    with pytest.raises(TablesMissingError, match=r"PB-006.*search_path.*only in public.*Outbox\(schema='public'\)"):
         add(Outbox(bind=engine), "acme")
     shared = Outbox(bind=engine, schema="public")
     for tenant in ("acme", "Bolt-2", "acme"):
@@ -160,7 +160,7 @@ def test_a_search_path_that_changes_with_each_request_finds_the_outbox_all_the_s
     own = Outbox(bind=engine)  # one for each tenant: the path chooses
     add(own, "Bolt-2")
     assert (count(engine), count(engine, '"Bolt-2".outbox_event')) == (3, 1)
-    with pytest.raises(TablesMissing, match=r"PB-006.*does not exist.*search_path was changed.*Outbox\(schema="):
+    with pytest.raises(TablesMissingError, match=r"PB-006.*does not exist.*search_path was changed.*Outbox\(schema="):
         add(own, "acme")
     with pytest.raises(ConfigError, match=r"PB-001.*no schema 'nowhere'.*CREATE SCHEMA"):
         install(engine, schema="nowhere")

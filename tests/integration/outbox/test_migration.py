@@ -20,7 +20,7 @@ from pillarbox.db.engines import check_schema, relay_engine
 from pillarbox.db.migrations.ddl import VERSION_TABLES, Part, ddl, scripts
 from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.db.schema import outbox_metadata
-from pillarbox.errors import InitBusy, SchemaMismatch, TablesMissing
+from pillarbox.errors import MigrationLockedError, SchemaMismatchError, TablesMissingError
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops.sql.inspect import overview
@@ -205,10 +205,10 @@ def test_rows_that_relays_have_leased_are_waited_for(engine: Engine, revision: s
             "INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at)"
             f" VALUES ('relay-7', {LATER[engine.dialect.name]}, 'row', '0.2', 'host', {AGO[engine.dialect.name]})",
         )
-        with pytest.raises(InitBusy, match=r"PB-009.*relay-7.*Stop them"):
+        with pytest.raises(MigrationLockedError, match=r"PB-009.*relay-7.*Stop them"):
             install(engine, ["outbox"])
         run(engine, "DELETE FROM outbox_relay")  # it was stopped, or its time is over
-    with pytest.raises(InitBusy, match=r"PB-009.*\(old\), for up to 3[56]\d\d s more.*Stop those relays"):
+    with pytest.raises(MigrationLockedError, match=r"PB-009.*\(old\), for up to 3[56]\d\d s more.*Stop those relays"):
         install(engine, ["outbox"])
     assert states(engine) == IN_FLIGHT | {"leased": {"PROCESSING"}}, "nothing was touched"
     lease_row(engine, "leased", AGO[engine.dialect.name])
@@ -393,7 +393,7 @@ def test_init_after_a_way_back_that_was_killed_says_that_it_must_be_finished_fir
     install(engine, ["outbox"])
     run(engine, "DROP VIEW outbox_status")
     run(engine, "DROP TABLE outbox_relay")
-    with pytest.raises(SchemaMismatch, match=r"PB-007.*--downgrade.*did not finish"):
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*--downgrade.*did not finish"):
         install(engine, ["outbox"])
     assert downgrade(engine, "0001").startswith("Took the outbox back")
 
@@ -410,7 +410,7 @@ def test_an_init_that_was_killed_before_the_view_was_there_is_finished_by_the_ne
 def test_a_foreign_table_with_a_name_of_the_second_schema_stops_the_upgrade(engine: Engine) -> None:
     old_schema(engine, "0001")
     run(engine, "CREATE TABLE outbox_relay (name VARCHAR(10) PRIMARY KEY)")
-    with pytest.raises(SchemaMismatch, match=r"outbox_relay already.*host"):
+    with pytest.raises(SchemaMismatchError, match=r"outbox_relay already.*host"):
         install(engine, ["outbox"])
     assert one(engine, "SELECT schema_version FROM outbox_meta") == 1
 
@@ -419,13 +419,19 @@ def test_old_tables_and_a_new_release_refuse_each_other_clearly(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old_schema(engine, "0001")
-    with engine.connect() as connection, pytest.raises(SchemaMismatch, match=r"version 1, this release works with 3"):
+    with (
+        engine.connect() as connection,
+        pytest.raises(SchemaMismatchError, match=r"version 1, this release works with 3"),
+    ):
         check_schema(connection)
-    with engine.connect() as connection, pytest.raises(SchemaMismatch, match=r"PB-007.*init"):
+    with engine.connect() as connection, pytest.raises(SchemaMismatchError, match=r"PB-007.*init"):
         Outbox(engine).add(connection, Event({}, type="t"), to="orders")
     install(engine, ["outbox"])
     monkeypatch.setattr(engines, "SCHEMA_VERSION", 1)
-    with engine.connect() as connection, pytest.raises(SchemaMismatch, match=r"version 3, this release works with 1"):
+    with (
+        engine.connect() as connection,
+        pytest.raises(SchemaMismatchError, match=r"version 3, this release works with 1"),
+    ):
         check_schema(connection)
 
 
@@ -438,7 +444,7 @@ def test_writers_of_the_first_release_keep_working_on_the_new_tables(engine: Eng
 
 @on("sqlite", "postgres", "mysql")
 def test_nothing_is_taken_back_under_living_relays(engine: Engine) -> None:
-    with pytest.raises(TablesMissing):
+    with pytest.raises(TablesMissingError):
         downgrade(engine, "0001")
     install(engine, ["outbox"])
     later = LATER[engine.dialect.name]
@@ -447,9 +453,9 @@ def test_nothing_is_taken_back_under_living_relays(engine: Engine) -> None:
         f"INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at)"
         f" VALUES ('relay-7', {later}, 'partition', '0.2', 'host', {later})",
     )
-    with pytest.raises(InitBusy, match=r"PB-009.*relay-7.*[Ss]top them"):
+    with pytest.raises(MigrationLockedError, match=r"PB-009.*relay-7.*[Ss]top them"):
         downgrade(engine, "0001")
-    with pytest.raises(SchemaMismatch, match="'0099'"):
+    with pytest.raises(SchemaMismatchError, match="'0099'"):
         downgrade(engine, "0099")
     run(engine, f"UPDATE outbox_relay SET seen_until = {AGO[engine.dialect.name]}")
     assert downgrade(engine, "0001").startswith("Took the outbox back")
@@ -520,7 +526,7 @@ def test_a_writer_that_knows_an_old_number_of_partitions_is_told_to_start_again(
     run(engine, "UPDATE outbox_meta SET partitions = 64")
     run(engine, "INSERT INTO outbox_partition (partition_no) VALUES (63)")
     key = next(str(n) for n in range(100) if hash_of(str(n)) % 64 >= 16)
-    with engine.connect() as connection, pytest.raises(SchemaMismatch, match=r"PB-007.*partitions.*[Rr]estart"):
+    with engine.connect() as connection, pytest.raises(SchemaMismatchError, match=r"PB-007.*partitions.*[Rr]estart"):
         outbox.add(connection, Event({}, type="t", key=key), to="orders")
     with engine.begin() as connection:
         Outbox().add(connection, Event({}, type="t", key=key), to="orders")

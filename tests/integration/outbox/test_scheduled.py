@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.db.clock import aware
-from pillarbox.errors import InvalidEvent
+from pillarbox.errors import InvalidEventError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
@@ -118,9 +118,9 @@ OUT_OF_RANGE = WITHOUT_ZONE.replace(year=9999, month=12, day=31, hour=23, tzinfo
 @pytest.mark.parametrize("moment", [WITHOUT_ZONE, "2100-01-01T00:00:00Z", 4102444800])
 def test_a_time_without_zone_or_no_time_at_all_is_refused(moment: Any, tmp_path: Any) -> None:
     with installed(f"sqlite:///{tmp_path}/a.db") as engine, engine.begin() as connection:
-        with pytest.raises(InvalidEvent, match=r"PB-010.*available_at must be a datetime with a zone"):
+        with pytest.raises(InvalidEventError, match=r"PB-010.*available_at must be a datetime with a zone"):
             Outbox(engine).add(connection, event("x"), to="orders", available_at=moment)
-        with pytest.raises(InvalidEvent, match="available_at is no moment in UTC"):
+        with pytest.raises(InvalidEventError, match="available_at is no moment in UTC"):
             Outbox(engine).add(connection, event("x"), to="orders", available_at=OUT_OF_RANGE)
 
 

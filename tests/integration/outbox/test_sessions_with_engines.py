@@ -15,7 +15,7 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
-from pillarbox.errors import ForeignEngine
+from pillarbox.errors import EngineMismatchError
 from tests.integration.outbox.shop import Order, event, events, installed, new_name, open_engine, orders, through
 
 on_servers = through("postgres-psycopg", "mysql-pymysql")
@@ -76,7 +76,7 @@ def test_the_event_follows_a_row_that_the_session_wrote_past_its_leader(engine: 
     with routing(engine, reader)() as session, session.begin():
         session.execute(text("INSERT INTO orders (name) VALUES (:name)"), {"name": name})
         Outbox().add(session, event(name), to="orders")
-        with pytest.raises(ForeignEngine):
+        with pytest.raises(EngineMismatchError):
             Outbox(create_engine(engine.url)).add(session, event(name), to="orders")
         assert session.connection(bind_arguments={"bind": engine}).scalar(text("SELECT 1")) == 1
     assert (orders(engine, name), events(engine, name)) == (1, 1)
@@ -109,7 +109,7 @@ def test_a_row_in_one_database_and_its_event_or_mark_in_another_are_refused_by_t
             Inbox("two", engine).once(session, name)
         if not row_first:
             session.add(Order(name=name))
-        with pytest.raises(ForeignEngine, match=r"PB-021.*commit apart.*twophase"):
+        with pytest.raises(EngineMismatchError, match=r"PB-021.*commit apart.*twophase"):
             session.commit()
     assert (orders(other, name), events(engine, name)) == (0, 0)
     with engine.begin() as connection:
@@ -200,7 +200,7 @@ def test_a_write_by_select_in_another_database_is_refused_and_a_read_is_not(engi
             session.execute(text(query), bind_arguments={"mapper": Order})
             session.commit()
 
-    with pytest.raises(ForeignEngine, match=r"PB-021.*function"):
+    with pytest.raises(EngineMismatchError, match=r"PB-021.*function"):
         commit(f"SELECT add_{name}()")
     assert (orders(engine, name), events(other, name)) == (1, 0)
     commit(f"SELECT read_{name}(), lower(name) FROM orders WHERE name = '{name}' FOR UPDATE")
@@ -226,8 +226,8 @@ def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engi
 
     commit(Outbox(), flush=True)
     commit(Outbox(other), flush=False)
-    with pytest.raises(ForeignEngine, match="several engines"):
+    with pytest.raises(EngineMismatchError, match="several engines"):
         commit(Outbox(), flush=False)
-    with pytest.raises(ForeignEngine, match="commit apart"):
+    with pytest.raises(EngineMismatchError, match="commit apart"):
         commit(Outbox(engine), flush=True)
     assert (orders(other, name), events(other, name), events(engine, name)) == (2, 2, 0)

@@ -15,7 +15,7 @@ from sqlalchemy.exc import IntegrityError
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations import bytewise
 from pillarbox.db.migrations.install import downgrade, install
-from pillarbox.errors import InitBusy, SchemaMismatch
+from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.relay.polling.store import DatabaseStore
 from tests.integration.outbox.test_migration import old_schema, one, put, run, sent, states
@@ -134,12 +134,12 @@ def test_what_cannot_be_had_without_a_long_lock_is_refused_with_the_way_out(
     apply(engine, "stock")
     monkeypatch.setattr(bytewise, "LARGE", 0)
     with engine.begin() as connection:
-        with pytest.raises(InitBusy, match=r"PB-009.*inbox_event is large.*`pillarbox init` by itself"):
+        with pytest.raises(MigrationLockedError, match=r"PB-009.*inbox_event is large.*`pillarbox init` by itself"):
             install(connection, ["inbox"])
         connection.execute(text("SELECT 1"))  # their transaction goes on
     monkeypatch.undo()
     run(engine, "CREATE VIEW mine AS SELECT event_id FROM inbox_event")
-    with pytest.raises(SchemaMismatch, match=r"PB-007.*yours depends.*inbox_event.*mine.*create it anew"):
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*yours depends.*inbox_event.*mine.*create it anew"):
         install(engine, ["inbox"])
     run(engine, "DROP VIEW mine")
     assert install(engine, ["inbox"]) == ["Migrated the inbox from 0002 to 0003."]
@@ -156,7 +156,7 @@ def test_of_events_with_one_id_the_later_goes_when_it_was_sent(engine: Engine) -
             put(engine, name)
     count = "SELECT count(*) FROM outbox_event"
     assert one(engine, count) > len(names)
-    with pytest.raises(SchemaMismatch, match=r"PB-007.*same id.*still to be sent.*order-.*Run it again when"):
+    with pytest.raises(SchemaMismatchError, match=r"PB-007.*same id.*still to be sent.*order-.*Run it again when"):
         install(engine, ["outbox"])
     run(engine, "INSERT INTO outbox_receipt SELECT id, 0, now(), 'r', 1 FROM outbox_ready")
     run(engine, "DELETE FROM outbox_ready")
@@ -177,7 +177,7 @@ def test_new_writers_do_not_wait_behind_a_migration_that_waits(engine: Engine) -
             waits.append("gave way")
             put(writer, f"event-{len(waits)}")
 
-        with pytest.raises(InitBusy, match=r"PB-009.*outbox_event.*more than 1 s.*no long transaction"):
+        with pytest.raises(MigrationLockedError, match=r"PB-009.*outbox_event.*more than 1 s.*no long transaction"):
             install(engine, ["outbox"], deadline=1.0)
     assert waits
     writer.dispose()

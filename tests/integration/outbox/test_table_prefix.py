@@ -21,7 +21,13 @@ from pillarbox.db.migrations.ddl import ddl, include_object
 from pillarbox.db.migrations.install import downgrade
 from pillarbox.db.naming import NAMES, prefixed
 from pillarbox.db.wakeup import listening
-from pillarbox.errors import AddFailed, ImplicitCommit, InitBusy, InvalidEvent, TablesMissing
+from pillarbox.errors import (
+    AddFailedError,
+    ImplicitCommitError,
+    InvalidEventError,
+    MigrationLockedError,
+    TablesMissingError,
+)
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.retention.policy import Keep
@@ -124,7 +130,7 @@ def test_the_printed_ddl_makes_the_same_tables(empty: Engine, database_url: str)
 def test_taking_one_back_and_up_again_leaves_the_other_alone(engine: Engine) -> None:
     ours, theirs = put(engine, SHOP, "a", "b"), put(engine, BILLING, "c")
     assert downgrade(engine, "0001", table_prefix="shop_").startswith("Took the outbox back")
-    with pytest.raises(TablesMissing):
+    with pytest.raises(TablesMissingError):
         downgrade(engine, "0001", table_prefix="refunds_")
     theirs += put(engine, BILLING, "d")
     assert "up to date" in install(engine, ["outbox"], table_prefix="billing_")[0]
@@ -146,14 +152,14 @@ def test_an_id_that_is_there_already_is_recognised_in_its_own_outbox_only(engine
     with engine.begin() as connection:
         queued = SHOP.add(connection, some("a"), to="things")
         BILLING.add(connection, Event({}, type="t", id=queued.id), to="things")
-    with pytest.raises(InvalidEvent, match="already holds"), engine.begin() as connection:
+    with pytest.raises(InvalidEventError, match="already holds"), engine.begin() as connection:
         SHOP.add(connection, Event({}, type="t", id=queued.id), to="things")
 
 
 def test_an_outbox_that_is_not_there_is_missed_by_its_name(engine: Engine) -> None:
-    with pytest.raises(TablesMissing, match=r"no table refunds_outbox_meta.*init --table-prefix refunds_ "):
+    with pytest.raises(TablesMissingError, match=r"no table refunds_outbox_meta.*init --table-prefix refunds_ "):
         put(engine, Outbox(table_prefix="refunds_"), "a")
-    with pytest.raises(TablesMissing, match="no table outbox_meta"):
+    with pytest.raises(TablesMissingError, match="no table outbox_meta"):
         put(engine, Outbox(), "a")
 
 
@@ -162,7 +168,7 @@ def test_a_statement_that_commits_implicitly_tells_of_the_events_in_both(engine:
     with engine.connect() as connection:
         SHOP.add(connection, some("a"), to="things")
         BILLING.add(connection, some("b"), to="things")
-        with pytest.raises(ImplicitCommit, match="2 event"):
+        with pytest.raises(ImplicitCommitError, match="2 event"):
             connection.execute(text("CREATE TABLE IF NOT EXISTS other (id INT)"))
     assert len(stored(engine, "shop_") + stored(engine, "billing_")) == 2
 
@@ -174,7 +180,7 @@ def test_a_swallowed_error_is_found_whichever_outbox_was_written(engine: Engine)
         BILLING.add(connection, some("b"), to="things")
         with pytest.raises(ProgrammingError):
             connection.execute(text("SELECT * FROM nowhere"))
-        with pytest.raises(AddFailed, match="rolled back 2"):
+        with pytest.raises(AddFailedError, match="rolled back 2"):
             connection.commit()
 
 
@@ -209,7 +215,7 @@ def test_init_of_one_waits_for_no_other(engine: Engine) -> None:
     place = Place(engine, "shop_")
     with alone(place, 5.0, place.naming):
         assert "up to date" in install(engine, ["outbox"], deadline=1.0, table_prefix="billing_")[0]
-        with pytest.raises(InitBusy):
+        with pytest.raises(MigrationLockedError):
             install(engine, ["outbox"], deadline=1.0, table_prefix="shop_")
 
 

@@ -14,7 +14,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.errors import AccessRefused, AddFailed, DatabaseUnavailable, ImplicitCommit, InvalidEvent
+from pillarbox.errors import (
+    AccessDeniedError,
+    AddFailedError,
+    DatabaseUnavailableError,
+    ImplicitCommitError,
+    InvalidEventError,
+)
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.outbox.shop import (
@@ -57,9 +63,9 @@ def test_a_connection_that_dies_before_an_add_loses_nothing_and_the_next_transac
         session.add(Order(name=name))
         outbox.add(session, event(name), to="orders")
         kill(killer, server_id(session.connection()))
-        with pytest.raises(DatabaseUnavailable, match="PB-004"):
+        with pytest.raises(DatabaseUnavailableError, match="PB-004"):
             outbox.add(session, event(name), to="orders")
-        with pytest.raises(DatabaseUnavailable, match=r"lost in this transaction.*Roll back"):
+        with pytest.raises(DatabaseUnavailableError, match=r"lost in this transaction.*Roll back"):
             outbox.add(session, event(name), to="orders")
         session.rollback()
         assert (orders(killer, name), events(killer, name)) == (0, 0)
@@ -91,7 +97,7 @@ def test_an_async_connection_that_dies_loses_nothing(async_engine: AsyncEngine, 
         async with AsyncSession(async_engine) as session:
             await outbox.add(session, event(name), to="orders")
             kill(reader, await (await session.connection()).run_sync(server_id))
-            with pytest.raises(DatabaseUnavailable, match="PB-004"):
+            with pytest.raises(DatabaseUnavailableError, match="PB-004"):
                 await outbox.add(session, event(name), to="orders")
             await session.rollback()
             await outbox.add(session, event(name), to="orders")
@@ -105,11 +111,11 @@ def test_an_async_connection_that_dies_loses_nothing(async_engine: AsyncEngine, 
 @through("postgres-psycopg", "mysql-pymysql", "mysql-mysqldb")
 def test_a_server_that_is_away_or_refuses_the_password_is_named_without_it(engine: Engine) -> None:
     away = create_engine(engine.url.set(port=1))
-    with Session(away) as session, pytest.raises(DatabaseUnavailable, match=r"PB-004.*:1/"):
+    with Session(away) as session, pytest.raises(DatabaseUnavailableError, match=r"PB-004.*:1/"):
         Outbox(away).add(session, event("x"), to="orders")
     if engine.dialect.name == "mysql":  # the test's PostgreSQL trusts everybody
         refused = create_engine(engine.url.set(password="wrong-secret"))
-        with Session(refused) as session, pytest.raises(AccessRefused, match="PB-008") as caught:
+        with Session(refused) as session, pytest.raises(AccessDeniedError, match="PB-008") as caught:
             Outbox(refused).add(session, event("x"), to="orders")
         assert "wrong-secret" not in str(caught.value)
 
@@ -125,9 +131,9 @@ def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: 
             session.add(Order(name=name))
             session.flush()
             limit(session.connection())
-            with pytest.raises(DatabaseUnavailable, match=r"PB-004.*full"):
+            with pytest.raises(DatabaseUnavailableError, match=r"PB-004.*full"):
                 outbox.add(session, Event("x" * 500_000, type="big", aggregate=("order", name)), to="orders")
-            with pytest.raises(AddFailed, match="PB-029"):
+            with pytest.raises(AddFailedError, match="PB-029"):
                 session.commit()
         assert (orders(engine, name), events(engine, name), events(engine, kept)) == (0, 0, 1)
         with Session(engine) as session, session.begin():
@@ -143,7 +149,7 @@ def test_a_full_disk_at_a_business_row_on_sqlite_is_found_before_the_commit(tmp_
         limit(connection)
         with pytest.raises(DBAPIError, match="full"):
             connection.execute(text("INSERT INTO orders (name) VALUES (zeroblob(500000))"))
-        with pytest.raises(ImplicitCommit, match="None of its events stands committed"):
+        with pytest.raises(ImplicitCommitError, match="None of its events stands committed"):
             connection.commit()
         assert events(engine, name) == 0
 
@@ -159,7 +165,7 @@ def test_a_first_statement_that_fails_does_not_spoil_the_transaction(engine: Eng
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, event(name), to="orders")
     with Session(engine) as session, session.begin():
-        with pytest.raises(InvalidEvent):
+        with pytest.raises(InvalidEventError):
             outbox.add(session, event(kept, id=queued.id), to="orders")
         session.add(Order(name=kept))
         outbox.add(session, event(kept), to="orders")
@@ -168,7 +174,7 @@ def test_a_first_statement_that_fails_does_not_spoil_the_transaction(engine: Eng
 
 FORK = """
 import os, sys
-from pillarbox.errors import UsedAfterFork
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.outbox import Outbox
 from sqlalchemy.orm import Session
 from tests.integration.outbox.shop import event, open_engine
@@ -193,7 +199,7 @@ def careless():
     try:
         with Session(engine) as session, session.begin():
             outbox.add(session, event(name), to="orders")
-    except UsedAfterFork as error:
+    except UsedAfterForkError as error:
         print(error, flush=True)
         return
     os._exit(1)

@@ -8,7 +8,7 @@ from sqlalchemy import Engine
 
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import DatabaseBusy, PartitionsUnfit
+from pillarbox.errors import DatabaseBusyError, UnsupportedPartitioningError
 from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import Pruner, PruneRules, run
@@ -106,7 +106,7 @@ def test_a_late_commit_into_an_old_partition_is_never_dropped_with_it(outbox: Sq
             f"INSERT INTO outbox_event (id, {columns})"
             " VALUES (5, 'late', 'x', 1, 't', 'c', 'p', '2020-01-01', '2020-01-01')"
         )
-        with pytest.raises(DatabaseBusy):
+        with pytest.raises(DatabaseBusyError):
             list(drop_partitions(engine, WEEK))
         late.commit()
     assert list(drop_partitions(engine, WEEK)) == []
@@ -116,6 +116,6 @@ def test_a_late_commit_into_an_old_partition_is_never_dropped_with_it(outbox: Sq
 @pytest.mark.parametrize("database_name", ["postgres", "mysql", "sqlite"], indirect=True)
 def test_tables_without_partitions_are_refused(database_url: str) -> None:
     outbox = SqlOutbox(database_url)
-    with pytest.raises(PartitionsUnfit):
+    with pytest.raises(UnsupportedPartitioningError):
         list(drop_partitions(outbox.engine, WEEK))
     outbox.close()

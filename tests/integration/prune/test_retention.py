@@ -11,7 +11,7 @@ from pillarbox.clock import SystemClock
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ArchiveFailed
+from pillarbox.errors import ArchiveFailedError
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.preview import preview
 from pillarbox.retention.pruner import TO_TABLE, ArchivedEvent, Pruner, PruneRules, run
@@ -170,7 +170,7 @@ def test_what_an_archive_function_refuses_stays(outbox: SqlOutbox, engine: Engin
     def refuse(rows: list[ArchivedEvent]) -> None:
         raise OSError("the bucket is full")
 
-    with pytest.raises(ArchiveFailed, match="the bucket is full"):
+    with pytest.raises(ArchiveFailedError, match="the bucket is full"):
         run(Pruner(engine, PruneRules(WEEK, archive=refuse)))
     assert everything(outbox) == before
 

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.schema import outbox_metadata
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.testing.faults.proxy import FaultProxy
 from services.process import ServiceError
 from tests.integration.relay.working import relay
@@ -96,7 +96,7 @@ def test_relay_and_application_find_the_new_writer_though_the_old_one_still_answ
             add()
             wait_until(lambda: working.stats.sent == 1 and working.health().ready)
             cluster.fail_over()
-            with pytest.raises((DBAPIError, DatabaseUnavailable), match=r"read.only"):
+            with pytest.raises((DBAPIError, DatabaseUnavailableError), match=r"read.only"):
                 add()
             add()  # one refusal, and the whole pool is new
             wait_until(lambda: len(publisher.arrived) == 2, 2 * LEASE + 10)

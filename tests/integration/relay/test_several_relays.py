@@ -7,7 +7,7 @@ import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import RelayIdTaken
+from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import DatabaseStore
@@ -39,7 +39,7 @@ def test_a_relay_started_again_under_its_name_takes_over_when_the_leases_end(lab
 def test_a_second_living_relay_with_the_same_name_ends_and_the_first_goes_on(lab: Lab, broker: MemoryPublisher) -> None:
     with relay(lab.world.url, broker, "a", lease=LEASE) as first:
         wait_until(lambda: first.stats.partitions == PARTITIONS)
-        with pytest.raises(RelayIdTaken) as refused, relay(lab.world.url, broker, "a", lease=LEASE):
+        with pytest.raises(DuplicateRelayIdError) as refused, relay(lab.world.url, broker, "a", lease=LEASE):
             wait_until(lambda: sum(one.name == "relay-a" for one in threading.enumerate()) == 1, 30, "its end")
         assert refused.value.code == "PB-034"
         lab.add("k")

@@ -16,7 +16,7 @@ from pillarbox import RelaySettings, relay_for
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.celery import CeleryPublisher
-from pillarbox.errors import WrongBroker
+from pillarbox.errors import BrokerMismatchError
 from pillarbox.ops import audit
 from pillarbox.ops.status import acknowledge
 from pillarbox.relay import Relay
@@ -100,7 +100,7 @@ def test_only_one_broker_is_recorded_when_relays_start_at_once(database_url: str
         barrier.wait()
         try:
             relay.run(until_empty=True)
-        except WrongBroker:
+        except BrokerMismatchError:
             return False
         return True
 
@@ -110,7 +110,7 @@ def test_only_one_broker_is_recorded_when_relays_start_at_once(database_url: str
 
 def test_another_broker_type_is_refused_even_while_it_is_unreachable(world: World) -> None:
     drain(world, world.broker)
-    with pytest.raises(WrongBroker, match=r"publishes to memory.*amqp at 127.0.0.1:1") as refusal:
+    with pytest.raises(BrokerMismatchError, match=r"publishes to memory.*amqp at 127.0.0.1:1") as refusal:
         make_relay(world, "amqp://user:s3cret@127.0.0.1:1/").run(until_empty=True, patience=1)
     assert "s3cret" not in str(refusal.value)
 
@@ -134,7 +134,7 @@ def test_kafka_is_recognised_by_its_cluster_id(world: World, kafka_url: str) -> 
     drain(world, f"kafka://{first}")
     drain(world, f"kafka://{second}")
     # librdkafka's built-in mock cluster is a second cluster with its own ID.
-    with pytest.raises(WrongBroker, match="Both the address and the cluster identity differ"):
+    with pytest.raises(BrokerMismatchError, match="Both the address and the cluster identity differ"):
         drain(world, "kafka://127.0.0.1:1?test.mock.num.brokers=1")
 
 
@@ -144,7 +144,7 @@ def test_rabbitmq_is_recognised_behind_a_proxy_but_not_with_another_virtual_host
     drain(world, f"{rabbitmq_url}?heartbeat=33")
     with proxy_for(rabbitmq_url) as proxy:
         drain(world, proxy.through(rabbitmq_url))
-    with pytest.raises(WrongBroker, match=r"virtual host /[,)]"):
+    with pytest.raises(BrokerMismatchError, match=r"virtual host /[,)]"):
         drain(world, f"{rabbitmq_url.rpartition('/')[0]}/%2F")
     stored = str(world.sql("SELECT * FROM outbox_note"))
     assert "guest" not in stored
@@ -177,7 +177,7 @@ def test_nats_is_recognised_by_its_configured_name(world: World, nats_url: str) 
     drain(world, nats_url)
     with proxy_for(nats_url) as proxy:
         drain(world, proxy.through(nats_url))
-    with own_nats("server_name: staging") as other, pytest.raises(WrongBroker, match="cluster staging"):
+    with own_nats("server_name: staging") as other, pytest.raises(BrokerMismatchError, match="cluster staging"):
         drain(world, other.url)
 
 
@@ -188,6 +188,6 @@ def test_celery_is_identified_by_its_broker_url(world: World, rabbitmq_url: str,
     drain(world, publisher(rabbitmq_url))
     drain(world, publisher(rabbitmq_url))
     for other in (publisher(rabbitmq4_url), publisher(rabbitmq_url, events="embedded:elsewhere.db")):
-        with pytest.raises(WrongBroker):
+        with pytest.raises(BrokerMismatchError):
             drain(world, other)
     assert "guest" not in str(world.sql("SELECT * FROM outbox_note"))

@@ -5,7 +5,7 @@ import threading
 import pytest
 from sqlalchemy import event as sqlalchemy_event
 
-from pillarbox.errors import ConfigError, DeadLetterNotFound
+from pillarbox.errors import ConfigError, DeadLetterNotFoundError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.ops.sql.dead import DeadFilter
@@ -156,9 +156,9 @@ def test_what_is_not_dead_is_not_found(outbox: SqlOutbox) -> None:
     outbox.add([message])
     with outbox.engine.begin() as connection:
         for unknown in (message.event_id, "nonsense"):
-            with pytest.raises(DeadLetterNotFound):
+            with pytest.raises(DeadLetterNotFoundError):
                 dead_letter(connection, unknown)
-        with pytest.raises(DeadLetterNotFound):
+        with pytest.raises(DeadLetterNotFoundError):
             dead_letters(connection, 10, "nonsense")
 
 

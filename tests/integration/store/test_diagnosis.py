@@ -11,7 +11,7 @@ from sqlalchemy import NullPool, create_engine, exc
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseUnavailable
+from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import OTHER, Finding
 from pillarbox.ops.sql import backlog, history, locks, notes, orphan_watch
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
@@ -139,7 +139,7 @@ def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, mo
     relay.settle(sent=(sent := relay.read()))
     for table in ("outbox_event", "outbox_receipt"):
         outbox.run(f"DELETE FROM {table} WHERE id > {sent[1].key.id}")
-    with pytest.raises(DatabaseUnavailable, match="lost commits"):
+    with pytest.raises(DatabaseUnavailableError, match="lost commits"):
         relay.store.has_work([])
     relay.store.journal.state(WORKING)
     assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["went-back"].title

@@ -11,13 +11,13 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from pillarbox.db.engines import Timeouts, check_schema, connect_error, relay_engine, sqlite_engine, use_explicit_begin
 from pillarbox.errors import (
-    AccessRefused,
+    AccessDeniedError,
     ConfigError,
-    DatabaseUnavailable,
+    DatabaseUnavailableError,
     PillarboxError,
-    SchemaMismatch,
-    TablesMissing,
-    UsedAfterFork,
+    SchemaMismatchError,
+    TablesMissingError,
+    UsedAfterForkError,
 )
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event, park
@@ -91,7 +91,7 @@ def test_a_database_that_is_away_is_a_sentence(outbox: SqlOutbox) -> None:
     outage = "sqlite:////no/such/folder/x.db"
     if outbox.dialect != "sqlite":
         outage = make_url(outbox.url).set(port=1).render_as_string(hide_password=False)
-    assert type(refused(outage)) is DatabaseUnavailable
+    assert type(refused(outage)) is DatabaseUnavailableError
 
 
 def test_a_wrong_password_or_user_is_a_refusal_and_is_not_shown(outbox: SqlOutbox) -> None:
@@ -99,7 +99,7 @@ def test_a_wrong_password_or_user_is_a_refusal_and_is_not_shown(outbox: SqlOutbo
         return  # no users
     wrong = make_url(outbox.url).set(username="nobody_here", password="wr0ng-one").render_as_string(hide_password=False)
     found = refused(wrong)
-    assert type(found) is AccessRefused
+    assert type(found) is AccessDeniedError
     assert "wr0ng-one" not in str(found)
 
 
@@ -107,21 +107,21 @@ def test_a_database_that_does_not_exist_has_no_tables_yet(outbox: SqlOutbox) -> 
     if outbox.dialect == "sqlite":
         return  # it is created
     nowhere = make_url(outbox.url).set(database="no_such_database").render_as_string(hide_password=False)
-    assert isinstance(refused(nowhere), TablesMissing | AccessRefused)
+    assert isinstance(refused(nowhere), TablesMissingError | AccessDeniedError)
 
 
 def test_the_tables_are_checked(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         check_schema(connection)
-        with pytest.raises(TablesMissing, match="inbox_event"):
+        with pytest.raises(TablesMissingError, match="inbox_event"):
             check_schema(connection, "inbox")
         assert connection.execute(text("SELECT 1")).scalar() == 1  # the transaction is still good
     with outbox.engine.connect() as connection:
         connection.exec_driver_sql("UPDATE outbox_meta SET schema_version = 99")
-        with pytest.raises(SchemaMismatch, match="99"):
+        with pytest.raises(SchemaMismatchError, match="99"):
             check_schema(connection)
         connection.exec_driver_sql("DELETE FROM outbox_meta")
-        with pytest.raises(TablesMissing, match="did not finish"):
+        with pytest.raises(TablesMissingError, match="did not finish"):
             check_schema(connection)
         connection.rollback()
 
@@ -129,7 +129,7 @@ def test_the_tables_are_checked(outbox: SqlOutbox) -> None:
 def test_a_store_says_that_the_tables_are_missing(tmp_path: Path) -> None:
     store = DatabaseStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
     for _ in range(2):
-        with pytest.raises(TablesMissing):
+        with pytest.raises(TablesMissingError):
             store.enter(60.0)
 
 
@@ -218,7 +218,7 @@ def test_a_full_disk_is_an_outage_and_loses_nothing(tmp_path: Path) -> None:
 
     limit("no more")
     bulky = [park(one, "RETRY", 5.0, "x" * 2_000) for one in found]
-    with pytest.raises(DatabaseUnavailable, match="full"):
+    with pytest.raises(DatabaseUnavailableError, match="full"):
         relay.settle(parked=bulky)
     assert set(outbox.states().values()) == {"PENDING"}
     limit("1000000")
@@ -238,7 +238,7 @@ def test_a_store_that_was_used_before_a_fork_is_refused_after_it(tmp_path: Path)
     def child() -> None:
         try:
             store.members()
-        except UsedAfterFork as error:
+        except UsedAfterForkError as error:
             answers.put(error.code)
         else:
             answers.put("answered")

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.engines import Timeouts, relay_engine
-from pillarbox.errors import DatabaseBusy
+from pillarbox.errors import DatabaseBusyError
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.relay.store import Delivery, Settled, Settlement, Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
@@ -207,7 +207,7 @@ def test_a_lock_that_somebody_keeps_is_waited_for_and_then_told(outbox: SqlOutbo
         assert impatient.settle(relay.settlement(sent=found)) == Settled(1, 0)
         impatient._database.close()
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
-        with pytest.raises(DatabaseBusy):
+        with pytest.raises(DatabaseBusyError):
             store.stay(60.0, relay.leases)
         other.rollback()
     assert list(store.stay(60.0, relay.leases)) == []

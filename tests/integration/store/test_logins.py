@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import AccessRefused, ConfigError
+from pillarbox.errors import AccessDeniedError, ConfigError
 from tests.crash.relay_lab import wait_until
 from tests.own_postgres import own_postgres
 
@@ -125,7 +125,7 @@ def test_a_relay_takes_what_an_application_on_mysql_has(mysql_url: str, way: str
 
 def test_PB_008_a_password_that_str_has_hidden_is_named_as_the_reason(postgres: Server) -> None:
     engine = create_engine(postgres.url.set(password="right"))
-    with pytest.raises(AccessRefused, match=r"str\(engine\.url\) hides it"):
+    with pytest.raises(AccessDeniedError, match=r"str\(engine\.url\) hides it"):
         relay_for(str(engine.url), "memory:").run(until_empty=True)
 
 

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseBusy, DatabaseUnavailable
+from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.relay.store import Settled
 from pillarbox_lab.conformance.store_world import event, park
 from tests.servers import DATABASES
@@ -59,10 +59,10 @@ def test_a_lock_conflict_runs_the_transaction_again(impatient: Engine, holder: C
 @pytest.mark.parametrize("shared_outbox", ["sqlite", "postgres", "mysql"], indirect=True)
 def test_a_lock_conflict_that_stays_ends_as_an_error_with_a_fix(impatient: Engine, holder: Connection) -> None:
     pauses: list[float] = []
-    with pytest.raises(DatabaseBusy, match="lock") as caught:
+    with pytest.raises(DatabaseBusyError, match="lock") as caught:
         Transactions(impatient, tries=2, pause=pauses.append, chance=lambda: 0.5).write(touch)
     assert pauses == [0.01]
-    assert isinstance(caught.value, DatabaseUnavailable)
+    assert isinstance(caught.value, DatabaseUnavailableError)
 
 
 @each_server
@@ -120,6 +120,6 @@ def test_a_server_that_is_away_is_reported_at_once_and_used_again_when_it_is_bac
     else:
         outage = relay_engine(outbox.engine.url.set(port=1))
     pauses: list[float] = []
-    with pytest.raises(DatabaseUnavailable):
+    with pytest.raises(DatabaseUnavailableError):
         Transactions(outage, pause=pauses.append).read(lambda connection: None)
     assert len(pauses) == 1

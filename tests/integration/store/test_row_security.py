@@ -10,7 +10,7 @@ from sqlalchemy import Engine, make_url, text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.db.engines import check_schema, relay_engine
-from pillarbox.errors import AccessRefused
+from pillarbox.errors import AccessDeniedError
 from pillarbox.relay.polling.ownership import add_missing_partitions
 
 
@@ -46,17 +46,17 @@ def test_hidden_rows_are_named_as_the_reason_until_a_policy_shows_them(owner: En
             connection.execute(text(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY"))
         with user.connect() as connection:
             with pytest.raises(
-                AccessRefused, match=rf"PB-008.*[Rr]ow level security hides.*{table}.*user relay_.*POLICY"
+                AccessDeniedError, match=rf"PB-008.*[Rr]ow level security hides.*{table}.*user relay_.*POLICY"
             ):
                 check_schema(connection)
-            with pytest.raises(AccessRefused, match="PB-008"):
+            with pytest.raises(AccessDeniedError, match="PB-008"):
                 Outbox().add(connection, Event({}, type="t"), to="orders")
         policy = f"CREATE POLICY nobody ON {table} USING (false)"
         with owner.begin() as connection:
             check_schema(connection)  # who owns the tables sees them
             connection.execute(text(policy))
     for look in (check_schema, add_missing_partitions):  # at the start, and while a relay runs
-        with user.connect() as connection, pytest.raises(AccessRefused, match=r"hides the rows of outbox_meta"):
+        with user.connect() as connection, pytest.raises(AccessDeniedError, match=r"hides the rows of outbox_meta"):
             look(connection)
     with owner.begin() as connection:
         for table in ("outbox_ready", "outbox_meta"):

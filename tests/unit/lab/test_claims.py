@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox_lab.sandboxes.claims import PREFIX, abandoned, base_of, claim, claimed_here, forget, journals
 
 
@@ -58,7 +58,7 @@ def test_a_server_that_lets_nothing_be_removed_costs_no_result(caplog: pytest.Lo
                 return "result"
             finally:
                 with taken.removing():
-                    raise DatabaseUnavailable("Lost connection to MySQL server during query.")
+                    raise DatabaseUnavailableError("Lost connection to MySQL server during query.")
 
     assert run() == "result"
     assert "Lost connection" in caplog.text

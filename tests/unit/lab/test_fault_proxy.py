@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from pillarbox.errors import CannotListen, ProxyClosed
+from pillarbox.errors import ListenError, ProxyClosedError
 from pillarbox.testing.faults.connection import ProxiedConnection
 from pillarbox.testing.faults.proxy import FaultProxy
 
@@ -302,7 +302,7 @@ def test_the_proxy_can_speak_for_the_server(client: socket.socket, proxy: FaultP
 
 
 def test_a_chosen_port_is_listened_on_and_a_taken_one_is_an_error_with_its_name(echo: Echo) -> None:
-    with pytest.raises(CannotListen, match=str(echo.port)):
+    with pytest.raises(ListenError, match=str(echo.port)):
         FaultProxy("127.0.0.1", 1, listen_on=echo.port)
     with FaultProxy("127.0.0.1", echo.port) as first:
         port = first.port
@@ -313,7 +313,7 @@ def test_a_chosen_port_is_listened_on_and_a_taken_one_is_an_error_with_its_name(
 def test_a_closed_proxy_refuses_orders_instead_of_ignoring_them(proxy: FaultProxy) -> None:
     proxy.close()
     proxy.close()
-    with pytest.raises(ProxyClosed):
+    with pytest.raises(ProxyClosedError):
         proxy.cut()
 
 

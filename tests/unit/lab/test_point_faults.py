@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import faultpoints
-from pillarbox.errors import LabError, PointNotReached
+from pillarbox.errors import FaultPointNotReachedError, LabError
 from pillarbox.faultpoints import reach
 from pillarbox.testing.faults import fail_at, kill_at, stall_at
 
@@ -35,7 +35,7 @@ def test_the_error_is_raised_at_the_chosen_passage_and_only_there() -> None:
 
 
 def test_a_fault_that_never_came_fails_the_test() -> None:
-    with pytest.raises(PointNotReached, match=r"shop\.payed"), fail_at("shop.payed", ConnectionError):
+    with pytest.raises(FaultPointNotReachedError, match=r"shop\.payed"), fail_at("shop.payed", ConnectionError):
         reach("shop.paid")
 
 
@@ -85,7 +85,7 @@ def test_a_held_thread_goes_on_when_the_block_ends() -> None:
 
 
 def test_waiting_for_a_point_that_is_not_reached_ends_with_its_name() -> None:
-    with pytest.raises(PointNotReached, match=r"shop\.paid"), stall_at("shop.paid") as hold:
+    with pytest.raises(FaultPointNotReachedError, match=r"shop\.paid"), stall_at("shop.paid") as hold:
         hold.wait(0.01)
 
 

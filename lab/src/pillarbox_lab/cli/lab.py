@@ -159,24 +159,24 @@ def _each(ids: list[str] | None) -> tuple[str, ...]:
 
 def _url(database: str | None) -> str | None:
     """Refuse what cannot be a database of the lab's before anything is connected to."""
-    from pillarbox.errors import BadUrl
+    from pillarbox.errors import InvalidUrlError
     from pillarbox.relay_factory import dialect_name
 
     if database is not None and dialect_name(database) == "sqlite":
-        raise BadUrl("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
+        raise InvalidUrlError("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
     return database
 
 
 def _broker_url(broker: str | None) -> str | None:
-    from pillarbox.errors import BadUrl
+    from pillarbox.errors import InvalidUrlError
     from pillarbox.masking import mask_whole_url
     from pillarbox_lab.sandboxes import BROKERS
 
     scheme = "" if broker is None else broker.partition(":")[0].lower()
     if scheme == "embedded":
-        raise BadUrl("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
+        raise InvalidUrlError("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
     if broker is not None and scheme not in BROKERS:
-        raise BadUrl(
+        raise InvalidUrlError(
             f"The lab has no broker for {mask_whole_url(broker)}.",
             fix="Give kafka://host:9092 or amqp://host, or none; RocketMQ goes with --rocketmq.",
         )

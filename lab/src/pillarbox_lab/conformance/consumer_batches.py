@@ -199,7 +199,7 @@ class BatchTransactionConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 5, WAIT)
         (dead,) = world.dead(consumer)
-        assert "HandlerEndedTransaction: [PB-043]" in dead.headers[dead_letters.REASON]
+        assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
         assert sorted(world.notes()) == list("0134")
         assert world.marks(consumer) == 4
 

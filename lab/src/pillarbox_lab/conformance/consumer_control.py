@@ -60,7 +60,7 @@ class ControlConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)
         (dead,) = world.dead(consumer)
-        assert "HandlerTimedOut: [PB-049]" in dead.headers[dead_letters.REASON]
+        assert "HandlerTimeoutError: [PB-049]" in dead.headers[dead_letters.REASON]
         assert (world.notes(), consumer.stats.timeouts) == (["2"], 3)
 
     def test_a_paused_consumer_begins_nothing_and_goes_on_where_it_was(self, world: ConsumerWorld) -> None:

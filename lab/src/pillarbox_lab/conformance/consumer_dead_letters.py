@@ -10,7 +10,7 @@ from pillarbox.brokers import dead_letters, retries
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.dead_letters import Choice, DeadMessage, Replayed, ReplayRequest, chosen, replay
 from pillarbox.brokers.sources import open_dead_letters
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, Crash, crash_at
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 
@@ -92,7 +92,7 @@ class DeadLetterConformance:
         with source_world.member() as member:
             source_world.under_test.send_foreign(source_world.source, b"\x00\xffhello")
             (foreign,) = fetch(member, 1)
-            member.set_aside(foreign, "CannotDecode: no id", 1)
+            member.set_aside(foreign, "DeserializationError: no id", 1)
             member.acknowledge([foreign])
             (dead,) = look(source_world)
             assert dead.event_id == ""
@@ -102,7 +102,7 @@ class DeadLetterConformance:
 
     def test_a_consumer_that_never_was_is_named(self, source_world: SourceWorld) -> None:
         with (
-            pytest.raises(SourceMissing, match="nobody"),
+            pytest.raises(SourceMissingError, match="nobody"),
             open_dead_letters(source_world.under_test.broker, "nobody", source_world.source),
         ):
             pass

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers import dead_letters
 from pillarbox.consumer import Received
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 from pillarbox_lab.conformance.consumer_world import (
     WAIT,
     BrokerUnderTest,
@@ -216,7 +216,7 @@ class DeliveryConformance:
         world.need("missing_sources")
         consumer = world.consumer(sources=["no-such-source-here"])
         consumer.on("thing.happened")(_ignore)
-        with pytest.raises(SourceMissing, match=r"PB-042.*no-such-source-here"):
+        with pytest.raises(SourceMissingError, match=r"PB-042.*no-such-source-here"):
             consumer.start()
 
 

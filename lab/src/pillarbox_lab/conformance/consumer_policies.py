@@ -12,7 +12,7 @@ from pillarbox.brokers import dead_letters
 from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
 from pillarbox.brokers.sources import open_dead_letters
 from pillarbox.consumer import Consumer, Received
-from pillarbox.errors import CannotDecode, UnknownEventType
+from pillarbox.errors import DeserializationError, UnknownEventTypeError
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, ConsumerWorld, Thing, write_effect
 
@@ -110,7 +110,7 @@ class PolicyConformance:
     ) -> None:
         world.under_test.send_foreign(world.source, b"hello")
         consumer = world.consumer_of_things("strict", foreign="raise", workers=workers)
-        with pytest.raises(CannotDecode, match="PB-016"), consumer.start() as running:
+        with pytest.raises(DeserializationError, match="PB-016"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         assert consumer.stats.acknowledged == 0
         lenient = world.consumer_of_things("strict", foreign="skip")
@@ -131,7 +131,7 @@ class PolicyConformance:
     ) -> None:
         world.send(world.message(event_type="something.else"))
         consumer = world.consumer_of_things("strict", unknown="raise")
-        with pytest.raises(UnknownEventType, match=r"PB-048.*something\.else"), consumer.start() as running:
+        with pytest.raises(UnknownEventTypeError, match=r"PB-048.*something\.else"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         later = Consumer("strict", database=world.database, broker=world.under_test.broker, sources=[world.source])
 

@@ -133,7 +133,7 @@ class TransactionConformance:
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         (dead,) = world.dead(consumer)
-        assert "HandlerEndedTransaction: [PB-043]" in dead.headers[dead_letters.REASON]
+        assert "HandlerEndedTransactionError: [PB-043]" in dead.headers[dead_letters.REASON]
         assert world.effects() == []
         assert world.marks(consumer) == 0
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 import pytest
 
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Withheld
-from pillarbox.brokers.publishing import PipelinesBatches, Publisher, UnderWay
+from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import (
@@ -237,7 +237,7 @@ def begun_ahead(
     if not isinstance(publisher, PipelinesBatches):
         pytest.skip("needs a publisher that begins a batch while another is under way")
     found: list[list[Outcome]] = []
-    under_way: deque[UnderWay] = deque()
+    under_way: deque[InFlightBatch] = deque()
     for batch in batches:
         under_way.append(publisher.begin(batch, unordered))
         if len(under_way) == 2:
@@ -245,7 +245,7 @@ def begun_ahead(
     return found + [ended(wait) for wait in under_way]
 
 
-def ended(wait: UnderWay, seconds: float = 30.0) -> list[Outcome]:
+def ended(wait: InFlightBatch, seconds: float = 30.0) -> list[Outcome]:
     """Its outcomes, within this time."""
     until = time.monotonic() + seconds
     while (outcomes := wait(0.1)) is None:

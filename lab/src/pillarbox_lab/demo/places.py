@@ -21,7 +21,7 @@ from sqlalchemy import Engine, create_engine
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.tls import enforce_tls
-from pillarbox.errors import BrokerUnavailable, DemoFailed
+from pillarbox.errors import BrokerUnavailableError, DemoFailedError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.demo.options import DemoOptions
 
@@ -59,7 +59,7 @@ def new_world(options: DemoOptions) -> Iterator[World]:
     try:
         folder = Path(tempfile.mkdtemp(prefix=PREFIX))
     except OSError as error:
-        raise DemoFailed(
+        raise DemoFailedError(
             f"The demo cannot make a temporary folder: {error.strerror}.", fix="Point TMPDIR at a folder it may write."
         ) from error
     try:
@@ -155,7 +155,7 @@ def _nats(url: str, name: str) -> Iterator[Broker]:
     try:
         made = api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "storage": "file", "num_replicas": 1})
         if "error" in made:
-            raise BrokerUnavailable(f"The stream {name} cannot be made: {made['error'].get('description')}.")
+            raise BrokerUnavailableError(f"The stream {name} cannot be made: {made['error'].get('description')}.")
         joined = f"{url}{'&' if '?' in url else '?'}deduplicate=no"
         yield name, joined, Topic(name), name, {"ack_wait": 3.0}, read
     finally:

@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.migrations.install import install
-from pillarbox.errors import DemoFailed
+from pillarbox.errors import DemoFailedError
 from pillarbox.ops.sql.inspect import overview
 from pillarbox_lab.demo.options import DemoOptions, Way
 from pillarbox_lab.demo.places import World, engine_for, new_world
@@ -214,7 +214,7 @@ def _drive(
             if _at_rest(glance, told, time.monotonic() - quiet_since):
                 return
         if time.monotonic() > end:
-            raise DemoFailed(
+            raise DemoFailedError(
                 f"The {way} way did not finish in {DEADLINE:.0f} s: {glance}. Log: {_tail(world.folder / 'log')}"
             )
         time.sleep(0.05)
@@ -231,7 +231,9 @@ def _at_rest(glance: Glance, told: int | None, quiet: float) -> bool:
 def _check_alive(service: Service, world: World) -> None:
     status = service.status
     if status is not None and not (service.role == "shop" and status == 0):
-        raise DemoFailed(f"The {service.role} process ended with status {status}. Log: {_tail(world.folder / 'log')}")
+        raise DemoFailedError(
+            f"The {service.role} process ended with status {status}. Log: {_tail(world.folder / 'log')}"
+        )
 
 
 def _look(way: Way, shop: Engine, stock: Engine, services: dict[str, Service]) -> Glance:
@@ -246,7 +248,7 @@ def _look(way: Way, shop: Engine, stock: Engine, services: dict[str, Service]) -
         with _reading(stock) as connection:
             applied = connection.scalar(select(func.count(Movement.event_id.distinct()))) or 0
     except DBAPIError as error:
-        raise DemoFailed(f"The demo's own database stopped answering: {error.orig!r}.") from error
+        raise DemoFailedError(f"The demo's own database stopped answering: {error.orig!r}.") from error
     return Glance(way, orders, waiting, sent, applied, {role: service.kills for role, service in services.items()})
 
 

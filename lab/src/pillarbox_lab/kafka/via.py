@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from pillarbox.errors import CannotListen, ConfigError, LabError
+from pillarbox.errors import ConfigError, LabError, ListenError
 from pillarbox.testing.faults.proxy import Address, FaultProxy
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ def kafka_via(text: str) -> Iterator[KafkaVia]:
 def _proxy(detour: Detour) -> FaultProxy:
     try:
         return FaultProxy(detour.real.host, detour.real.port, listen_on=detour.advertised.port)
-    except CannotListen as error:
+    except ListenError as error:
         raise LabError(f"{error.message} It is what a Kafka broker advertises; does another lab run?") from error
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
-from pillarbox.errors import LogUnfit, PillarboxError
+from pillarbox.errors import LogMisconfiguredError, PillarboxError
 from pillarbox_lab.clients import sender_settings
 from pillarbox_lab.consumers import WAY
 from pillarbox_lab.matrix.application_faults import break_applications
@@ -96,7 +96,7 @@ def run_cell(
     if isinstance(failure, Cancelled):
         raise failure
     seconds = time.monotonic() - began
-    if isinstance(failure, LogUnfit):
+    if isinstance(failure, LogMisconfiguredError):
         reason = f"{failure.message} {failure.how_to_fix}"
         return CellResult(key, NotRun(plan.expected, plan.why, reason), command=command), None
     if failure is not None:
@@ -114,7 +114,7 @@ def _run(cell: RunningCell) -> tuple[CellResult, ServersSeen]:
     trouble = None
     try:
         _send_and_consume(cell, consuming=consuming)
-    except LogUnfit:  # the server is not set up for this cell
+    except LogMisconfiguredError:  # the server is not set up for this cell
         raise
     except PillarboxError as error:
         log = cell.log.read_text(errors="replace")[-600:] if cell.log.exists() else ""

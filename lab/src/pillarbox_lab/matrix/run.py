@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from typing import Final
 
-from pillarbox.errors import MissingDriver
+from pillarbox.errors import MissingDependencyError
 from pillarbox.masking import mask_whole_url
 from pillarbox.relay_factory import dialect_name
 from pillarbox_lab.clients import broker_name, client_module
@@ -84,10 +84,10 @@ def run_lab(options: LabOptions, show: Show = lambda _: None) -> Run:
 
 
 def check_rocketmq(url: str) -> None:
-    """Raise MissingDriver (PB-003), BrokerUnavailable (PB-005) or LabError (PB-100) where S7 cannot run there."""
+    """Raise MissingDependencyError (PB-003), BrokerUnavailableError (PB-005) or LabError (PB-100) where S7 cannot run there."""
     refuse_foreign(None, url)
     if find_spec("rocketmq") is None:
-        raise MissingDriver("--rocketmq needs RocketMQ's client.", fix="pip install 'pillarbox-lab[rocketmq]'")
+        raise MissingDependencyError("--rocketmq needs RocketMQ's client.", fix="pip install 'pillarbox-lab[rocketmq]'")
 
 
 def matrix(options: LabOptions) -> dict[CellKey, Plan]:

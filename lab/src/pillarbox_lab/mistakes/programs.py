@@ -12,7 +12,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Received
-from pillarbox.errors import TransactionTooLarge
+from pillarbox.errors import TransactionTooLargeError
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox_lab.alarms import Alarm, AlarmRaised, lab_alarm, lab_notification
@@ -135,7 +135,7 @@ def _refusal(setup: Setup, events: list[Event[AlarmRaised]]) -> str:
     with Session(setup.shop) as session:
         try:
             Outbox(bind=setup.shop).add_all(session, events, setup.broker.destination)
-        except TransactionTooLarge as error:
+        except TransactionTooLargeError as error:
             return f"{error.code}, by default"
     return "nothing"
 

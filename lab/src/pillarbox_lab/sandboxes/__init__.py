@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
 from typing import Any, Final
 
-from pillarbox.errors import BadUrl, LabError
+from pillarbox.errors import InvalidUrlError, LabError
 from pillarbox.logs import get_logger
 from pillarbox_lab.sandboxes.broker import BrokerSandbox
 from pillarbox_lab.sandboxes.claims import PREFIX, Claim, claim, remove_left_folders
@@ -47,8 +47,8 @@ _PASSING_SECONDS: Final = 3.0
 def database_sandbox(url: str | None, cell: str) -> AbstractContextManager[DatabaseSandbox]:
     """Two databases for one cell, on the server at ``url``; None: SQLite files in a temporary folder.
 
-    They are gone when the block ends, also after an error. Raises BadUrl (PB-002), DatabaseUnavailable (PB-004),
-    AccessRefused (PB-008) where the user may not create databases, or LabError (PB-100).
+    They are gone when the block ends, also after an error. Raises InvalidUrlError (PB-002), DatabaseUnavailableError (PB-004),
+    AccessDeniedError (PB-008) where the user may not create databases, or LabError (PB-100).
     """
     return sandbox_in_files(cell) if url is None else sandbox_on_server(url, cell)
 
@@ -57,7 +57,7 @@ def database_sandbox(url: str | None, cell: str) -> AbstractContextManager[Datab
 def broker_sandbox(url: str | None, cell: str) -> Iterator[BrokerSandbox]:
     """A destination for one cell, on the broker at ``url``; None: the embedded log in a temporary folder.
 
-    It is gone when the block ends, also after an error. Raises BadUrl (PB-002), BrokerUnavailable (PB-005) or LabError
+    It is gone when the block ends, also after an error. Raises InvalidUrlError (PB-002), BrokerUnavailableError (PB-005) or LabError
     (PB-100).
     """
     if url is None:
@@ -113,11 +113,11 @@ def remove_leftovers(database_url: str | None, broker_url: str | None) -> list[s
 def _broker_of(url: str) -> str:
     scheme = url.partition(":")[0].lower()
     if scheme == "embedded":
-        raise BadUrl("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
+        raise InvalidUrlError("The lab makes its own embedded log.", fix="Leave --broker out, or name a server.")
     if scheme == "rocketmq":  # for half messages alone, so no choice of --broker
         return scheme
     if scheme not in BROKERS:
-        raise BadUrl(f"The lab knows kafka:// and amqp:// brokers, got {scheme!r}.")
+        raise InvalidUrlError(f"The lab knows kafka:// and amqp:// brokers, got {scheme!r}.")
     return BROKERS[scheme]
 
 

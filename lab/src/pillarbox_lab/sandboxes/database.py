@@ -18,7 +18,7 @@ from pillarbox.db.engines import BEGIN_OPTION, relay_engine
 from pillarbox.db.failures import Fault, connect_error, fault_of, parse_url
 from pillarbox.db.migrations.install import install
 from pillarbox.db.server import detect
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
@@ -249,14 +249,14 @@ def _administration(url: URL) -> Iterator[Callable[[Callable[[Connection], Any]]
 
 
 def _server_url(url: str) -> URL:
-    """The URL as SQLAlchemy has it; BadUrl (PB-002) for SQLite, whose files the lab makes itself."""
+    """The URL as SQLAlchemy has it; InvalidUrlError (PB-002) for SQLite, whose files the lab makes itself."""
     try:
         parsed = parse_url(url)
         backend = parsed.get_backend_name()
     except (exc.ArgumentError, ImportError, ValueError) as error:
         raise connect_error(error, url) from error
     if backend == "sqlite":
-        raise BadUrl("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
+        raise InvalidUrlError("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
     return parsed
 
 

@@ -27,7 +27,7 @@ from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
 from pillarbox.brokers.kafka.records import text_headers
 from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, observe_topics
 from pillarbox.brokers.kafka.url import KafkaUrl
-from pillarbox.errors import BrokerUnavailable, LabError
+from pillarbox.errors import BrokerUnavailableError, LabError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
@@ -134,7 +134,7 @@ class KafkaSandbox:
         try:
             asked = answer_of(self._admin.describe_configs([resource], request_timeout=DEADLINE)[resource])
             found = {name: asked[name].value for name in names if name in asked}
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             found = dict.fromkeys(names, NotVisible(error.message))
         whole = cluster(self._admin)
         return {
@@ -167,7 +167,7 @@ class KafkaSandbox:
             producer.produce(probe, b"", on_delivery=note)
             producer.flush(DEADLINE)
             if not stamps:
-                raise BrokerUnavailable("Kafka did not take a record of the lab's within 10 s.")
+                raise BrokerUnavailableError("Kafka did not take a record of the lab's within 10 s.")
             return stamps[0] / 1000 + 0.0005  # it cuts the rest of the millisecond off
 
         return offset(ask)
@@ -179,7 +179,7 @@ def sandbox(url: str, claimed: Claim) -> Iterator[KafkaSandbox]:
     config, admin = connect(url)
     try:
         replicas = min(3, len(cluster(admin).brokers))
-    except BrokerUnavailable:
+    except BrokerUnavailableError:
         forget(claimed.name)  # nothing was made
         raise
     settings = {MIN_IN_SYNC: "2"} if replicas == 3 else {}  # with fewer, the broker's own default
@@ -226,7 +226,7 @@ def _reader(config: dict[str, Any], isolation: str) -> Iterator[Consumer]:
     try:
         yield reader
     except KafkaException as error:
-        raise BrokerUnavailable(f"Kafka does not let the lab read: {error.args[0].str()}.") from error
+        raise BrokerUnavailableError(f"Kafka does not let the lab read: {error.args[0].str()}.") from error
     finally:
         reader.close()
 
@@ -252,7 +252,9 @@ def _all(reader: Consumer, topic: str) -> Iterator[Message]:
             elif error.fatal() or error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:  # others pass
                 raise KafkaException(error)
         if open_ends and time.monotonic() > until:
-            raise BrokerUnavailable(f"Partitions {sorted(open_ends)} of {topic} were not read within {_PATIENCE:g} s.")
+            raise BrokerUnavailableError(
+                f"Partitions {sorted(open_ends)} of {topic} were not read within {_PATIENCE:g} s."
+            )
 
 
 def _record(message: Message) -> Record:

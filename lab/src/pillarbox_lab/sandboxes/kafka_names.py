@@ -22,7 +22,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 )
 
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox_lab.sandboxes.claims import abandoned, base_of, belongs, claimed_here, forget
 
@@ -94,7 +94,7 @@ def create(admin: AdminClient, wanted: Sequence[NewTopic]) -> None:
     until = time.monotonic() + _READY_SECONDS
     while not all(_is_ready(admin, one) for one in wanted):
         if time.monotonic() > until:
-            raise BrokerUnavailable(f"The topic {wanted[0].topic} has no leaders after {_READY_SECONDS:g} s.")
+            raise BrokerUnavailableError(f"The topic {wanted[0].topic} has no leaders after {_READY_SECONDS:g} s.")
         time.sleep(0.02)
 
 
@@ -135,12 +135,12 @@ def _remove_groups(admin: AdminClient, bases: Collection[str]) -> None:
     for group, future in (admin.delete_consumer_groups(groups, request_timeout=DEADLINE) if groups else {}).items():
         try:
             answer_of(future)
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             log.debug("the group %s was left to the broker: %s", group, error)
 
 
 def cluster(admin: AdminClient, topic: str | None = None) -> Any:
-    """Its brokers and topics (or one), as the client has them. Raises BrokerUnavailable (PB-005)."""
+    """Its brokers and topics (or one), as the client has them. Raises BrokerUnavailableError (PB-005)."""
     try:
         return admin.list_topics(topic, timeout=DEADLINE) if topic else admin.list_topics(timeout=DEADLINE)
     except KafkaException as error:
@@ -148,7 +148,7 @@ def cluster(admin: AdminClient, topic: str | None = None) -> Any:
 
 
 def answer_of(future: Future[Any], fine: Collection[int] = ()) -> Any:
-    """What the cluster answered; ``fine`` itself for an error that is one of these. Raises BrokerUnavailable (PB-005)
+    """What the cluster answered; ``fine`` itself for an error that is one of these. Raises BrokerUnavailableError (PB-005)
     for others, and when nothing comes in time."""
     try:
         return future.result(_ANSWER_SECONDS)
@@ -158,6 +158,6 @@ def answer_of(future: Future[Any], fine: Collection[int] = ()) -> Any:
         raise _unavailable(error) from error
 
 
-def _unavailable(error: KafkaException | TimeoutError) -> BrokerUnavailable:
+def _unavailable(error: KafkaException | TimeoutError) -> BrokerUnavailableError:
     reason = error.args[0].str() if isinstance(error, KafkaException) else "no answer in time"
-    return BrokerUnavailable(f"Kafka did not do what the lab asked: {reason}.")
+    return BrokerUnavailableError(f"Kafka did not do what the lab asked: {reason}.")

@@ -15,7 +15,7 @@ from pillarbox.brokers.broker_url import PARTS
 from pillarbox.brokers.dead_letters import dead_name
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.retries import retry_name
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
@@ -200,7 +200,7 @@ def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pi
     delivery; after 20 of those RabbitMQ 4 drops a message. Where a stream ends, AMQP does not tell, so this sends a
     mark and reads up to it; marks of earlier looks are passed over.
 
-    The channel is used up. Raises BrokerUnavailable (PB-005) when messages stop coming.
+    The channel is used up. Raises BrokerUnavailableError (PB-005) when messages stop coming.
     """
     look = str(uuid4())
     channel.confirm_delivery()
@@ -210,7 +210,7 @@ def read_stream(channel: BlockingChannel, stream: str) -> Iterator[tuple[int, pi
     unread = 0
     for method, properties, _ in channel.consume(stream, arguments=arguments, inactivity_timeout=_SECONDS):
         if method is None or properties is None:
-            raise BrokerUnavailable(f"RabbitMQ stopped handing out {stream} before its end, for {_SECONDS:g} s.")
+            raise BrokerUnavailableError(f"RabbitMQ stopped handing out {stream} before its end, for {_SECONDS:g} s.")
         if properties.type == _LOOK:
             if properties.message_id == look:
                 return

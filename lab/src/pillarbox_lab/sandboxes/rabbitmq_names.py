@@ -19,7 +19,7 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.refusals import reason_of
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox_lab.sandboxes.claims import MARK, abandoned, base_of, belongs, claimed_here, forget
 
 CLAIMED: Final = "rabbitmq"
@@ -95,15 +95,15 @@ def _probed(parsed: RabbitUrl, names: Collection[str]) -> set[str]:
 
 @contextmanager
 def open_channel(parsed: RabbitUrl) -> Iterator[BlockingChannel]:
-    """A channel on a connection of its own. Raises BrokerUnavailable (PB-005)."""
+    """A channel on a connection of its own. Raises BrokerUnavailableError (PB-005)."""
     try:
         connection = pika.BlockingConnection(list(parsed.nodes))
     except (AMQPError, OSError) as error:
-        raise BrokerUnavailable(f"RabbitMQ at {parsed.shown} does not answer: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(f"RabbitMQ at {parsed.shown} does not answer: {reason_of(error)}.") from error
     try:
         yield connection.channel()
     except (AMQPError, OSError) as error:
-        raise BrokerUnavailable(f"RabbitMQ at {parsed.shown}: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(f"RabbitMQ at {parsed.shown}: {reason_of(error)}.") from error
     finally:
         with suppress(AMQPError):  # it is lost already
             if connection.is_open:
@@ -136,6 +136,6 @@ class Management:
         if self._away is None:
             try:
                 return question(ManagementApi(self._url, time.monotonic() + _DEADLINE))
-            except (AccessRefused, BrokerUnavailable) as error:
+            except (AccessDeniedError, BrokerUnavailableError) as error:
                 self._away = NoManagement(error.message.rstrip("."))
         raise self._away

@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
-from pillarbox.errors import BadUrl, BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
 from pillarbox.testing.faults.proxy import Address
 
 DEADLINE: Final = 30.0
@@ -63,7 +63,7 @@ class Stored(NamedTuple):
 
 
 def endpoints(url: str) -> Endpoints:
-    """Of ``rocketmq://proxy:8081?broker=host:10911``; these are the default ports. Raises BadUrl (PB-002).
+    """Of ``rocketmq://proxy:8081?broker=host:10911``; these are the default ports. Raises InvalidUrlError (PB-002).
 
     >>> endpoints("rocketmq://mq").broker
     Address(host='mq', port=10911)
@@ -77,7 +77,7 @@ def endpoints(url: str) -> Endpoints:
         return Endpoints(proxy, address(options.get("broker", [proxy.host])[0], 10911))
     except ValueError:
         fix = "Write rocketmq://proxy:8081?broker=host:10911, without user or password."
-        raise BadUrl("The URL of RocketMQ cannot be read.", fix=fix) from None
+        raise InvalidUrlError("The URL of RocketMQ cannot be read.", fix=fix) from None
 
 
 def address(text: str, default_port: int) -> Address:
@@ -89,7 +89,7 @@ def address(text: str, default_port: int) -> Address:
 
 
 def ask(server: Address, request: Request, **fields: object) -> Answer:
-    """One request. Raises BrokerUnavailable (PB-005) when it is refused, or not answered within 30 s."""
+    """One request. Raises BrokerUnavailableError (PB-005) when it is refused, or not answered within 30 s."""
     texts = {name: str(value) for name, value in fields.items()}
     header = json.dumps({"code": request, "language": "PYTHON", "version": _RELEASE, "extFields": texts}).encode()
     who, fix = f"RocketMQ at {server.host}:{server.port}", "Check that it runs, and that ?broker= names the broker."
@@ -99,11 +99,11 @@ def ask(server: Address, request: Request, **fields: object) -> Answer:
             whole, head = struct.unpack(">II", answers.read(8))
             said, body = json.loads(answers.read(head & 0xFFFFFF)), answers.read(whole - head - 4)
     except (OSError, ValueError, struct.error) as error:
-        raise BrokerUnavailable(f"{who} does not answer {request.name}: {error}.", fix=fix) from error
+        raise BrokerUnavailableError(f"{who} does not answer {request.name}: {error}.", fix=fix) from error
     if said["code"] in _NOTHING_THERE:
         return Answer({}, b"")
     if said["code"] != 0:
-        raise BrokerUnavailable(f"{who} refuses {request.name}: {said.get('remark')} ({said['code']}).", fix=fix)
+        raise BrokerUnavailableError(f"{who} refuses {request.name}: {said.get('remark')} ({said['code']}).", fix=fix)
     return Answer(said.get("extFields", {}), body)
 
 
@@ -125,7 +125,7 @@ def read(broker: Address, topic: str, offset: int = 0) -> Iterator[Stored]:
     while offset < end:
         fields, body = ask(broker, Request.PULL, topic=topic, queueOffset=offset, **everything, **at_once)
         if not body:
-            raise BrokerUnavailable(f"RocketMQ does not hand out offset {offset} of {topic}.")
+            raise BrokerUnavailableError(f"RocketMQ does not hand out offset {offset} of {topic}.")
         messages = io.BytesIO(body)
         while messages.tell() < len(body):
             yield _stored(messages)

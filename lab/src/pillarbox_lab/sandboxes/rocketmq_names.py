@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import time
 
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.testing.faults.proxy import Address
 from pillarbox_lab.sandboxes.claims import abandoned, base_of, forget
 from pillarbox_lab.sandboxes.rocketmq_admin import DEADLINE, Request, address, ask, endpoints, settings_of
@@ -45,7 +45,7 @@ def create(broker: Address, topic: str) -> None:
     for server in _name_servers(broker):
         while not ask(server, Request.ROUTE, topic=topic).body:
             if time.monotonic() > until:
-                raise BrokerUnavailable(f"RocketMQ's name server has no route to {topic} after {DEADLINE:g} s.")
+                raise BrokerUnavailableError(f"RocketMQ's name server has no route to {topic} after {DEADLINE:g} s.")
             time.sleep(0.05)
 
 

@@ -85,7 +85,7 @@ def replay_suspects(shop_url: str) -> int:
     storm of random kills looks like that. They are dead letters: kept, shown, and replayed by an operator, which is
     what happens here. Dead letters for any other reason are left alone, and are findings.
 
-    Returns how many. Raises DatabaseUnavailable (PB-004).
+    Returns how many. Raises DatabaseUnavailableError (PB-004).
     """
     engine = relay_engine(shop_url, pool_size=1)
     try:

@@ -34,7 +34,7 @@ _APPLIED = "SELECT event_id FROM lab_notification WHERE consumer = :consumer"
 
 
 def read_rows(shop_url: str, consumers_url: str, consumer: str, records: Sequence[Record]) -> ServerRows:
-    """All rows of both databases, joined with nothing. Raises DatabaseUnavailable (PB-004) when one does not answer."""
+    """All rows of both databases, joined with nothing. Raises DatabaseUnavailableError (PB-004) when one does not answer."""
     with _reading(shop_url) as shop, _reading(consumers_url) as consumers:
         return ServerRows(
             business=dict(_rows(shop, _BUSINESS)),

@@ -91,8 +91,8 @@ class _Soak:
 def run_soak(options: SoakOptions, show: Show = lambda _: None, *, command: str = "") -> SoakResult:
     """Run it, and return what was found. What was made on the servers is removed at the end, also after an error.
 
-    One KeyboardInterrupt ends the storm early and goes on to the balance. Raises BadUrl, AccessRefused,
-    DatabaseUnavailable, BrokerUnavailable or LabError when it cannot begin, or not come to its end.
+    One KeyboardInterrupt ends the storm early and goes on to the balance. Raises InvalidUrlError, AccessDeniedError,
+    DatabaseUnavailableError, BrokerUnavailableError or LabError when it cannot begin, or not come to its end.
     """
     if not hasattr(os, "fork"):
         raise LabError("The soak kills and freezes processes with POSIX signals, which this system does not have.")

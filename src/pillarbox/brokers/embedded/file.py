@@ -11,7 +11,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError, UsedAfterFork
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    InvalidUrlError,
+    PillarboxError,
+    UsedAfterForkError,
+)
 
 APPLICATION_ID: Final = 0x50424C47  # "PBLG" in the file's header tells our file from any other SQLite file
 FORMAT: Final = 1
@@ -33,7 +39,7 @@ _TABLES: Final = (
 )
 
 
-class CommitUnknown(BrokerUnavailable):
+class CommitUnknown(BrokerUnavailableError):
     """Writing the commit failed in the middle: the records may or may not be in the log."""
 
 
@@ -51,7 +57,7 @@ class LogFile:
         """Open, and create the file and its tables where missing. Does nothing when it is open."""
         with self._lock:
             if os.getpid() != self._pid:
-                raise UsedAfterFork(f"The log {self.path} was opened in another process (before a fork).")
+                raise UsedAfterForkError(f"The log {self.path} was opened in another process (before a fork).")
             if self._connection is None:
                 self._connection = self._connect()
             return self._connection
@@ -137,9 +143,9 @@ class LogFile:
             return True
         if application == APPLICATION_ID:
             message = f"The log {self.path} has format {version}, this release reads {FORMAT}."
-            raise BadUrl(message, fix="Upgrade Pillarbox.")
+            raise InvalidUrlError(message, fix="Upgrade Pillarbox.")
         if tables or application or version:
-            raise BadUrl(
+            raise InvalidUrlError(
                 f"{self.path} is a SQLite database, but no Pillarbox log.",
                 fix="Give the log a file of its own, apart from the application's database.",
             )
@@ -160,9 +166,9 @@ def _use_wal(connection: sqlite3.Connection, deadline: float) -> None:
 
 def _check_place(path: Path) -> None:
     if path.is_dir():
-        raise BadUrl(f"{path} is a directory; the embedded log is a file.", fix="Name a file in it.")
+        raise InvalidUrlError(f"{path} is a directory; the embedded log is a file.", fix="Name a file in it.")
     if not path.parent.is_dir():
-        raise BadUrl(
+        raise InvalidUrlError(
             f"The directory {path.parent} does not exist.", fix=f"mkdir -p {path.parent}, or correct the path."
         )
 
@@ -180,12 +186,12 @@ def explain(error: sqlite3.Error, path: Path) -> PillarboxError:
     """The Pillarbox error for what SQLite reported, by its code."""
     match _kind(error):
         case sqlite3.SQLITE_FULL:
-            return BrokerUnavailable(f"The disk is full: {path} cannot grow.", fix=f"Free space; {_WAIT}")
+            return BrokerUnavailableError(f"The disk is full: {path} cannot grow.", fix=f"Free space; {_WAIT}")
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
-            return BrokerUnavailable(f"Another process keeps {path} locked.", fix=f"Find that process; {_WAIT}")
+            return BrokerUnavailableError(f"Another process keeps {path} locked.", fix=f"Find that process; {_WAIT}")
         case sqlite3.SQLITE_READONLY | sqlite3.SQLITE_PERM | sqlite3.SQLITE_AUTH | sqlite3.SQLITE_CANTOPEN:
-            return AccessRefused(f"{path} cannot be opened for writing: {error}.", fix=f"Check {_MODES}.")
+            return AccessDeniedError(f"{path} cannot be opened for writing: {error}.", fix=f"Check {_MODES}.")
         case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
-            return BadUrl(f"{path} is no Pillarbox log, or is damaged: {error}.", fix="Name another file.")
+            return InvalidUrlError(f"{path} is no Pillarbox log, or is damaged: {error}.", fix="Name another file.")
         case _:
-            return BrokerUnavailable(f"The log {path} cannot be used: {error}.", fix=f"Check the disk; {_WAIT}")
+            return BrokerUnavailableError(f"The log {path} cannot be used: {error}.", fix=f"Check the disk; {_WAIT}")

@@ -32,7 +32,7 @@ class EmbeddedLog:
 
     ``partitions`` is used for topics that do not exist yet. ``lease`` (seconds) is how long the partitions of a killed
     group member stay blocked. Each instance is one member of each group it reads for. Nothing is opened before the
-    first use. Raises BadUrl, AccessRefused or BrokerUnavailable when the file cannot be used.
+    first use. Raises InvalidUrlError, AccessDeniedError or BrokerUnavailableError when the file cannot be used.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder, EmbeddedLog(f"{folder}/events.log") as log:

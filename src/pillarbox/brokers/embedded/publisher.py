@@ -13,7 +13,7 @@ from pillarbox.brokers.embedded.records import NewRecord
 from pillarbox.brokers.embedded.url import parse_embedded_url
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
-from pillarbox.errors import PillarboxError, UsedAfterFork
+from pillarbox.errors import PillarboxError, UsedAfterForkError
 from pillarbox.events.message import Message, to_headers
 
 DEFAULT_MAX_RECORD_BYTES: Final = 64 * 1024 * 1024
@@ -73,7 +73,7 @@ class EmbeddedPublisher:
     def _append(self, records: Sequence[NewRecord]) -> Sequence[Outcome]:
         try:
             return [Confirmed(partition, offset) for partition, offset in self._log.append(records)]
-        except UsedAfterFork:
+        except UsedAfterForkError:
             raise
         except CommitUnknown as error:
             return [Unknown(error.message, destination_healthy=False)] * len(records)

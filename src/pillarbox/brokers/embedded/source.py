@@ -29,7 +29,7 @@ from pillarbox.brokers.retries import (
     retry_name,
     without_retry_headers,
 )
-from pillarbox.errors import BrokerUnavailable, PillarboxError, SourceMissing
+from pillarbox.errors import BrokerUnavailableError, PillarboxError, SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
 from pillarbox.logs import get_logger
@@ -47,12 +47,12 @@ class EmbeddedDeadLetters:
         self._retry = retry_name(source, consumer)
 
     def open(self) -> None:
-        """Open the file. SourceMissing (PB-042) when the consumer has given up nothing yet."""
+        """Open the file. SourceMissingError (PB-042) when the consumer has given up nothing yet."""
         path = self._log.path
         if not path.exists():  # and a look is not to make it
-            raise SourceMissing(f"There is no embedded log at {path}.", fix="Check the path in the broker's URL.")
+            raise SourceMissingError(f"There is no embedded log at {path}.", fix="Check the path in the broker's URL.")
         if self._dead not in self._log.topics():
-            raise SourceMissing(
+            raise SourceMissingError(
                 f"The log has no topic {self._dead!r}: nothing was given up, or the names are wrong.",
                 fix="Check the names of consumer and source, and the log's path.",
             )
@@ -90,7 +90,7 @@ class EmbeddedBrowser:
     def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
         ends = self._log.ends(topic) if self._log.path.exists() else {}
         if not ends:
-            raise SourceMissing(f"There is no topic {topic!r} in a log at {self._log.path}.")
+            raise SourceMissingError(f"There is no topic {topic!r} in a log at {self._log.path}.")
         return {number: range(end) for number, end in ends.items()}
 
     def compacts(self, topic: str) -> bool:
@@ -133,7 +133,7 @@ class EmbeddedSource:
         self._renewer: threading.Thread | None = None
 
     def open(self) -> None:
-        """Join the group. Raises BadUrl, AccessRefused or BrokerUnavailable when the file cannot be used."""
+        """Join the group. Raises InvalidUrlError, AccessDeniedError or BrokerUnavailableError when the file cannot be used."""
         for name in self._retries:
             self._embedded.create_topic(name, 1)
         self._embedded.read(self._consumer, self._sources, 0)
@@ -152,7 +152,7 @@ class EmbeddedSource:
                 return again
             wait = 0.0 if again else self._delayed.next_in(time.time(), timeout)
             records = self._embedded.read(self._consumer, self._sources, limit - len(again), timeout=wait)
-        except BrokerUnavailable as error:
+        except BrokerUnavailableError as error:
             _log.warning("consumer %s: the log cannot be read: %s", self._consumer, error)
             time.sleep(timeout)
             return []
@@ -200,7 +200,9 @@ class EmbeddedSource:
         try:
             self._embedded.append([NewRecord(topic, incoming.key, list(headers.items()), incoming.body)])
         except PillarboxError as error:
-            raise BrokerUnavailable(f"The {what} was not written: {error.message}", fix=error.how_to_fix) from error
+            raise BrokerUnavailableError(
+                f"The {what} was not written: {error.message}", fix=error.how_to_fix
+            ) from error
 
     def _where(self, incoming: Incoming) -> str:
         """Where the original stood, also for one that comes from the retry topic."""

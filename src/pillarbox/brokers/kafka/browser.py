@@ -15,7 +15,7 @@ from pillarbox.brokers.browsing import Stored
 from pillarbox.brokers.kafka.client import Client as ProducerClient
 from pillarbox.brokers.kafka.consumer_client import Fetching, make_client, read_url, topics_there
 from pillarbox.brokers.kafka.records import text_headers
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.identity import read_event_id
 
@@ -69,7 +69,7 @@ class KafkaBrowser:
                     yield batch
                     until = time.monotonic() + self._deadline
                 elif left and time.monotonic() > until:
-                    raise BrokerUnavailable(f"Kafka at {self._url.shown} did not give {topic!r} in time.")
+                    raise BrokerUnavailableError(f"Kafka at {self._url.shown} did not give {topic!r} in time.")
                 if ended := reading - left.keys():
                     client.incremental_unassign([TopicPartition(topic, number) for number in ended])
 
@@ -87,7 +87,7 @@ class KafkaBrowser:
                 self._client = make_client(self._url, "pillarbox.browser", Fetching(prefetch=20_000), _SETTINGS)
             yield self._client
         except KafkaException as error:
-            raise BrokerUnavailable(f"Kafka at {self._url.shown}: {self._producers.reason(error)}.") from error
+            raise BrokerUnavailableError(f"Kafka at {self._url.shown}: {self._producers.reason(error)}.") from error
 
 
 def _wanted(messages: Sequence[Message], left: dict[int, range]) -> Iterator[Stored]:

@@ -17,7 +17,7 @@ from confluent_kafka.cimpl import Producer  # the package's own name may be inst
 
 from pillarbox.brokers.kafka.priming import Primed
 from pillarbox.brokers.kafka.url import KafkaUrl, alone, gapless
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable, PillarboxError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError, PillarboxError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.brokers.kafka")
@@ -65,13 +65,13 @@ class Client:
         return self._url.queue_bytes
 
     def producer(self, kind: Kind = "metadata") -> Producer:
-        """The living producer; BadUrl (PB-002) when an option of the URL is not known to the client."""
+        """The living producer; InvalidUrlError (PB-002) when an option of the URL is not known to the client."""
         if kind not in self._producers:
             try:
                 self._producers[kind] = self._make(kind)
             except KafkaException as error:
                 text = error.args[0].str()
-                raise BadUrl(
+                raise InvalidUrlError(
                     f"{self._url.shown}: {text}.", fix="Correct the option in the URL; options are those of librdkafka."
                 ) from error
         return self._producers[kind]
@@ -216,14 +216,14 @@ class Client:
     def _explain(self, error: KafkaException) -> PillarboxError:
         reason = self.reason(error)
         if self._errors.keys() & _AUTHENTICATION:
-            return AccessRefused(f"Kafka at {self._url.shown} refused the user name or password: {reason}.")
+            return AccessDeniedError(f"Kafka at {self._url.shown} refused the user name or password: {reason}.")
         # A peer that hangs up, or refuses the client's certificate after the handshake (TLS 1.3), is no _SSL.
         if KafkaError._SSL in self._errors or "SSL" in reason:
-            return BrokerUnavailable(
+            return BrokerUnavailableError(
                 f"Kafka at {self._url.shown}: the TLS handshake failed: {reason}.",
                 fix="Check security.protocol, ssl.ca.location and the certificates in the URL's options.",
             )
-        return BrokerUnavailable(f"Kafka at {self._url.shown} does not answer: {reason}.")
+        return BrokerUnavailableError(f"Kafka at {self._url.shown} does not answer: {reason}.")
 
 
 def _leave_to_the_parent(client: weakref.ref[Client]) -> None:

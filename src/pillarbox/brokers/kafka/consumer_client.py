@@ -11,7 +11,7 @@ from confluent_kafka.cimpl import Consumer as Client  # the package's own name m
 
 from pillarbox.brokers.kafka.client import Client as ProducerClient
 from pillarbox.brokers.kafka.url import KafkaUrl, parse_kafka_url
-from pillarbox.errors import AccessRefused, BadUrl, BrokerUnavailable, SourceMissing
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError, SourceMissingError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
@@ -46,11 +46,11 @@ _NOT_YOURS: Final = {
 
 
 def read_url(url: str, config: Mapping[str, Setting], *, deadline: float) -> KafkaUrl:
-    """The settings of the URL and of ``config``, which wins. Raises BadUrl (PB-002) for those that are ours."""
+    """The settings of the URL and of ``config``, which wins. Raises InvalidUrlError (PB-002) for those that are ours."""
     parsed = parse_kafka_url(url, deadline=deadline, config=config)
     settings = parsed.settings
     for name in sorted(settings.keys() & _NOT_YOURS):
-        raise BadUrl(f"{parsed.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
+        raise InvalidUrlError(f"{parsed.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
     return KafkaUrl(settings, parsed.shown, password=parsed.password)
 
 
@@ -64,7 +64,7 @@ class Fetching(NamedTuple):
 
 
 def make_client(url: KafkaUrl, group: str, fetching: Fetching, more: Mapping[str, Any]) -> Client:
-    """The consuming client; BadUrl (PB-002) for an option that it does not know. Nothing is connected yet."""
+    """The consuming client; InvalidUrlError (PB-002) for an option that it does not know. Nothing is connected yet."""
     given = {name: value for name, value in url.config.items() if name not in _PRODUCERS_ONLY}
     own: dict[str, Any] = {
         "queued.min.messages": fetching.prefetch,
@@ -78,14 +78,14 @@ def make_client(url: KafkaUrl, group: str, fetching: Fetching, more: Mapping[str
     try:
         return Client({**_DEFAULTS, **own, **given, **fixed}, logger=_log)
     except KafkaException as error:
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{url.shown}: {error.args[0].str()}.", fix="Correct the option; options are those of librdkafka."
         ) from error
 
 
 def topics_there(producers: ProducerClient, url: KafkaUrl, sources: Sequence[str], deadline: float) -> set[str]:
-    """The names of all topics, ``sources`` among them. Raises SourceMissing (PB-042), BrokerUnavailable (PB-005), and
-    AccessRefused (PB-008) for one of ``sources``."""
+    """The names of all topics, ``sources`` among them. Raises SourceMissingError (PB-042), BrokerUnavailableError (PB-005), and
+    AccessDeniedError (PB-008) for one of ``sources``."""
     until = time.monotonic() + NEW_TOPIC_SECONDS
     while True:
         there = _existing_topics(producers, url, sources, deadline)
@@ -93,7 +93,7 @@ def topics_there(producers: ProducerClient, url: KafkaUrl, sources: Sequence[str
         if not missing:
             return there
         if time.monotonic() > until:
-            raise SourceMissing(f"Kafka at {url.shown} has no topic {missing[0]!r}.")
+            raise SourceMissingError(f"Kafka at {url.shown} has no topic {missing[0]!r}.")
         time.sleep(_PAUSE)
 
 
@@ -102,9 +102,9 @@ def _existing_topics(producers: ProducerClient, url: KafkaUrl, sources: Sequence
     try:
         topics = producers.admin().list_topics(timeout=deadline).topics
     except KafkaException as error:
-        raise BrokerUnavailable(f"Kafka at {url.shown} does not answer: {error.args[0].str()}.") from error
+        raise BrokerUnavailableError(f"Kafka at {url.shown} does not answer: {error.args[0].str()}.") from error
     for name in sources:
         refused = topics[name].error if name in topics else None
         if refused is not None and refused.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-            raise AccessRefused(f"Kafka at {url.shown} refused access to the topic {name!r}: {refused.str()}.")
+            raise AccessDeniedError(f"Kafka at {url.shown} refused access to the topic {name!r}: {refused.str()}.")
     return {name for name, topic in topics.items() if topic.error is None or topic.error.code() not in MISSING}

@@ -23,7 +23,7 @@ from pillarbox.brokers.kafka.consumer_client import Fetching, Setting, make_clie
 from pillarbox.brokers.kafka.own_topics import OwnTopics
 from pillarbox.brokers.kafka.records import Headers, readable_headers, text_headers, text_key
 from pillarbox.brokers.retries import retry_name
-from pillarbox.errors import BrokerUnavailable, SourceMissing
+from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 
 _BATCH: Final = 200
 
@@ -51,14 +51,14 @@ class KafkaDeadLetters:
         self._client: Consumer | None = None
 
     def open(self) -> None:
-        """Connect. SourceMissing (PB-042) when the consumer has no topic of dead letters."""
+        """Connect. SourceMissingError (PB-042) when the consumer has no topic of dead letters."""
         self._producers.connect(self._deadline)
         try:
             there = self._producers.admin().list_topics(timeout=self._deadline).topics
         except KafkaException as error:
             raise self._away(error) from error
         if self._dead not in there:
-            raise SourceMissing(
+            raise SourceMissingError(
                 f"Kafka at {self._url.shown} has no topic {self._dead!r}.",
                 fix="Check the names of consumer and source; the consumer makes the topic when it starts.",
             )
@@ -124,13 +124,13 @@ class KafkaDeadLetters:
                     yield message
                     until = time.monotonic() + self._deadline
             if time.monotonic() > until:
-                raise BrokerUnavailable(f"Kafka at {self._url.shown} did not give {self._dead!r} in time.")
+                raise BrokerUnavailableError(f"Kafka at {self._url.shown} did not give {self._dead!r} in time.")
 
     @property
     def _open_client(self) -> Consumer:
         if self._client is None:
-            raise BrokerUnavailable("The dead letters are closed.")
+            raise BrokerUnavailableError("The dead letters are closed.")
         return self._client
 
-    def _away(self, error: KafkaException) -> BrokerUnavailable:
-        return BrokerUnavailable(f"Kafka at {self._url.shown} does not answer: {self._producers.reason(error)}.")
+    def _away(self, error: KafkaException) -> BrokerUnavailableError:
+        return BrokerUnavailableError(f"Kafka at {self._url.shown} does not answer: {self._producers.reason(error)}.")

@@ -19,7 +19,7 @@ from pillarbox.brokers.kafka.client import Client
 from pillarbox.brokers.kafka.offsets import Place
 from pillarbox.brokers.kafka.records import Headers
 from pillarbox.brokers.kafka.url import KafkaUrl
-from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
@@ -55,7 +55,7 @@ class OwnTopics:
         """Create these topics, one partition each, replicated as the cluster does by default; existing ones stay."""
         for name in missing:
             if len(name) > MAX_TOPIC_NAME:
-                raise BadConsumer(
+                raise InvalidConsumerError(
                     f"The topic's name {name!r} is longer than {MAX_TOPIC_NAME} characters.",
                     fix="Shorten the consumer's name.",
                 )
@@ -69,7 +69,7 @@ class OwnTopics:
             except KafkaException as error:
                 self._judge(name, error.args[0])
             except TimeoutError as error:
-                raise BrokerUnavailable(f"The topic {name!r} was not created in time.") from error
+                raise BrokerUnavailableError(f"The topic {name!r} was not created in time.") from error
 
     def create_if_deleted(self, name: str) -> None:
         """Deleting a topic is how people empty it. What is to go there would wait for ever, and its key with it."""
@@ -79,7 +79,7 @@ class OwnTopics:
                 self.create([name])
 
     def put(self, name: str, key: bytes | None, body: bytes | None, headers: Headers, partition: int = _BY_KEY) -> None:
-        """Return when all replicas in sync have it; raises BrokerUnavailable when that is not certain in time."""
+        """Return when all replicas in sync have it; raises BrokerUnavailableError when that is not certain in time."""
         producer = self._client.producer("alone")
         reports: list[KafkaError | None] = []
 
@@ -92,13 +92,13 @@ class OwnTopics:
             while not reports and time.monotonic() < until:
                 producer.poll(0.1)
         except (KafkaException, BufferError) as error:
-            raise BrokerUnavailable(f"The topic {name!r} did not take it: {error}.") from error
+            raise BrokerUnavailableError(f"The topic {name!r} did not take it: {error}.") from error
         if not reports:
             producer.purge()  # it must not arrive later, unnoticed and out of turn
             self._client.discard("alone")
-            raise BrokerUnavailable(f"The topic {name!r} did not confirm within {self._deadline:g} s.")
+            raise BrokerUnavailableError(f"The topic {name!r} did not confirm within {self._deadline:g} s.")
         if reports[0] is not None:
-            raise BrokerUnavailable(f"The topic {name!r} did not take it: {reports[0].str()}.")
+            raise BrokerUnavailableError(f"The topic {name!r} did not take it: {reports[0].str()}.")
 
     def wait_until_known(self, names: set[str]) -> None:
         """Until every broker that answers knows the topics, at most the deadline.
@@ -126,11 +126,11 @@ class OwnTopics:
         if error.code() == KafkaError.TOPIC_ALREADY_EXISTS:
             return
         if error.code() in _REFUSED:
-            raise AccessRefused(
+            raise AccessDeniedError(
                 f"The topic {name!r} may not be created: {error.str()}.",
                 fix="Create it yourself, or allow the consumer's user to.",
             )
-        raise BrokerUnavailable(f"The topic {name!r} cannot be created: {error.str()}.")
+        raise BrokerUnavailableError(f"The topic {name!r} cannot be created: {error.str()}.")
 
 
 class RetryPurge:

@@ -21,8 +21,8 @@ from pillarbox.brokers.kafka.topics import Topics, TopicState
 from pillarbox.brokers.kafka.url import KafkaUrl, gapless, parse_kafka_url
 from pillarbox.brokers.kafka.verdicts import MISSING, needs_metadata, outcome_of
 from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities, UnderWay
-from pillarbox.errors import UsedAfterFork
+from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, PublisherCapabilities
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.cloudevents import to_binary
 from pillarbox.events.message import Message, to_headers
 
@@ -55,11 +55,13 @@ class KafkaPublisher:
         """``kafka://host:port,host:port?option=value``; see :func:`.url.parse_kafka_url`. ``config`` are further
         settings of librdkafka, among them functions: ``{"oauth_cb": …}``."""
         parts = parse_kafka_url(url, deadline=deadline, config=config or {})
-        gapless(parts, parts.batch_size)  # BadUrl (PB-002) for what would break the order: now, not at the first event
+        gapless(
+            parts, parts.batch_size
+        )  # InvalidUrlError (PB-002) for what would break the order: now, not at the first event
         return cls(parts, deadline=deadline)
 
     def open(self) -> None:
-        """Connect, or raise BadUrl (PB-002), BrokerUnavailable (PB-005) or AccessRefused (PB-008)."""
+        """Connect, or raise InvalidUrlError (PB-002), BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
         with self._lock:
             self._check_process()
             self._closed = False
@@ -79,7 +81,7 @@ class KafkaPublisher:
             pass
         return outcomes
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """See ports.PipelinesBatches, and :mod:`.pipeline` for what it takes to be handed over at once."""
         if not messages:
             return lambda seconds: []
@@ -115,7 +117,7 @@ class KafkaPublisher:
     def replication(self) -> tuple[TopicReplication, ...]:
         """Replicas, ``min.insync.replicas`` and who is in sync now, of every topic that was published to.
 
-        Asks the cluster, beside what is being published. Raises BrokerUnavailable (PB-005).
+        Asks the cluster, beside what is being published. Raises BrokerUnavailableError (PB-005).
         """
         self._check_process()
         return observe(self._client, self._topics.names(), seconds=self._deadline)
@@ -128,7 +130,7 @@ class KafkaPublisher:
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
-            raise UsedAfterFork("This Kafka publisher was made in another process (before a fork).")
+            raise UsedAfterForkError("This Kafka publisher was made in another process (before a fork).")
 
     def _refuse_in_advance(self, batch: KafkaBatch, timeout: float) -> None:
         """A missing topic would otherwise show only by its time-out, and so would a cluster that is away."""

@@ -21,7 +21,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
 
 from pillarbox.brokers.kafka.client import Client
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.brokers.kafka")
@@ -85,7 +85,7 @@ class TopicReplication(NamedTuple):
 def observe_topics(url: str, topics: Iterable[str], *, deadline: float = 10.0) -> tuple[TopicReplication, ...]:
     """Ask the cluster at ``url`` (``kafka://…``) about these topics, once; those that do not exist are left out.
 
-    Raises BadUrl (PB-002), AccessRefused (PB-008), or BrokerUnavailable (PB-005) when no answer came within
+    Raises InvalidUrlError (PB-002), AccessDeniedError (PB-008), or BrokerUnavailableError (PB-005) when no answer came within
     ``deadline`` seconds or so.
     """
     client = Client(parse_kafka_url(url, deadline=deadline))
@@ -104,7 +104,7 @@ def observe(client: Client, topics: Iterable[str], *, seconds: float) -> tuple[T
         found = {name: there[name] for name in topics if name in there and there[name].error is None}
         asked = {name: _ask(admin, name, seconds) for name in found}
     except KafkaException as error:
-        raise BrokerUnavailable(f"Kafka does not answer: {client.reason(error)}.") from error
+        raise BrokerUnavailableError(f"Kafka does not answer: {client.reason(error)}.") from error
     return tuple(replication_of(name, metadata, _answer(asked[name], seconds)) for name, metadata in found.items())
 
 

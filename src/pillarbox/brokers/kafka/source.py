@@ -29,7 +29,7 @@ from pillarbox.brokers.retries import (
     retry_name,
     without_retry_headers,
 )
-from pillarbox.errors import BadConsumer, BadUrl, BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
@@ -70,7 +70,9 @@ class KafkaSource:
         self._url = read_url(url, config or {}, deadline=deadline)
         self._fetching = Fetching(**fetching)
         if self._fetching.prefetch < 1 or self._fetching.prefetch_bytes < 1:
-            raise BadConsumer("prefetch and prefetch_bytes are at least 1.", fix="Correct the consumer's options.")
+            raise InvalidConsumerError(
+                "prefetch and prefetch_bytes are at least 1.", fix="Correct the consumer's options."
+            )
         self._consumer = consumer
         self._sources = tuple(sources)
         self._retries = {retry_name(source, consumer): source for source in sources}
@@ -96,8 +98,8 @@ class KafkaSource:
         self._stamp_seen = time.monotonic()
 
     def open(self) -> None:
-        """Check the topics and subscribe. Raises SourceMissing (PB-042), BrokerUnavailable (PB-005), AccessRefused
-        (PB-008) or BadUrl (PB-002)."""
+        """Check the topics and subscribe. Raises SourceMissingError (PB-042), BrokerUnavailableError (PB-005), AccessDeniedError
+        (PB-008) or InvalidUrlError (PB-002)."""
         client = self._client = self._new_client()
         self._producers.connect(self._deadline)
         there = topics_there(self._producers, self._url, self._sources, self._deadline)
@@ -126,7 +128,9 @@ class KafkaSource:
     def poll(self, timeout: float, limit: int) -> list[Incoming]:
         """The next messages; also where the group's rebalances are taken part in."""
         if self._broken is not None:
-            raise BrokerUnavailable(f"Kafka's client broke for good: {self._broken}.", fix="Start the consumer again.")
+            raise BrokerUnavailableError(
+                f"Kafka's client broke for good: {self._broken}.", fix="Start the consumer again."
+            )
         self._commits.send(self._open_client)
         self._purge.run()
         self._renew()
@@ -182,7 +186,7 @@ class KafkaSource:
         headers: Headers = [(name, value) for name, value in readable_headers(record.message) if name not in ours]
         try:
             self._own_topics.put(topic, record.message.key(), record.message.value(), [*headers, *added])
-        except BrokerUnavailable:
+        except BrokerUnavailableError:
             self._own_topics.create_if_deleted(topic)  # for the next attempt
             raise
 
@@ -216,7 +220,7 @@ class KafkaSource:
             return
         try:
             client = self._new_client()
-        except BadUrl as error:  # a certificate is there, and its key not yet
+        except InvalidUrlError as error:  # a certificate is there, and its key not yet
             _log.warning("consumer %s: the renewed files are not used yet: %s", self._consumer, error.message)
             return
         _log.info("consumer %s: certificates or password were renewed: it joins the group anew", self._consumer)
@@ -375,7 +379,7 @@ class KafkaSource:
     @property
     def _open_client(self) -> Client:
         if self._client is None:
-            raise BrokerUnavailable("The source is closed.")
+            raise BrokerUnavailableError("The source is closed.")
         return self._client
 
     def _dead_name(self, source: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from pillarbox.brokers.broker_url import PASSWORD_FILE, parse_broker_url, password_of
 from pillarbox.brokers.renewed import Renewed, Stamp, stamp_of
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 from pillarbox.events.cloudevents import is_source
 
 EXAMPLE: Final = "kafka://host1:9092,host2:9092?security.protocol=SSL"
@@ -68,15 +68,17 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
     """
     parts = parse_broker_url(url, example=EXAMPLE, default_port=9092)
     if parts.path:
-        raise BadUrl(f"{parts.shown} has a path; a Kafka URL names brokers only.", fix=f"Write it as e.g. {EXAMPLE}.")
+        raise InvalidUrlError(
+            f"{parts.shown} has a path; a Kafka URL names brokers only.", fix=f"Write it as e.g. {EXAMPLE}."
+        )
     for name in (*parts.options, *config):
         if name in _NOT_YOURS:
-            raise BadUrl(f"{parts.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
+            raise InvalidUrlError(f"{parts.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
     options = {name: value for name, value in parts.options.items() if name not in (CLOUDEVENTS, PASSWORD_FILE)}
     password = password_of(parts)
     source = parts.options.get(CLOUDEVENTS)
     if source is not None and not is_source(source):
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{parts.shown} sets {CLOUDEVENTS}={source!r}, which is no URI reference.",
             fix=f"Name what the events come from, e.g. {CLOUDEVENTS}=/shop or {CLOUDEVENTS}=urn:example:shop.",
         )
@@ -121,7 +123,7 @@ def _refuse_unused_tls_options(settings: Mapping[str, Any], shown: str) -> None:
     """librdkafka ignores its TLS options unless the security protocol is SSL or SASL_SSL."""
     given = sorted(name for name in settings if name.startswith(("ssl.", "ssl_", "enable.ssl.")))
     if given and str(settings.get("security.protocol")).upper() not in ("SSL", "SASL_SSL"):
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{shown} has the TLS option {given[0]}, but would connect without TLS.",
             fix="Set security.protocol=SSL (SASL_SSL with a user and password), or remove the option.",
         )
@@ -135,10 +137,10 @@ def alone(url: KafkaUrl) -> dict[str, Any]:
 def gapless(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
     """For a producer that leaves no gap: nothing is sent to a partition after a message that is not there.
 
-    Raises BadUrl (PB-002) for a partitioner that scatters keys.
+    Raises InvalidUrlError (PB-002) for a partitioner that scatters keys.
     """
     if url.config["partitioner"] == "random":
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{url.shown} sets partitioner=random, which scatters a key over partitions: there is no order then.",
             fix="Leave partitioner out, or choose one that goes by key.",
         )

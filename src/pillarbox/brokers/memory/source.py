@@ -22,7 +22,7 @@ from pillarbox.brokers.dead_letters import (
     without_dead_headers,
 )
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, retry_name, without_retry_headers
-from pillarbox.errors import BrokerUnavailable, SourceMissing
+from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox.events.message import Message, to_headers
 
 
@@ -128,11 +128,11 @@ class MemorySource:
         self._until_due = math.inf
 
     def open(self) -> None:
-        """Raises BrokerUnavailable while the broker is away and SourceMissing for a topic that was never made."""
+        """Raises BrokerUnavailableError while the broker is away and SourceMissingError for a topic that was never made."""
         self._check_there()
         for name in self._sources:
             if not self._broker.has(name):
-                raise SourceMissing(f"The topic {name!r} does not exist.")
+                raise SourceMissingError(f"The topic {name!r} does not exist.")
 
     def poll(self, timeout: float, limit: int) -> list[Incoming]:
         """The next messages that no member has."""
@@ -166,7 +166,7 @@ class MemorySource:
         """Append it to the dead-letter topic."""
         self._check_there()
         if self._broker.dead_letters_away:
-            raise BrokerUnavailable("The dead-letter topic cannot be written.")
+            raise BrokerUnavailableError("The dead-letter topic cannot be written.")
         added = dead_headers(incoming, self._consumer, str(incoming.position), reason, attempts)
         self._copy(dead_name(incoming.source, self._consumer), incoming, added)
 
@@ -214,7 +214,7 @@ class MemorySource:
 
     def _check_there(self) -> None:
         if self._broker.away:
-            raise BrokerUnavailable("The broker in memory is switched off.")
+            raise BrokerUnavailableError("The broker in memory is switched off.")
 
 
 def _incoming(record: MemoryRecord, name: str, source: str, number: int, *, again: bool) -> Incoming:
@@ -240,9 +240,9 @@ class MemoryDeadLetters:
         self._retry = retry_name(source, consumer)
 
     def open(self) -> None:
-        """SourceMissing (PB-042) when nothing was given up yet."""
+        """SourceMissingError (PB-042) when nothing was given up yet."""
         if not self._broker.has(self._dead):
-            raise SourceMissing(f"There is no topic {self._dead!r}.")
+            raise SourceMissingError(f"There is no topic {self._dead!r}.")
 
     def messages(self) -> Iterator[DeadMessage]:
         """Those that were not replayed."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 from pillarbox.brokers.browsing import Stored
 from pillarbox.brokers.nats.headers import parse, read
 from pillarbox.brokers.nats.requests import Requests
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.events.identity import read_event_id
 
@@ -57,7 +57,7 @@ class NatsBrowser:
     def _stream(self, subject: str) -> dict[str, Any]:
         names = self._server.api("STREAM.NAMES", {"subject": subject}).get("streams")
         if not names:
-            raise SourceMissing(f"NATS at {self._server.url.shown} has no stream with the subject {subject!r}.")
+            raise SourceMissingError(f"NATS at {self._server.url.shown} has no stream with the subject {subject!r}.")
         return self._server.api(f"STREAM.INFO.{names[0]}", None)
 
     def _next(self, stream: Mapping[str, Any], subject: str, sequence: int) -> Stored | None:

@@ -14,7 +14,7 @@ from nats.aio.client import Client
 
 from pillarbox.brokers.nats.headers import parse
 from pillarbox.brokers.nats.url import NatsUrl
-from pillarbox.errors import AccessRefused, BrokerUnavailable, PillarboxError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.nats")
@@ -75,21 +75,21 @@ class Connection(Client):
     async def ask(self, subject: str, question: object, seconds: float) -> dict[str, Any]:
         """Ask JetStream's API. The answer may hold an ``error``.
 
-        Raises AccessRefused (PB-008) where permissions forbid it, BrokerUnavailable (PB-005) without an answer.
+        Raises AccessDeniedError (PB-008) where permissions forbid it, BrokerUnavailableError (PB-005) without an answer.
         """
         seen = len(self.violations)
         body = json.dumps(question).encode() if question is not None else b""
         try:
             answer = await self.request(f"$JS.API.{subject}", body, timeout=seconds)
         except nats.errors.NoRespondersError as error:
-            raise BrokerUnavailable(
+            raise BrokerUnavailableError(
                 f"NATS at {self._url.shown} has no JetStream, or none that answers now.",
                 fix="Start the server with JetStream (nats-server -js), and enable it for this account.",
             ) from error
         except FAILURES as error:
             if len(self.violations) > seen:
-                raise AccessRefused(f"NATS at {self._url.shown}: {self.violations[-1]}.") from error
-            raise BrokerUnavailable(
+                raise AccessDeniedError(f"NATS at {self._url.shown}: {self.violations[-1]}.") from error
+            raise BrokerUnavailableError(
                 f"NATS at {self._url.shown} did not answer {subject}: {reason_of(error)}."
             ) from error
         found: dict[str, Any] = json.loads(answer.data)
@@ -152,7 +152,7 @@ async def connect(
 ) -> Connection:
     """Connect to the first server, from number ``first`` on, that answers within ``seconds`` each.
 
-    Raises BrokerUnavailable (PB-005) or AccessRefused (PB-008) of the last one.
+    Raises BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008) of the last one.
     """
     error: BaseException = OSError("no server")
     for number in range(first, first + len(url.hosts)):
@@ -169,18 +169,18 @@ def explain(error: BaseException, url: NatsUrl) -> PillarboxError:
     """Why no connection could be opened."""
     text = reason_of(error)
     if "authorization" in text.lower() or "authentication" in text.lower():
-        return AccessRefused(f"NATS at {url.shown} refused user and password, or the token: {text}.")
+        return AccessDeniedError(f"NATS at {url.shown} refused user and password, or the token: {text}.")
     if isinstance(error, nats.errors.SecureConnWantedError):
-        return BrokerUnavailable(
+        return BrokerUnavailableError(
             f"NATS at {url.shown} offers no TLS, and the URL asks for it; no password was sent.",
             fix="Turn on TLS at the server, or leave tls, ca, cert and key out of the URL.",
         )
     if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
-        return BrokerUnavailable(
+        return BrokerUnavailableError(
             f"NATS at {url.shown}: the TLS handshake failed: {text}.",
             fix="Name the authority that signed the server's certificate (ca=FILE), and write the host as it does.",
         )
-    return BrokerUnavailable(f"NATS at {url.shown} does not answer: {text}.")
+    return BrokerUnavailableError(f"NATS at {url.shown} does not answer: {text}.")
 
 
 def reason_of(error: BaseException) -> str:

@@ -9,7 +9,7 @@ from pillarbox.brokers.dead_letters import DeadMessage, ReplayRequest, headers_a
 from pillarbox.brokers.nats.headers import parse, read, read_losslessly
 from pillarbox.brokers.nats.own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
 from pillarbox.brokers.nats.requests import Requests
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 from pillarbox.events.message import KEY
 
 
@@ -27,11 +27,11 @@ class NatsDeadLetters:
         self._deadline = deadline
 
     def open(self) -> None:
-        """Connect. SourceMissing (PB-042) when there was no consumer of this name."""
+        """Connect. SourceMissingError (PB-042) when there was no consumer of this name."""
         durable = durable_of(self._consumer, self._source)
         found = self._server.api(f"CONSUMER.INFO.{RETRY_STREAM}.{durable}", None, missing=True)
         if "error" in found:
-            raise SourceMissing(
+            raise SourceMissingError(
                 f"NATS at {self._server.url.shown} has no dead letters"
                 f" of a consumer {self._consumer!r} of {self._source!r}.",
                 fix="Check the names of consumer and source; the consumer makes their places when it starts.",

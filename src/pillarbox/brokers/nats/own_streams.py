@@ -21,7 +21,7 @@ from pillarbox.brokers.nats.unfinished import NatsDelivery
 from pillarbox.brokers.nats.verdicts import verdict
 from pillarbox.brokers.nats.writing import MSG_ID
 from pillarbox.brokers.outcomes import Confirmed
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 
 DEAD_STREAM: Final = "pillarbox-dead"
 RETRY_STREAM: Final = "pillarbox-retry"
@@ -85,7 +85,7 @@ async def put(
     msg_id: str | None,
     seconds: float,
 ) -> None:
-    """Publish a copy and wait for its stream; BrokerUnavailable (PB-005) when it is not safely there.
+    """Publish a copy and wait for its stream; BrokerUnavailableError (PB-005) when it is not safely there.
 
     Runs on the event loop's thread. ``msg_id``: the same copy made again, after a crash before the original was
     acknowledged, is dropped by the server.
@@ -97,11 +97,11 @@ async def put(
         answer = await connection.request(subject, body, timeout=seconds, headers=wire)
         outcome = verdict(json.loads(answer.data), subject)
     except nats.errors.NoRespondersError as error:
-        raise BrokerUnavailable(f"No stream has the subject {subject!r}: was it deleted?") from error
+        raise BrokerUnavailableError(f"No stream has the subject {subject!r}: was it deleted?") from error
     except (*FAILURES, ValueError) as error:
-        raise BrokerUnavailable(f"The copy for {subject!r} was not acknowledged: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(f"The copy for {subject!r} was not acknowledged: {reason_of(error)}.") from error
     if not isinstance(outcome, Confirmed):
-        raise BrokerUnavailable(f"The stream of {subject!r} did not take it: {outcome.reason}.")
+        raise BrokerUnavailableError(f"The stream of {subject!r} did not take it: {outcome.reason}.")
 
 
 def fitting(headers: Mapping[str, str], added: Mapping[str, str], most: int) -> dict[str, str]:

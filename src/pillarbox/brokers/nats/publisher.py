@@ -14,8 +14,8 @@ from pillarbox.brokers.nats.queue import NatsBatch
 from pillarbox.brokers.nats.session import Session
 from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url
 from pillarbox.brokers.outcomes import Outcome
-from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities, UnderWay
-from pillarbox.errors import BrokerUnavailable, UsedAfterFork
+from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, PublisherCapabilities
+from pillarbox.errors import BrokerUnavailableError, UsedAfterForkError
 from pillarbox.events.message import Message
 
 _SPARE: Final = 0.95
@@ -47,12 +47,12 @@ class NatsPublisher:
         return cls(parse_nats_url(url), deadline=deadline)
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailable (PB-005) or AccessRefused (PB-008)."""
+        """Connect, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
         loop, session = self._living()
         try:
             loop.ask(session.open(), self._deadline)
         except TimeoutError as error:
-            raise BrokerUnavailable(
+            raise BrokerUnavailableError(
                 f"NATS at {self._url.shown} does not answer within {self._deadline:g} s."
             ) from error
 
@@ -72,7 +72,7 @@ class NatsPublisher:
         batch.done.wait(self._deadline)
         return batch.results()
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> UnderWay:
+    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """The same, without waiting; the next call's messages stand behind those of this one."""
         batch = self._begin(messages, unordered)
         return lambda seconds: batch.results() if batch.done.wait(seconds) else None
@@ -92,7 +92,7 @@ class NatsPublisher:
 
     def _living(self) -> tuple[LoopThread, Session]:
         if os.getpid() != self._pid:
-            raise UsedAfterFork("This NATS publisher was made in another process (before a fork).")
+            raise UsedAfterForkError("This NATS publisher was made in another process (before a fork).")
         with self._lock:
             if self._loop is None or self._session is None:
                 self._loop = LoopThread("pillarbox-nats")

@@ -13,7 +13,7 @@ from typing import Final
 from nats.aio.msg import Msg
 
 from pillarbox.brokers.nats.connection import Connection
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 
 EXPIRES_SECONDS: Final = 30.0
 HEARTBEAT_SECONDS: Final = 5.0
@@ -56,7 +56,7 @@ class Puller:
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Pull until cancelled; BrokerUnavailable when the consumer is gone."""
+        """Pull until cancelled; BrokerUnavailableError when the consumer is gone."""
         subscription = await self._connection.subscribe(self._inbox, cb=self._on_message)
         try:
             while True:
@@ -92,7 +92,7 @@ class Puller:
         if large:
             return
         if "deleted" in status.lower() or status.startswith(_NOBODY):
-            raise BrokerUnavailable(f"The consumer {self._where} is gone: {status}.")
+            raise BrokerUnavailableError(f"The consumer {self._where} is gone: {status}.")
         if not status.startswith((_TIMEOUT, _NOT_FOUND)):
             await asyncio.sleep(PAUSE_SECONDS)
 

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import Connection, connect
 from pillarbox.brokers.nats.url import parse_nats_url
-from pillarbox.errors import BrokerUnavailable
+from pillarbox.errors import BrokerUnavailableError
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ class Requests:
         self._connection: Connection | None = None
 
     def connection(self) -> Connection:
-        """Raises BrokerUnavailable (PB-005) or AccessRefused (PB-008)."""
+        """Raises BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
         if self._connection is None:
             seconds = self._deadline / (2 * len(self.url.hosts))
             self._connection = self.wait(connect(self.url, f"pillarbox {self._name}", first=0, seconds=seconds))
@@ -35,7 +35,7 @@ class Requests:
         found = self.wait(self.connection().ask(subject, question, self._deadline / 2))
         error = found.get("error")
         if error is not None and not (missing and error["code"] == 404):
-            raise BrokerUnavailable(f"NATS at {self.url.shown} refused {subject}: {error.get('description')}.")
+            raise BrokerUnavailableError(f"NATS at {self.url.shown} refused {subject}: {error.get('description')}.")
         return found
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
@@ -43,7 +43,7 @@ class Requests:
         try:
             return self._loop.ask(work, self._deadline)
         except TimeoutError as error:
-            raise BrokerUnavailable(f"NATS at {self.url.shown} did not answer in time.") from error
+            raise BrokerUnavailableError(f"NATS at {self.url.shown} did not answer in time.") from error
 
     def close(self) -> None:
         """Close the connection."""

@@ -15,7 +15,7 @@ from pillarbox.brokers.nats.own_streams import (
     retry_subject,
 )
 from pillarbox.brokers.nats.url import NatsUrl
-from pillarbox.errors import BadConsumer, BrokerUnavailable, SourceMissing
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 
 _NO_STREAM: Final = 10059
 _NO_CONSUMER: Final = 10014
@@ -47,7 +47,7 @@ class Server:
         self._seconds = seconds
 
     async def stream_of(self, source: str) -> str:
-        """The one stream that has the source's subject; SourceMissing (PB-042) when there is none."""
+        """The one stream that has the source's subject; SourceMissingError (PB-042) when there is none."""
         if self._url.stream is not None:
             found = await self._connection.ask(f"STREAM.INFO.{self._url.stream}", None, self._seconds)
             if _number(found) == _NO_STREAM:
@@ -60,7 +60,7 @@ class Server:
         if not streams:
             raise self._missing(f"no stream with the subject {source!r}")
         if len(streams) > 1:
-            raise BadConsumer(
+            raise InvalidConsumerError(
                 f"The subject {source!r} is spread over the streams {', '.join(streams)}.",
                 fix="Name one in the broker's URL: ?stream=NAME, or give narrower sources.",
             )
@@ -98,7 +98,7 @@ class Server:
                 self._check(made, f"The stream {name!r} cannot be made: it")
 
     async def durable(self, stream: str, consumer: str, source: str, wanted: Mapping[str, Any]) -> Durable:
-        """The consumer at the server for a source, made with ``wanted`` where there is none. BadConsumer (PB-041) names
+        """The consumer at the server for a source, made with ``wanted`` where there is none. InvalidConsumerError (PB-041) names
         what is wrong with one that is there."""
         name = durable_of(consumer, source)
         subject = retry_subject(source, consumer) if stream == RETRY_STREAM else source
@@ -116,8 +116,10 @@ class Server:
         found = await self._connection.ask(f"CONSUMER.INFO.{stream}.{durable}", None, self._seconds)
         return found.get("created")
 
-    def _missing(self, what: str) -> SourceMissing:
-        return SourceMissing(f"NATS at {self._url.shown} has {what}.", fix="Make the stream, or correct `sources`.")
+    def _missing(self, what: str) -> SourceMissingError:
+        return SourceMissingError(
+            f"NATS at {self._url.shown} has {what}.", fix="Make the stream, or correct `sources`."
+        )
 
     def _check(self, answer: Mapping[str, Any], what: str) -> None:
         error = answer.get("error")
@@ -125,8 +127,8 @@ class Server:
             return
         text = f"{what} was refused: {error.get('description')} ({error.get('err_code') or error.get('code')})."
         if int(error.get("code") or 0) in (400, 409):
-            raise BadConsumer(text, fix="See docs/nats.md for what streams and consumers must be like.")
-        raise BrokerUnavailable(text)
+            raise InvalidConsumerError(text, fix="See docs/nats.md for what streams and consumers must be like.")
+        raise BrokerUnavailableError(text)
 
 
 def _check_durable(stream: str, name: str, subject: str, config: Mapping[str, Any]) -> None:
@@ -140,7 +142,7 @@ def _check_durable(stream: str, name: str, subject: str, config: Mapping[str, An
     elif (found := config.get("filter_subject") or config.get("filter_subjects")) != subject:
         wrong = f"it reads {found or 'all subjects'}, not {subject!r}"
     if wrong is not None:
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"The consumer {name!r} of the stream {stream!r} was made by somebody else, and {wrong}.",
             fix="Delete it (nats consumer rm) and let this one make it, or give the consumer another name.",
         )

@@ -62,7 +62,7 @@ class Session:
         self._sender: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Connect now, or raise BrokerUnavailable (PB-005) or AccessRefused (PB-008)."""
+        """Connect now, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
         await self._connected()
 
     def begin(self, batch: NatsBatch) -> None:

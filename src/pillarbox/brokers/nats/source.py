@@ -24,7 +24,7 @@ from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, without_retry_headers
 from pillarbox.brokers.subjects import flaw
 from pillarbox.brokers.threaded_source import ThreadedSource
-from pillarbox.errors import BadConsumer, BrokerUnavailable, PillarboxError
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
 
@@ -70,14 +70,14 @@ class NatsSource(ThreadedSource):
         deadline: float = 5.0,
     ) -> None:
         if not 1 <= prefetch <= MAX_PREFETCH:
-            raise BadConsumer(f"prefetch is {prefetch}.", fix=f"Give a number from 1 to {MAX_PREFETCH:,}.")
+            raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Give a number from 1 to {MAX_PREFETCH:,}.")
         if not 0.5 <= ack_wait <= 86_400:
-            raise BadConsumer(f"ack_wait is {ack_wait:g} s.", fix="Give seconds from 0.5 to 86,400.")
+            raise InvalidConsumerError(f"ack_wait is {ack_wait:g} s.", fix="Give seconds from 0.5 to 86,400.")
         if start not in get_args(Start):
-            raise BadConsumer(f"start is {start!r}.", fix="Say 'all' or 'new'.")
+            raise InvalidConsumerError(f"start is {start!r}.", fix="Say 'all' or 'new'.")
         for source in sources:
             if (wrong := flaw(source)) is not None:
-                raise BadConsumer(f"Nothing can be read from {source!r}: {wrong}.", fix="Correct `sources`.")
+                raise InvalidConsumerError(f"Nothing can be read from {source!r}: {wrong}.", fix="Correct `sources`.")
         self._url = parse_nats_url(url)
         super().__init__(f"NATS at {self._url.shown}", consumer, deadline)
         self._sources = tuple(sources)
@@ -129,7 +129,7 @@ class NatsSource(ThreadedSource):
 
     async def _put(self, subject: str, incoming: Incoming, added: dict[str, str]) -> None:
         if self._connection is None:
-            raise BrokerUnavailable("The connection to NATS is lost.")
+            raise BrokerUnavailableError("The connection to NATS is lost.")
         delivery = _delivery(incoming)
         name, headers = copy_id(subject, delivery), read_losslessly(delivery.headers)
         if delivery.stream == RETRY_STREAM:
@@ -137,7 +137,7 @@ class NatsSource(ThreadedSource):
         await put(self._connection, subject, incoming.body, headers, added, msg_id=name, seconds=self.deadline)
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
-        """Tell the server that these are finished, and wait until it has read that; BrokerUnavailable when it has not.
+        """Tell the server that these are finished, and wait until it has read that; BrokerUnavailableError when it has not.
 
         Also of one that was given to somebody else meanwhile: its effect is committed.
         """
@@ -147,7 +147,7 @@ class NatsSource(ThreadedSource):
             puller.look()  # there may be room for more
         connection = self._connection
         if connection is None or connection.ended.is_set():
-            raise BrokerUnavailable("The connection to NATS was lost before the acknowledgement.")
+            raise BrokerUnavailableError("The connection to NATS was lost before the acknowledgement.")
         try:
             async with asyncio.timeout(self.deadline):
                 await self._look_again(connection, deliveries)
@@ -155,7 +155,7 @@ class NatsSource(ThreadedSource):
                     await connection.publish(delivery.reply)
                 await connection.flush()
         except FAILURES as error:
-            raise BrokerUnavailable(f"The acknowledgement did not reach NATS: {reason_of(error)}.") from error
+            raise BrokerUnavailableError(f"The acknowledgement did not reach NATS: {reason_of(error)}.") from error
 
     def _is_known(self, delivery: NatsDelivery) -> bool:
         """False for one of a consumer that was made again since, perhaps with its stream. It is finished here without a
@@ -301,7 +301,7 @@ class NatsSource(ThreadedSource):
             await connection.farewell()
 
     def explain(self, error: Exception) -> PillarboxError:
-        return BrokerUnavailable(f"NATS at {self._url.shown}: {reason_of(error)}.")
+        return BrokerUnavailableError(f"NATS at {self._url.shown}: {reason_of(error)}.")
 
 
 def _delivery(incoming: Incoming) -> NatsDelivery:

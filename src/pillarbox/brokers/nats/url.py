@@ -15,7 +15,7 @@ from pillarbox.brokers.broker_url import (
     yes_or_no,
 )
 from pillarbox.brokers.renewed import Renewed
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 
 EXAMPLE: Final = "nats://user:password@host:4222"
 OPTIONS: Final = ("stream", "deduplicate", "tls", PASSWORD_FILE, *TLS_OPTIONS)
@@ -59,15 +59,21 @@ class NatsUrl(NamedTuple):
 
 def parse_nats_url(url: str) -> NatsUrl:
     """Read the URL. Options: ``stream=NAME``; ``deduplicate=no``; ``tls=yes``, and with it or instead of it the files
-    ``ca``, ``cert``, ``key``, and ``verify=no``. BadUrl (PB-002) says what is wrong."""
+    ``ca``, ``cert``, ``key``, and ``verify=no``. InvalidUrlError (PB-002) says what is wrong."""
     parts = parse_broker_url(url, example=EXAMPLE, default_port=4222)
     if unknown := sorted(set(parts.options) - set(OPTIONS)):
-        raise BadUrl(f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}.")
+        raise InvalidUrlError(
+            f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
+        )
     if parts.path:
-        raise BadUrl(f"{parts.shown} has a path.", fix=f"Write it as e.g. {EXAMPLE}; a stream is ?stream=NAME.")
+        raise InvalidUrlError(
+            f"{parts.shown} has a path.", fix=f"Write it as e.g. {EXAMPLE}; a stream is ?stream=NAME."
+        )
     stream = parts.options.get("stream")
     if stream is not None and (not stream or not _NO_NAME.isdisjoint(stream)):
-        raise BadUrl(f"{parts.shown}: {stream!r} cannot be a stream's name.", fix="Name it as `nats stream ls` does.")
+        raise InvalidUrlError(
+            f"{parts.shown}: {stream!r} cannot be a stream's name.", fix="Name it as `nats stream ls` does."
+        )
     secure = yes_or_no(parts, "tls", default=any(name in parts.options for name in TLS_OPTIONS))
     if not secure:
         refuse_tls_options(parts, fix="Remove tls=no, or remove the option.")

@@ -17,7 +17,7 @@ from pillarbox.brokers.rabbitmq.refusals import NOT_FOUND, explain, reason_of
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.rabbitmq.wire import LosslessHeaders
 from pillarbox.brokers.retries import retry_name
-from pillarbox.errors import BrokerUnavailable, SourceMissing
+from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox.events.message import KEY
 
 
@@ -47,9 +47,9 @@ class RabbitDeadLetters:
         self._connection: pika.BlockingConnection | None = None
 
     def open(self) -> None:
-        """Connect. SourceMissing (PB-042) when one of the consumer's two queues is not there.
+        """Connect. SourceMissingError (PB-042) when one of the consumer's two queues is not there.
 
-        Raises DeliveryLimitSet (PB-140) if reading the dead letters could make RabbitMQ drop them.
+        Raises DeliveryLimitError (PB-140) if reading the dead letters could make RabbitMQ drop them.
         """
         try:
             self._connection = pika.BlockingConnection(list(self._url.nodes), _impl_class=_PikaConnection)
@@ -60,7 +60,7 @@ class RabbitDeadLetters:
             self._check_delivery_limit()
         except (AMQPError, OSError) as error:
             if isinstance(error, ChannelClosedByBroker) and error.reply_code == NOT_FOUND:
-                raise SourceMissing(
+                raise SourceMissingError(
                     f"RabbitMQ at {self._url.shown} has no queue {queue!r}.",
                     fix="Check the names of consumer and source; the consumer makes the queue when it starts.",
                 ) from error
@@ -103,7 +103,7 @@ class RabbitDeadLetters:
         try:
             self._sending.basic_publish("", self._retry, body, again, mandatory=True)
         except (UnroutableError, NackError) as error:
-            raise BrokerUnavailable(f"The queue {self._retry!r} did not take it: {error}.") from error
+            raise BrokerUnavailableError(f"The queue {self._retry!r} did not take it: {error}.") from error
         except (AMQPError, OSError) as error:
             raise self._away(error) from error
 
@@ -123,5 +123,5 @@ class RabbitDeadLetters:
             except (AMQPError, OSError):
                 return  # it is closed all the same, and they are back
 
-    def _away(self, error: Exception) -> BrokerUnavailable:
-        return BrokerUnavailable(f"RabbitMQ at {self._url.shown}: {reason_of(error)}.")
+    def _away(self, error: Exception) -> BrokerUnavailableError:
+        return BrokerUnavailableError(f"RabbitMQ at {self._url.shown}: {reason_of(error)}.")

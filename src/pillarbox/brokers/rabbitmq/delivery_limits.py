@@ -20,7 +20,7 @@ from pillarbox.brokers.rabbitmq.consumer_connection import Connection
 from pillarbox.brokers.rabbitmq.delivery_limit import ARGUMENT, delivery_limit, has_limit_by_itself
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
 from pillarbox.brokers.rabbitmq.url import RabbitUrl
-from pillarbox.errors import DeliveryLimitSet, PillarboxError
+from pillarbox.errors import DeliveryLimitError, PillarboxError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
@@ -55,7 +55,7 @@ async def refuse_delivery_limits(
         A description of each queue's limit without policies, to pass as ``accepted`` next time.
 
     Raises:
-        DeliveryLimitSet: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
+        DeliveryLimitError: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
     """
     version = connection.version
     probed = {name: await _probe_queue(connection, name) for name in queues if name not in url.allow_delivery_limit}
@@ -73,7 +73,7 @@ async def refuse_delivery_limits(
             _log.debug("the policies of the queue %r were not checked: %s", name, error.message)
             api_error = f" Policies could not be checked: {error.message}"
         if problems[name]:
-            raise DeliveryLimitSet(
+            raise DeliveryLimitError(
                 f"The queue {name!r} at {url.shown} {problems[name]}. RabbitMQ counts a delivery each time a consumer "
                 f"stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
             )

@@ -18,7 +18,7 @@ from urllib.parse import quote, urlsplit
 from pillarbox.brokers.https import open_url
 from pillarbox.brokers.rabbitmq.delivery_limit import delivery_limit
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.errors import AccessRefused, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Destination
 
 _PORT: Final = 15672
@@ -51,8 +51,8 @@ def inspect(url: str, destinations: Sequence[Destination], *, deadline: float = 
     """The facts about each destination, within ``deadline`` seconds.
 
     The API is asked at the option ``management`` of the URL, or at port 15672 of its first host (15671 for amqps), with
-    the URL's user, who needs the tag ``management``. Raises BadUrl (PB-002), BrokerUnavailable (PB-005) or
-    AccessRefused (PB-008).
+    the URL's user, who needs the tag ``management``. Raises InvalidUrlError (PB-002), BrokerUnavailableError (PB-005) or
+    AccessDeniedError (PB-008).
     """
     api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=deadline), time.monotonic() + deadline)
     return [_facts(api, destination) for destination in destinations]
@@ -208,7 +208,7 @@ class ManagementApi:
             if error.code == 404:
                 return None
             if error.code in (401, 403):
-                raise AccessRefused(
+                raise AccessDeniedError(
                     f"RabbitMQ's management API at {self._shown} refused the user: HTTP {error.code} {error.reason}.",
                     fix="Give the user the tag `management` (rabbitmqctl set_user_tags USER management).",
                 ) from error
@@ -216,8 +216,8 @@ class ManagementApi:
         except (OSError, ValueError) as error:  # a URLError is an OSError
             raise self._away(str(error)) from error
 
-    def _away(self, reason: str) -> BrokerUnavailable:
-        return BrokerUnavailable(
+    def _away(self, reason: str) -> BrokerUnavailableError:
+        return BrokerUnavailableError(
             f"RabbitMQ's management API at {self._shown} does not answer: {reason}.",
             fix="Run `rabbitmq-plugins enable rabbitmq_management`, or name its address: ?management=http://host:15672",
         )

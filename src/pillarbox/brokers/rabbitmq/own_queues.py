@@ -18,7 +18,7 @@ from pillarbox.brokers.rabbitmq.consumer_connection import Channel, Connection, 
 from pillarbox.brokers.rabbitmq.delivery_limit import declared
 from pillarbox.brokers.rabbitmq.refusals import reason_of
 from pillarbox.brokers.rabbitmq.url import RabbitUrl
-from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 
 _ACCESS_REFUSED = 403
 _OTHER_ARGUMENTS = 406
@@ -89,10 +89,10 @@ class OwnQueues:
         except (AMQPError, OSError) as error:
             await self.close()
             names = ", ".join(queue.name for queue in queues)
-            raise BrokerUnavailable(f"The queues {names} cannot be declared: {reason_of(error)}.") from error
+            raise BrokerUnavailableError(f"The queues {names} cannot be declared: {reason_of(error)}.") from error
 
     async def put(self, queue: Queue, body: bytes, properties: BasicProperties, seconds: float) -> None:
-        """Return when the broker has it; raises BrokerUnavailable when that is not certain within ``seconds``."""
+        """Return when the broker has it; raises BrokerUnavailableError when that is not certain within ``seconds``."""
         try:
             refused = await self._publish(queue, body, properties, seconds)
         except asyncio.CancelledError:
@@ -100,10 +100,12 @@ class OwnQueues:
             raise
         except (AMQPError, OSError) as error:
             await self.close()
-            raise BrokerUnavailable(f"The copy for {queue.name!r} was not confirmed: {reason_of(error)}.") from error
+            raise BrokerUnavailableError(
+                f"The copy for {queue.name!r} was not confirmed: {reason_of(error)}."
+            ) from error
         if refused is not None:
             await self.close()
-            raise BrokerUnavailable(f"The queue {queue.name!r} did not take it: {refused}.")
+            raise BrokerUnavailableError(f"The queue {queue.name!r} did not take it: {refused}.")
 
     async def close(self) -> None:
         """Close the connection; the next use opens another."""
@@ -160,8 +162,10 @@ class OwnQueues:
             text = f"The queue {queue!r} cannot be declared: {refused.reply_text}."
             if refused.reply_code == _ACCESS_REFUSED:
                 fix = "Declare it yourself, or let the consumer's user configure it."
-                raise AccessRefused(text, fix=fix) from error
-            raise BadConsumer(text, fix="Give arguments that this broker knows, or declare it yourself.") from error
+                raise AccessDeniedError(text, fix=fix) from error
+            raise InvalidConsumerError(
+                text, fix="Give arguments that this broker knows, or declare it yourself."
+            ) from error
         channel.raw.close()
 
     def _on_return(self, _channel: object, method: Any, _properties: object, _body: bytes) -> None:

@@ -13,7 +13,7 @@ from pillarbox.brokers.rabbitmq.batch import RabbitBatch
 from pillarbox.brokers.rabbitmq.refusals import explain
 from pillarbox.brokers.rabbitmq.session import Session
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.errors import BrokerUnavailable, UsedAfterFork
+from pillarbox.errors import BrokerUnavailableError, UsedAfterForkError
 from pillarbox.events.message import Message
 
 _CLOSE_SECONDS: Final = 2.0
@@ -44,7 +44,7 @@ class RabbitPublisher:
         return cls(parse_rabbitmq_url(url, connect_timeout=min(5.0, deadline / (2 * hosts))), deadline=deadline)
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailable (PB-005) or AccessRefused (PB-008)."""
+        """Connect, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
         done = threading.Event()
         errors: list[BaseException | None] = []
 
@@ -55,7 +55,9 @@ class RabbitPublisher:
         with self._lock:
             self._living_session().connect(opened)
             if not done.wait(self._deadline):
-                raise BrokerUnavailable(f"RabbitMQ at {self._url.shown} does not answer within {self._deadline:g} s.")
+                raise BrokerUnavailableError(
+                    f"RabbitMQ at {self._url.shown} does not answer within {self._deadline:g} s."
+                )
         if errors[0] is not None:
             raise explain(errors[0], self._url.shown) from errors[0]
 
@@ -88,7 +90,7 @@ class RabbitPublisher:
 
     def _living_session(self) -> Session:
         if os.getpid() != self._pid:
-            raise UsedAfterFork("This RabbitMQ publisher was made in another process (before a fork).")
+            raise UsedAfterForkError("This RabbitMQ publisher was made in another process (before a fork).")
         if self._session is None or not self._session.alive:
             # A little earlier than the caller gives up, so that every message gets its own reason.
             self._session = Session(

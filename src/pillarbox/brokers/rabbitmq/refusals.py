@@ -14,7 +14,7 @@ from pika.exceptions import (
 )
 
 from pillarbox.brokers.outcomes import Rejected
-from pillarbox.errors import AccessRefused, BrokerUnavailable, PillarboxError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
 
 NOT_FOUND: Final = 404
@@ -69,9 +69,9 @@ _NO_TLS: Final = "Check that this is the port for TLS (usually 5671), and the UR
 def explain(error: BaseException, shown: str) -> PillarboxError:
     """Why no connection could be opened; ``shown`` is the URL without its password."""
     if isinstance(error, ProbableAuthenticationError):
-        return AccessRefused(f"RabbitMQ at {shown} refused the user name or password: {reason_of(error)}.")
+        return AccessDeniedError(f"RabbitMQ at {shown} refused the user name or password: {reason_of(error)}.")
     if isinstance(error, ProbableAccessDeniedError):
-        return AccessRefused(
+        return AccessDeniedError(
             f"RabbitMQ at {shown} refused access to the virtual host, or there is none of that name: "
             f"{reason_of(error)}.",
             fix="Check the path of the URL and the user's permissions (rabbitmqctl list_permissions -p VHOST).",
@@ -79,16 +79,16 @@ def explain(error: BaseException, shown: str) -> PillarboxError:
     cause = _cause(error)
     if isinstance(cause, ssl.SSLError):
         untrusted = isinstance(cause, ssl.SSLCertVerificationError)
-        return BrokerUnavailable(
+        return BrokerUnavailableError(
             f"RabbitMQ at {shown}: the TLS handshake failed: {reason_of(error)}.",
             fix=_UNTRUSTED if untrusted else _NO_TLS,
         )
     if isinstance(cause, (StreamLostError, IncompatibleProtocolError)) and not shown.startswith("amqps:"):
-        return BrokerUnavailable(
+        return BrokerUnavailableError(
             f"RabbitMQ at {shown} closed the connection at once: {reason_of(error)}.",
             fix="Where the port speaks TLS (usually 5671), write amqps:// instead of amqp://.",
         )
-    return BrokerUnavailable(f"RabbitMQ at {shown} does not answer: {reason_of(error)}.")
+    return BrokerUnavailableError(f"RabbitMQ at {shown} does not answer: {reason_of(error)}.")
 
 
 def reason_of(error: BaseException) -> str:

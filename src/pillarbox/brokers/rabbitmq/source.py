@@ -28,7 +28,13 @@ from pillarbox.brokers.rabbitmq.refusals import NOT_FOUND, explain, reason_of
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, retry_name
 from pillarbox.brokers.threaded_source import ThreadedSource
-from pillarbox.errors import AccessRefused, BadConsumer, BrokerUnavailable, PillarboxError, SourceMissing
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    InvalidConsumerError,
+    PillarboxError,
+    SourceMissingError,
+)
 from pillarbox.events.message import KEY
 from pillarbox.memory_limit import within_memory
 
@@ -66,7 +72,7 @@ class RabbitSource(ThreadedSource):
         delay_queue_arguments: Mapping[str, Any] = DELAY_ARGUMENTS,
     ) -> None:
         if not 1 <= prefetch <= MAX_PREFETCH:
-            raise BadConsumer(f"prefetch is {prefetch}.", fix=f"Give a number from 1 to {MAX_PREFETCH}.")
+            raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Give a number from 1 to {MAX_PREFETCH}.")
         super().__init__("RabbitMQ", consumer, deadline)
         self._url = parse_rabbitmq_url(url, connect_timeout=connect_timeout)
         self._prefetch = prefetch
@@ -116,7 +122,7 @@ class RabbitSource(ThreadedSource):
     async def _acknowledge(self, deliveries: Sequence[RabbitDelivery]) -> None:
         channel = self._channel
         if channel is None or not channel.raw.is_open:
-            raise BrokerUnavailable("The connection to RabbitMQ was lost before the acknowledgement.")
+            raise BrokerUnavailableError("The connection to RabbitMQ was lost before the acknowledgement.")
         for delivery in deliveries:
             if delivery.epoch == self._epoch:
                 channel.raw.basic_ack(delivery.tag)
@@ -166,11 +172,13 @@ class RabbitSource(ThreadedSource):
         except ChannelClosedByBroker as error:
             queue = next((name for name in self._queues if f"'{name}'" in error.reply_text), queue)
             if error.reply_code == NOT_FOUND:
-                raise SourceMissing(
+                raise SourceMissingError(
                     f"RabbitMQ at {self._url.shown} has no queue {queue!r}: {error.reply_text}."
                 ) from error
             if error.reply_code == _ACCESS_REFUSED:
-                raise AccessRefused(f"RabbitMQ refused access to the queue {queue!r}: {error.reply_text}.") from error
+                raise AccessDeniedError(
+                    f"RabbitMQ refused access to the queue {queue!r}: {error.reply_text}."
+                ) from error
             raise
 
     async def until_lost(self) -> str:
@@ -235,7 +243,7 @@ def _delivery(incoming: Incoming) -> RabbitDelivery:
 
 def _queue(name: str, arguments: Mapping[str, Any]) -> Queue:
     if len(name.encode()) > MAX_QUEUE_NAME_BYTES:
-        raise BadConsumer(
+        raise InvalidConsumerError(
             f"The queue's name {name!r} is longer than {MAX_QUEUE_NAME_BYTES} bytes.",
             fix="Shorten the consumer's name.",
         )

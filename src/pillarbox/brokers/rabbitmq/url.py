@@ -18,7 +18,7 @@ from pillarbox.brokers.broker_url import (
     refuse_tls_options,
     tls_of,
 )
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 
 EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
 OPTIONS: Final = ("heartbeat", "declare", "management", "allow_delivery_limit", PASSWORD_FILE, *TLS_OPTIONS)
@@ -88,7 +88,9 @@ def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
     parts = parse_broker_url(url, example=EXAMPLE, default_port=5671 if secure else 5672)
     unknown = sorted(set(parts.options) - set(OPTIONS))
     if unknown:
-        raise BadUrl(f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}.")
+        raise InvalidUrlError(
+            f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
+        )
     if not secure:
         refuse_tls_options(parts, fix="Write amqps:// (usually port 5671), or remove the option.")
     nodes = Nodes(parts, secure=secure, connect_timeout=connect_timeout)
@@ -99,7 +101,7 @@ def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
 def _heartbeat(parts: BrokerUrl) -> int:
     text = parts.options.get("heartbeat", str(DEFAULT_HEARTBEAT))
     if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= 3600):
-        raise BadUrl(f"{parts.shown}: heartbeat is {text!r}.", fix="Give whole seconds from 1 to 3600.")
+        raise InvalidUrlError(f"{parts.shown}: heartbeat is {text!r}.", fix="Give whole seconds from 1 to 3600.")
     return int(text)
 
 
@@ -108,7 +110,7 @@ def _declare(parts: BrokerUrl) -> str | None:
     if kind == "no":
         return None
     if kind not in QUEUE_TYPES:
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{parts.shown}: declare is {kind!r}.",
             fix="Write declare=quorum, declare=classic or declare=no (the default).",
         )
@@ -118,14 +120,16 @@ def _declare(parts: BrokerUrl) -> str | None:
 def _management(parts: BrokerUrl) -> str | None:
     address = parts.options.get("management")
     if address is not None and not address.startswith(("http://", "https://")):
-        raise BadUrl(f"{parts.shown}: management is no http address.", fix="Write e.g. management=http://host:15672.")
+        raise InvalidUrlError(
+            f"{parts.shown}: management is no http address.", fix="Write e.g. management=http://host:15672."
+        )
     if address is not None and "?" in address:
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{parts.shown}: the management address has options of its own.",
             fix="Remove them. An https address uses the ca, cert, key and verify options of the amqps:// URL.",
         )
     if address is not None and parts.scheme == "amqps" and not address.startswith("https://"):
-        raise BadUrl(
+        raise InvalidUrlError(
             f"{parts.shown} uses TLS, but its management address would receive the same password in plain text.",
             fix="Write management=https://host:15671.",
         )

@@ -29,7 +29,15 @@ from pillarbox.cdc.sources import source_of
 from pillarbox.cdc.switching import use_connector, use_polling
 from pillarbox.db import modes
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, ConnectorFailed, EventsSkipped, LogLost, LogUnfit, NotForDebezium, WrongSource
+from pillarbox.errors import (
+    ConfigError,
+    ConnectorFailedError,
+    EventsSkippedError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    SourceMismatchError,
+    UnsupportedWithDebeziumError,
+)
 
 
 def identify(connection: Connection, name: str | None) -> tuple[capture.CapturedTable, str]:
@@ -43,7 +51,7 @@ def identify(connection: Connection, name: str | None) -> tuple[capture.Captured
 class Capture:
     """``engine`` is a :func:`.relay_engine`. Every step can be repeated after a failure.
 
-    Calls raise ConnectUnavailable (PB-112), ConnectorFailed (PB-113), and what is wrong with the database.
+    Calls raise ConnectUnavailableError (PB-112), ConnectorFailedError (PB-113), and what is wrong with the database.
     """
 
     def __init__(self, engine: Engine, connect: Connect, name: str | None = None) -> None:
@@ -57,8 +65,8 @@ class Capture:
     def register(self, broker: str, choices: Choices, *, snapshot: bool = False) -> None:
         """Start or restart the connector; once it runs, relays stand by and ``add`` writes the event alone.
 
-        ``snapshot``: give up its position, and begin with the events that have no receipt. Raises LogUnfit (PB-101),
-        LogLost (PB-102), WrongSource (PB-103), NotForDebezium (PB-114) before anything is changed.
+        ``snapshot``: give up its position, and begin with the events that have no receipt. Raises LogMisconfiguredError (PB-101),
+        LogPositionLostError (PB-102), SourceMismatchError (PB-103), UnsupportedWithDebeziumError (PB-114) before anything is changed.
         """
         settings = connector_settings(self.name, self.table, self._engine.url, broker, choices)
         self._outside(self._source.check)
@@ -108,7 +116,7 @@ class Capture:
     def settle(self, browser: Browser, seconds: float) -> int:
         """Wait for the connector to pass all events committed so far, and write receipts for those that are in Kafka.
 
-        Returns the number of new receipts. Raises EventsSkipped (PB-135) after writing them if events are missing.
+        Returns the number of new receipts. Raises EventsSkippedError (PB-135) after writing them if events are missing.
         """
         self._trusted_offset()
         highest = self._tables.read(state.highest_id)
@@ -117,7 +125,7 @@ class Capture:
         written, skipped = write_receipts(self._tables, browser, highest)
         if skipped:
             problem = events_skipped(skipped)
-            raise EventsSkipped(problem.message, fix=problem.fix)
+            raise EventsSkippedError(problem.message, fix=problem.fix)
         return written
 
     def remove(self) -> list[str]:
@@ -134,7 +142,7 @@ class Capture:
         deadline = time.monotonic() + seconds
         while not end <= (capture.position_of(self._trusted_offset()) or -1) <= self._outside(self._source.end):
             if time.monotonic() > deadline:
-                raise ConnectorFailed(
+                raise ConnectorFailedError(
                     f"The connector {self.name} has not caught up within {seconds:g} s; nothing was settled.",
                     fix="Allow more with --timeout. If its offset stands still, see Kafka and the worker's log.",
                 )
@@ -144,7 +152,7 @@ class Capture:
     def _trusted_offset(self) -> capture.Offset | None:
         status = self.status()
         if problem := _fatal(replace(status, skipped=None)):  # settling is how skipped events are cleared
-            raise ConnectorFailed(problem.message, fix=problem.fix)
+            raise ConnectorFailedError(problem.message, fix=problem.fix)
         return status.offset
 
     def _drop_slot(self) -> None:
@@ -153,7 +161,7 @@ class Capture:
     def _unfit(self, connection: Connection) -> str:
         try:
             self._source.check(connection)
-        except LogUnfit as error:
+        except LogMisconfiguredError as error:
             return f"{error.message} {error.how_to_fix}"
         return ""
 
@@ -164,24 +172,28 @@ def _fatal(status: Status) -> Problem | None:
 
 def _refuse_to_register(status: Status, *, snapshot: bool) -> None:
     if status.mode in modes.BY_LOG:
-        raise WrongSource("Relays read this outbox from the log.", fix="Run `pillarbox init --source polling` first.")
+        raise SourceMismatchError(
+            "Relays read this outbox from the log.", fix="Run `pillarbox init --source polling` first."
+        )
     if status.counts_as_standby:
-        raise LogUnfit(SYNCHRONOUS_STANDBY.message, fix=SYNCHRONOUS_STANDBY.fix)
+        raise LogMisconfiguredError(SYNCHRONOUS_STANDBY.message, fix=SYNCHRONOUS_STANDBY.fix)
     if status.mode != modes.CDC and status.needs_relay:
-        raise NotForDebezium(
+        raise UnsupportedWithDebeziumError(
             "The outbox has events that are scheduled, have failed, or wait for a second destination.",
             fix="Let a relay send them first, and replay or bury the dead ones.",
         )
     if status.log.lost and not snapshot:
-        raise LogLost(status.log.lost, fix="Add --snapshot: it sends every event without a receipt, some again.")
+        raise LogPositionLostError(
+            status.log.lost, fix="Add --snapshot: it sends every event without a receipt, some again."
+        )
 
 
 def _check_plugins(connect: Connect, settings: Mapping[str, str]) -> None:
     installed = connect.plugins()
     if (wanted := settings["connector.class"]) not in installed:
-        raise ConnectorFailed(f"The workers lack {wanted}.", fix="Put Debezium 3.6 on their plugin.path.")
+        raise ConnectorFailedError(f"The workers lack {wanted}.", fix="Put Debezium 3.6 on their plugin.path.")
     if plugin.CLASS in settings.values() and plugin.CLASS not in installed:
-        raise ConnectorFailed(
+        raise ConnectorFailedError(
             f"The workers lack the transform {plugin.CLASS}.",
             fix="Build it with `pillarbox cdc plugin` and restart them, or register with --no-plugin.",
         )

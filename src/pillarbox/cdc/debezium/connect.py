@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from pillarbox.brokers.broker_url import TLS_OPTIONS, parse_broker_url, refuse_tls_options, tls_of
 from pillarbox.brokers.https import open_url
-from pillarbox.errors import BadUrl, ConnectorFailed, ConnectUnavailable
+from pillarbox.errors import ConnectorFailedError, ConnectUnavailableError, InvalidUrlError
 from pillarbox.masking import mask_url, mask_whole_url
 
 DEADLINE: Final = 90.0
@@ -39,11 +39,11 @@ class State:
 
 
 class Connect:
-    """A cluster at ``http[s]://[user:password@]host:port``. Raises BadUrl (PB-002).
+    """A cluster at ``http[s]://[user:password@]host:port``. Raises InvalidUrlError (PB-002).
 
     An https URL takes the options ``ca``, ``cert``, ``key`` and ``verify``, as broker URLs do.
 
-    Calls raise ConnectUnavailable (PB-112), or ConnectorFailed (PB-113) with Connect's own words.
+    Calls raise ConnectUnavailableError (PB-112), or ConnectorFailedError (PB-113) with Connect's own words.
     """
 
     def __init__(self, url: str) -> None:
@@ -53,10 +53,14 @@ class Connect:
             if parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0:
                 raise ValueError("no scheme or no host")
         except ValueError as error:
-            raise BadUrl(f"{self.shown!r} is no URL of Kafka Connect.", fix="Write http://host:8083.") from error
+            raise InvalidUrlError(
+                f"{self.shown!r} is no URL of Kafka Connect.", fix="Write http://host:8083."
+            ) from error
         options = parse_broker_url(url, example="http://host:8083", default_port=8083)
         if unknown := sorted(options.options.keys() - TLS_OPTIONS):
-            raise BadUrl(f"{options.shown} has an unknown option {unknown[0]!r}.", fix=f"Use {', '.join(TLS_OPTIONS)}.")
+            raise InvalidUrlError(
+                f"{options.shown} has an unknown option {unknown[0]!r}.", fix=f"Use {', '.join(TLS_OPTIONS)}."
+            )
         if parts.scheme == "http":
             refuse_tls_options(options, fix="Write https://, or remove the option.")
         self._tls = tls_of(options).now() if parts.scheme == "https" else None
@@ -67,14 +71,14 @@ class Connect:
         """Whether the worker has joined its group and takes requests (Kafka 3.9 or newer)."""
         try:
             return self.call("GET", "/health") is not None
-        except (ConnectUnavailable, ConnectorFailed):
+        except (ConnectUnavailableError, ConnectorFailedError):
             return False
 
     def plugins(self) -> dict[str, str]:
         """The versions of the installed connectors, converters and transforms, by class."""
         found = self.call("GET", "/connector-plugins?connectorsOnly=false")
         if not isinstance(found, list):
-            raise ConnectUnavailable(f"{self.shown} lists no plugins: it is still starting, or it is not Connect.")
+            raise ConnectUnavailableError(f"{self.shown} lists no plugins: it is still starting, or it is not Connect.")
         return {one["class"]: one.get("version", "") for one in found}
 
     def call(self, method: str, path: str, body: object = None) -> Any:
@@ -84,18 +88,18 @@ class Connect:
             time.sleep(_PAUSE)
         code, text = answer
         if code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise ConnectUnavailable(
+            raise ConnectUnavailableError(
                 f"{self.shown} refuses the login (HTTP {code}).", fix="Write http://user:password@host:8083."
             )
         try:
             found = json.loads(text or "null")
         except ValueError as error:
-            raise ConnectUnavailable(f"{self.shown} does not answer as Kafka Connect (HTTP {code}).") from error
+            raise ConnectUnavailableError(f"{self.shown} does not answer as Kafka Connect (HTTP {code}).") from error
         if code == HTTPStatus.NOT_FOUND and method == "GET":
             return None
         if code >= HTTPStatus.MULTIPLE_CHOICES:
             words = found.get("message") if isinstance(found, dict) else found
-            raise ConnectorFailed(f"Connect refused {method} {path} (HTTP {code}): {mask_url(str(words), 1_000)}")
+            raise ConnectorFailedError(f"Connect refused {method} {path} (HTTP {code}): {mask_url(str(words), 1_000)}")
         return found
 
     def _request(self, method: str, path: str, body: object) -> tuple[int, bytes]:
@@ -110,7 +114,9 @@ class Connect:
             with refusal:
                 return refusal.code, refusal.read()
         except (OSError, HTTPException) as error:
-            raise ConnectUnavailable(f"{self.shown} does not answer: {getattr(error, 'reason', error)}.") from error
+            raise ConnectUnavailableError(
+                f"{self.shown} does not answer: {getattr(error, 'reason', error)}."
+            ) from error
 
 
 def _is_rebalancing(code: int, text: bytes) -> bool:
@@ -161,10 +167,10 @@ class Connector:
         self._wait(self.runs, "start")
 
     def runs(self) -> bool:
-        """Whether its task runs; ConnectorFailed (PB-113) if that has failed."""
+        """Whether its task runs; ConnectorFailedError (PB-113) if that has failed."""
         state = self.state()
         if state is not None and state.failure:
-            raise ConnectorFailed(f"The connector {self.name} has failed: {state.failure}")
+            raise ConnectorFailedError(f"The connector {self.name} has failed: {state.failure}")
         return state is not None and state.task == "RUNNING"
 
     def stop(self) -> None:
@@ -189,5 +195,5 @@ class Connector:
         deadline = time.monotonic() + DEADLINE
         while not condition():
             if time.monotonic() > deadline:
-                raise ConnectorFailed(f"The connector {self.name} did not {what} within {DEADLINE:g} s.")
+                raise ConnectorFailedError(f"The connector {self.name} did not {what} within {DEADLINE:g} s.")
             time.sleep(_PAUSE)

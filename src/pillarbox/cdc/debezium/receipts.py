@@ -15,7 +15,7 @@ from pillarbox.brokers.browsing import Browser, Stored
 from pillarbox.cdc.debezium import sql as capture
 from pillarbox.cdc.debezium.sql import Skipped, Unsettled
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 
 CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Connect worker may be behind the database's clock by this much."""
@@ -63,7 +63,7 @@ def _read_topics(browser: Browser, events: Iterable[Unsettled]) -> Iterator[tupl
     for topic, since in oldest.items():
         try:
             offsets = browser.offsets(topic, since - CLOCK_SKEW)
-        except SourceMissing:
+        except SourceMissingError:
             offsets = {}  # the caller reports all events of this topic as missing
         for records in browser.read(topic, offsets) if offsets else ():
             yield topic, records

@@ -13,7 +13,7 @@ from sqlalchemy import URL
 from pillarbox.cdc.debezium import plugin
 from pillarbox.cdc.debezium.sql import HEARTBEAT, CapturedTable
 from pillarbox.cdc.debezium.tls import database_tls_settings, history_tls_settings
-from pillarbox.errors import BadUrl, ConfigError
+from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.events import message
 from pillarbox.masking import MASK, mask_whole_url
 
@@ -132,7 +132,7 @@ def connector_name(table: CapturedTable, url: URL, chosen: str | None = None) ->
 
 
 def connector_settings(name: str, table: CapturedTable, url: URL, broker: str, choices: Choices) -> dict[str, str]:
-    """All of them. ``url`` is the database's, ``broker`` Kafka's. Raises ConfigError (PB-001), BadUrl (PB-002)."""
+    """All of them. ``url`` is the database's, ``broker`` Kafka's. Raises ConfigError (PB-001), InvalidUrlError (PB-002)."""
     fixed, bootstrap = essential(name, table), bootstrap_servers(broker)
     if clash := sorted(key for key, value in choices.overrides.items() if fixed.get(key, value) != value):
         raise ConfigError(f"With another {clash[0]}, records may differ or be missing.", fix="Leave it out of --set.")
@@ -166,10 +166,10 @@ def essential(name: str, table: CapturedTable) -> dict[str, str]:
 
 
 def bootstrap_servers(broker: str) -> str:
-    """``host:port,…`` of a kafka:// URL. Raises BadUrl (PB-002) for one that asks for what Debezium cannot do."""
+    """``host:port,…`` of a kafka:// URL. Raises InvalidUrlError (PB-002) for one that asks for what Debezium cannot do."""
     found = _KAFKA.match(broker)
     if found is None or re.search(r"[?&]cloudevents=", broker):
-        raise BadUrl(
+        raise InvalidUrlError(
             f"Debezium cannot send as {mask_whole_url(broker)} says.",
             fix="Give kafka://host:9092. Other brokers, and CloudEvents, take a relay.",
         )

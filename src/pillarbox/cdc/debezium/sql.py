@@ -23,7 +23,7 @@ from pillarbox.db.server import detect
 from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.db.status_view import of_range
 from pillarbox.db.tls import Tls, tls_in_use
-from pillarbox.errors import BadUrl, WrongSource
+from pillarbox.errors import InvalidUrlError, SourceMismatchError
 from pillarbox.ops.sql import notes
 
 HEARTBEAT: Final = "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')"
@@ -95,10 +95,10 @@ class Skipped:
 
 
 def captured_table(connection: Connection) -> CapturedTable:
-    """Where the event table is. Raises BadUrl (PB-002) for SQLite."""
+    """Where the event table is. Raises InvalidUrlError (PB-002) for SQLite."""
     server, naming = detect(connection).server, naming_of(connection.engine)
     if server == "SQLite":
-        raise BadUrl("Debezium cannot read SQLite.", fix="Run `pillarbox relay`.")
+        raise InvalidUrlError("Debezium cannot read SQLite.", fix="Run `pillarbox relay`.")
     place = _PLACE_ON_POSTGRES if server == "PostgreSQL" else "SELECT DATABASE(), DATABASE()"
     ((database, schema),) = fetch(connection, place)
     front = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.prefix}"
@@ -243,5 +243,7 @@ def _lock_registration(connection: Connection) -> None:
 
 def _registered(connection: Connection) -> state.State:
     if (stored := registered(connection)) is None:
-        raise WrongSource("The outbox went back to relays meanwhile.", fix="Nothing to do: they send what is left.")
+        raise SourceMismatchError(
+            "The outbox went back to relays meanwhile.", fix="Nothing to do: they send what is left."
+        )
     return stored

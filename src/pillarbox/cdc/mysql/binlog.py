@@ -1,4 +1,4 @@
-"""The binary log's events, of which one table's inserts are kept. Pure: bytes in, events or LogLost out."""
+"""The binary log's events, of which one table's inserts are kept. Pure: bytes in, events or LogPositionLostError out."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from pillarbox.cdc.mysql.rows import BROKEN, Layout
 from pillarbox.cdc.source import Logged
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 
 if TYPE_CHECKING:
     from pillarbox.cdc.mysql.compressed import CompressedTransaction
@@ -58,7 +58,7 @@ class Decoder:
         """Return the outbox events in one binary log event. Of a large one, ``data`` may be the first HEAD bytes.
 
         Raises:
-            LogLost: The event cannot be read, or may hide outbox events (PB-102).
+            LogPositionLostError: The event cannot be read, or may hide outbox events (PB-102).
         """
         try:
             time, kind, size, end = _header(data)
@@ -80,7 +80,9 @@ class Decoder:
             elif kind in (_ROTATE, _FORMAT, _COMPRESSED, _INCIDENT):
                 self._rare(kind, time, data)
         except BROKEN as error:
-            raise LogLost(f"The event before {self._place} cannot be read ({type(error).__name__}).") from error
+            raise LogPositionLostError(
+                f"The event before {self._place} cannot be read ({type(error).__name__})."
+            ) from error
         return ()
 
     def resume(self, data: bytes) -> Sequence[Logged]:
@@ -91,7 +93,7 @@ class Decoder:
         elif self._compressed is not None:
             self._compressed.feed(data)
         if self.missing < 0:
-            raise LogLost(f"The event after {self._place} is longer than its header says.")
+            raise LogPositionLostError(f"The event after {self._place} is longer than its header says.")
         if self.missing:
             return ()
         data, self._parts = b"".join(self._parts), []
@@ -111,7 +113,7 @@ class Decoder:
         try:
             from pillarbox.cdc.mysql.compressed import CompressedTransaction
         except ImportError as error:
-            raise LogLost(
+            raise LogPositionLostError(
                 f"A transaction after {self._place} is compressed, and {error.name} is not installed:"
                 " install pillarbox[mysql]."
             ) from error
@@ -138,7 +140,7 @@ class Decoder:
 
     def _rows(self, kind: int, data: bytes) -> list[Logged]:
         if kind in _COMPRESSED_ROWS or self._layout is None:
-            raise LogLost(f"Events before {self._place} are compressed: turn log_bin_compress off.")
+            raise LogPositionLostError(f"Events before {self._place} are compressed: turn log_bin_compress off.")
         extra = data[_BODY + 8] + (data[_BODY + 9] << 8) if kind == _ROWS else 0
         return self._layout.rows(self._checked(data, _BODY + 8 + extra))
 
@@ -151,9 +153,9 @@ class Decoder:
         if found is None or (found[2] or data[at : at + length], found[3]) != self._names:
             return
         if found[1].upper() in (b"TRUNCATE", b"DROP"):
-            raise LogLost("outbox_event was truncated or dropped: its ids may have begun again.")
+            raise LogPositionLostError("outbox_event was truncated or dropped: its ids may have begun again.")
         if found[1].upper() != b"ALTER":
-            raise LogLost(
+            raise LogPositionLostError(
                 f"Events before {self._place} are logged as a statement: a writer's binlog_format is not ROW."
             )
         self.altered = True
@@ -169,9 +171,9 @@ class Decoder:
         elif kind == _COMPRESSED:
             transaction, self._compressed = self._compressed, None
             if transaction is None or not transaction.can_be_skipped:
-                raise LogLost(
+                raise LogPositionLostError(
                     f"A transaction before {self._place} is compressed and may contain events:"
                     " turn binlog_transaction_compression off in the sessions that write to the outbox."
                 )
         else:
-            raise LogLost(f"The server says that changes before {self._place} are missing in its log.")
+            raise LogPositionLostError(f"The server says that changes before {self._place} are missing in its log.")

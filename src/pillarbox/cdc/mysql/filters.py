@@ -7,7 +7,7 @@ from sqlalchemy import Connection
 from pillarbox.cdc.mysql.position import binlog_status
 from pillarbox.db import clock
 from pillarbox.db.raw import fetch
-from pillarbox.errors import LogUnfit
+from pillarbox.errors import LogMisconfiguredError
 
 
 def check_database_is_logged(connection: Connection) -> None:
@@ -17,7 +17,7 @@ def check_database_is_logged(connection: Connection) -> None:
         connection: A MySQL or MariaDB connection to the outbox's database, with the REPLICATION CLIENT privilege.
 
     Raises:
-        LogUnfit: The server does not log changes to this database (PB-101).
+        LogMisconfiguredError: The server does not log changes to this database (PB-101).
     """
     _, _, included, ignored = binlog_status(connection)
     ((database, ignores_case),) = fetch(connection, "SELECT DATABASE(), @@lower_case_table_names")
@@ -32,7 +32,7 @@ def check_database_is_logged(connection: Connection) -> None:
         option, remedy = f"binlog-ignore-db={ignored}", f"Remove binlog-ignore-db={database} from"
     else:
         return
-    raise LogUnfit(
+    raise LogMisconfiguredError(
         f"The server does not write changes to the database {database} to its binary log ({option}).",
         fix=f"{remedy} the server's options and restart it, or use polling.",
     )
@@ -48,14 +48,14 @@ def check_write_is_logged(connection: Connection) -> None:
         connection: An autocommit connection to the outbox's database. ``outbox_log`` must have its row.
 
     Raises:
-        LogUnfit: The write did not reach the binary log (PB-101).
+        LogMisconfiguredError: The write did not reach the binary log (PB-101).
     """
     file, size, included, _ = binlog_status(connection)
     if "," not in included:
         return
     written = connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE one = 1")
     if written.rowcount and binlog_status(connection)[:2] == (file, size):
-        raise LogUnfit(
+        raise LogMisconfiguredError(
             f"A write to the outbox did not reach the binary log (binlog-do-db={included}). "
             "The server reads a list with commas as the name of one database.",
             fix="Put a separate binlog-do-db line for each database in the server's options and restart it, "

@@ -11,7 +11,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.logins import login_beyond_url
 from pillarbox.db.tls import MYSQL_MODES, read_mysql_tls
-from pillarbox.errors import LogUnfit
+from pillarbox.errors import LogMisconfiguredError
 
 _SAME: Final = ("host", "port", "unix_socket", "user", "password", "database")
 _FILES: Final = ("read_default_file", "read_default_group")
@@ -32,7 +32,7 @@ def by_pymysql(engine: Engine) -> Engine:
             parameters |= {name: value for name, value in found.items() if name.startswith("ssl")}
         else:
             found.close()
-            raise LogUnfit(
+            raise LogMisconfiguredError(
                 "This engine makes its connections by a function of its own, and not with PyMySQL.",
                 fix="Give the relay a URL, or have that function use PyMySQL.",
             )

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from pillarbox.cdc.short_text import Names, short_text
 from pillarbox.cdc.source import COLUMNS, Logged
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 
 BROKEN: Final = (IndexError, KeyError, ValueError, TypeError, AttributeError, struct.error)
@@ -41,13 +41,15 @@ have the same NULLs; gives where the last one ends."""
 
 class Layout:
     """The columns as a table map gives them, from their number on. The log has no names: ``places`` says where ours
-    are, and the types must agree, or it is LogLost (PB-102)."""
+    are, and the types must agree, or it is LogPositionLostError (PB-102)."""
 
     def __init__(self, data: bytes, places: Sequence[int]) -> None:
         count, at = _packed(data, 0)
         types, (_, at) = data[at : at + count], _packed(data, at + count)
         if max(places) >= count or bytes(types[place] for place in places) != _TYPES:
-            raise LogLost(f"outbox_event has another layout in the log: its column types are {list(types)}.")
+            raise LogPositionLostError(
+                f"outbox_event has another layout in the log: its column types are {list(types)}."
+            )
         self._steps: list[Step] = []
         for column, kind in enumerate(types):
             meta, at = data[at : at + _META.get(kind, 0)], at + _META.get(kind, 0)
@@ -198,7 +200,9 @@ def _width(kind: int, meta: bytes) -> int:
         return sum(digits // 9 * 4 + (digits % 9 + 1) // 2 for digits in (meta[0] - meta[1], meta[1]))
     if kind == _BIT:
         return meta[1] + (meta[0] > 0)
-    raise LogLost(f"outbox_event has a column of type {kind}, which cannot be read from the log: drop it first.")
+    raise LogPositionLostError(
+        f"outbox_event has a column of type {kind}, which cannot be read from the log: drop it first."
+    )
 
 
 def _packed(data: bytes, at: int) -> tuple[int, int]:

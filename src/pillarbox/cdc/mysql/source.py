@@ -20,7 +20,7 @@ from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import DatabaseBusy, InitBusy, LogUnfit
+from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 
 _WANTED: Final = {
     "log_bin": ("ON", "put log_bin and server_id into the server's options, and restart it."),
@@ -39,7 +39,7 @@ class MysqlSource:
         found = _variables(connection, *_WANTED)
         needs = {f"{name} is {value}": _WANTED[name][1] for name, value in found.items() if value != _WANTED[name][0]}
         if needs:
-            raise LogUnfit.lacking(needs)
+            raise LogMisconfiguredError.lacking(needs)
         _places(connection)
         with _rights(connection):
             check_database_is_logged(connection)
@@ -93,7 +93,7 @@ class MysqlSource:
     def await_commits(self, connection: Connection, events: Sequence[Logged]) -> None:
         """See Source.await_commits. A transaction is in the log before InnoDB commits it, and from XA PREPARE on."""
         if not _await_rows(connection, [one.id for one in events]):
-            raise DatabaseBusy(
+            raise DatabaseBusyError(
                 "A transaction with events is in the log, but neither committed nor rolled back.",
                 fix="End it if XA RECOVER lists it; else it waits for a semi-synchronous replica.",
             )
@@ -110,7 +110,7 @@ class MysqlSource:
             if found is not None:
                 after = found[0][0] or highest
             elif time.monotonic() > deadline:
-                raise InitBusy(
+                raise MigrationLockedError(
                     f"A transaction that has added events is still open after {seconds:g} s.",
                     fix="End it (information_schema.innodb_trx, XA RECOVER), and run the command again.",
                 )
@@ -153,7 +153,7 @@ def _places(connection: Connection) -> list[int]:
     names = [row[0] for row in fetch(connection, "SHOW COLUMNS FROM outbox_event")]
     *front, last = COLUMNS
     if names[: len(front)] != front or last not in names:
-        raise LogUnfit(
+        raise LogMisconfiguredError(
             f"outbox_event has another layout: {', '.join(names)}.",
             fix="Move columns of your own to the end: ALTER TABLE outbox_event MODIFY name type AFTER log_lane;",
         )
@@ -175,4 +175,4 @@ def _rights(connection: Connection) -> Iterator[None]:
             raise
         user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
         grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{user}'@'{host}';"
-        raise LogUnfit.lacking({f"{user} may not read the binary log": grant}) from error
+        raise LogMisconfiguredError.lacking({f"{user} may not read the binary log": grant}) from error

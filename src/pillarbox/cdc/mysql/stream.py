@@ -15,7 +15,7 @@ from sqlalchemy import Connection
 from pillarbox.cdc.mysql.binlog import HEAD, Decoder
 from pillarbox.cdc.mysql.position import Position, as_number, current, encoded
 from pillarbox.cdc.source import Logged, Piece
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 
 _SILENCE: Final = 20.0  # seconds; the server says something every second
 _DUMP, _DUMP_GTID = 0x12, 0x1E
@@ -80,7 +80,9 @@ class MysqlStream:
             while not decoder.born:
                 self._receive(1.0, 64)
             if start.server == end.server and start.born not in (0, decoder.born):
-                raise LogLost(f"{start.file} is not the file that was read: the log was reset, or the server restored.")
+                raise LogPositionLostError(
+                    f"{start.file} is not the file that was read: the log was reset, or the server restored."
+                )
         except BaseException:
             self.close()
             raise
@@ -139,7 +141,7 @@ class MysqlStream:
                 self._events += decoder.decode(packet[1:])
             if decoder.altered:
                 if self._places() != decoder.places:
-                    raise LogLost("ALTER TABLE has moved the columns of outbox_event.")
+                    raise LogPositionLostError("ALTER TABLE has moved the columns of outbox_event.")
                 decoder.altered = False
 
     def _arrived(self, seconds: float, most: int) -> bytes:
@@ -167,5 +169,5 @@ def _refusal(packet: bytes) -> Exception:
         return ConnectionError("the server has ended the stream")
     code, text = int.from_bytes(packet[1:3], "little"), packet[9:].decode(errors="replace")
     if code == _CANNOT_READ and not any(word in text for word in ("net_", "Unknown error", "server_id")):
-        return LogLost(f"The server cannot give its log from the stored position: {text.rstrip('.')}.")
+        return LogPositionLostError(f"The server cannot give its log from the stored position: {text.rstrip('.')}.")
     return err.OperationalError(code, text)

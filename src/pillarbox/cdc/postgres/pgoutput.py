@@ -1,4 +1,4 @@
-"""pgoutput's messages (protocol 1, binary) as events. Pure: bytes in, events or LogLost out."""
+"""pgoutput's messages (protocol 1, binary) as events. Pure: bytes in, events or LogPositionLostError out."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pillarbox.cdc.short_text import LONGEST, Names, short_text
 from pillarbox.cdc.source import COLUMNS, Logged
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 
 _INSERT, _BEGIN, _COMMIT, _RELATION, _TRUNCATE = b"IBCRT"
@@ -45,7 +45,7 @@ class Decoder:
         self._places: list[int] | None = None  # where our columns are, unless they are all that there is
 
     def decode(self, data: bytes) -> Logged | None:
-        """The event in one message, if it has one. LogLost (PB-102) for what cannot be read."""
+        """The event in one message, if it has one. LogPositionLostError (PB-102) for what cannot be read."""
         try:
             if data.startswith(self._usual):
                 return self._usual_insert(data) or self._insert(data)
@@ -59,9 +59,11 @@ class Decoder:
             elif kind == _RELATION and _u32(data, 1)[0] == self._table:
                 self._relation(data)
             elif kind == _TRUNCATE and self._table in struct.unpack_from(f">{_u32(data, 1)[0]}I", data, 6):
-                raise LogLost("outbox_event was truncated: its ids may have begun again.")
+                raise LogPositionLostError("outbox_event was truncated: its ids may have begun again.")
         except _BROKEN as error:
-            raise LogLost(f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__}).") from error
+            raise LogPositionLostError(
+                f"A message {data[:1]!r} in the log cannot be read ({type(error).__name__})."
+            ) from error
         return None
 
     def _usual_insert(self, data: bytes) -> Logged | None:
@@ -128,7 +130,9 @@ class Decoder:
             types[data[at + 1 : end].decode()] = _u32(data, end + 1)[0]
             at = end + 9
         if wrong := [name for name in COLUMNS if types.get(name) not in _TYPES.get(name, _TEXT)]:
-            raise LogLost(f"outbox_event has another layout in the log: {', '.join(wrong)} missing or of another type.")
+            raise LogPositionLostError(
+                f"outbox_event has another layout in the log: {', '.join(wrong)} missing or of another type."
+            )
         self._count = count
         self._places = None if tuple(types) == COLUMNS else [[*types].index(name) for name in COLUMNS]
         self._usual = () if self._places else struct.pack(">cIcH5s", b"I", self._table, b"N", count, _EIGHT)

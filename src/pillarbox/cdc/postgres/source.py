@@ -17,7 +17,7 @@ from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.pooler import settings_of
 from pillarbox.db.raw import fetch, numbers
-from pillarbox.errors import DatabaseBusy, InitBusy, LogUnfit
+from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.db")
@@ -76,10 +76,12 @@ class PostgresSource:
     def check(self, connection: Connection) -> None:
         """See Source.check."""
         if _version(connection) < 14:
-            raise LogUnfit("Reading the log takes PostgreSQL 14 or newer.", fix="Stay with polling, or upgrade.")
+            raise LogMisconfiguredError(
+                "Reading the log takes PostgreSQL 14 or newer.", fix="Stay with polling, or upgrade."
+            )
         driver: Any = connection.connection.driver_connection
         if fetch(connection, "SELECT pg_backend_pid()")[0][0] != driver.info.backend_pid:
-            raise LogUnfit(
+            raise LogMisconfiguredError(
                 "The URL leads to a pooler such as PgBouncer, and the log cannot be read through one.",
                 fix="Give the relay and `init` the server's own address; applications may keep the pooler.",
             )
@@ -90,7 +92,7 @@ class PostgresSource:
         for (function,) in fetch(connection, _MAY_NOT_EMIT):
             needs[f"{user} may not mark the end of the log"] = f"GRANT EXECUTE ON FUNCTION {function} TO {user};"
         if needs:
-            raise LogUnfit.lacking(needs)
+            raise LogMisconfiguredError.lacking(needs)
 
     def slot_name(self, connection: Connection) -> str:
         """See Source.slot_name. Names of slots are server-wide."""
@@ -107,7 +109,7 @@ class PostgresSource:
             if settings := settings_of(connection):  # a connection of the application's making is in a transaction
                 connection.exec_driver_sql(f"COMMIT; BEGIN; {settings}")
         if fetch(connection, _SLOT, (slot,)):
-            raise LogUnfit(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
+            raise LogMisconfiguredError(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
         failover = ", failover => true" if _version(connection) >= 17 else ""
         create = f"pg_create_logical_replication_slot(%s, 'pgoutput'{failover})"
         try:
@@ -123,7 +125,7 @@ class PostgresSource:
             if code != _NO_SLOT_LEFT:
                 raise
             more = "drop one that nobody reads, or raise max_replication_slots and restart the server."
-            raise LogUnfit.lacking({"all replication slots are in use": more}) from error
+            raise LogMisconfiguredError.lacking({"all replication slots are in use": more}) from error
 
     def remove(self, connection: Connection, slot: str) -> None:
         """See Source.remove. A publication of somebody else's stays, and costs nothing."""
@@ -171,7 +173,7 @@ class PostgresSource:
         sql = "SELECT 1 FROM pg_locks WHERE mode = 'ExclusiveLock' AND transactionid::text::bigint = ANY(%s::bigint[])"
         xids = (numbers({one.xid for one in events}),)
         if not _until(lambda: not fetch(connection, sql, xids), _PATIENCE):
-            raise DatabaseBusy(
+            raise DatabaseBusyError(
                 "A transaction with events is in the log, but its commit does not end.",
                 fix="It waits for a synchronous standby: see pg_stat_replication.",
             )
@@ -182,7 +184,7 @@ class PostgresSource:
 
 
 def _await_transactions(connection: Connection, query: str, seconds: float, reason: str) -> None:
-    """Wait for the transactions that ``query`` returns now. Log them if that takes long; raise InitBusy in the end."""
+    """Wait for the transactions that ``query`` returns now. Log them if that takes long; raise MigrationLockedError in the end."""
     transactions = set(fetch(connection, query))
 
     def have_ended() -> bool:
@@ -196,8 +198,8 @@ def _await_transactions(connection: Connection, query: str, seconds: float, reas
         raise _blocked(connection, transactions, seconds, reason)
 
 
-def _blocked(connection: Connection, transactions: set[Any], seconds: float, reason: str) -> InitBusy:
-    return InitBusy(
+def _blocked(connection: Connection, transactions: set[Any], seconds: float, reason: str) -> MigrationLockedError:
+    return MigrationLockedError(
         f"{reason}. Waited {seconds:g} s for: {_describe(connection, transactions)}.",
         fix="Let the transaction finish, or end it with SELECT pg_terminate_backend(PID), COMMIT PREPARED or ROLLBACK"
         " PREPARED. Then run the command again.",
@@ -260,7 +262,9 @@ def _publish(connection: Connection, name: str) -> None:
     except exc.DBAPIError as error:
         if fault_of(error) is not Fault.REFUSED:
             raise
-        raise LogUnfit.lacking({"this user may not create the publication": naming_of(connection)(sql)}) from error
+        raise LogMisconfiguredError.lacking(
+            {"this user may not create the publication": naming_of(connection)(sql)}
+        ) from error
 
 
 def _evict(connection: Connection, slot: str) -> None:
@@ -273,7 +277,7 @@ def _evict(connection: Connection, slot: str) -> None:
     end = f"SELECT pg_terminate_backend(pid) FROM ({holder} AND application_name = '{APPLICATION}') h"
     for pid, name in fetch(connection, holder, (slot,)):
         if name != APPLICATION or not _until(lambda: not fetch(connection, end, (slot,)), _PATIENCE):
-            raise LogUnfit(
+            raise LogMisconfiguredError(
                 f"The slot {slot} is in use by process {pid} ({name or 'no name'}).",
                 fix="Stop that reader, and give it a slot of its own.",
             )

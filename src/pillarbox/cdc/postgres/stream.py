@@ -26,7 +26,7 @@ from pillarbox.cdc.source import PIECE, PIECE_BYTES, Logged, Piece
 from pillarbox.db import psycopg_connection
 from pillarbox.db.raw import fetch
 from pillarbox.db.standbys import can_be_synchronous
-from pillarbox.errors import LogLost
+from pillarbox.errors import LogPositionLostError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.db")
@@ -202,5 +202,7 @@ class PostgresStream:
             raise ConnectionError("the server has ended the stream")
         error = psycopg.errors.error_from_result(result)
         if error.sqlstate in _GONE:
-            raise LogLost(f"The slot {self._slot} cannot be read: {error.diag.message_primary}.") from error
+            raise LogPositionLostError(
+                f"The slot {self._slot} cannot be read: {error.diag.message_primary}."
+            ) from error
         raise error

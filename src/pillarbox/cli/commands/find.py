@@ -36,7 +36,7 @@ def find(
     ] = 10.0,
 ) -> Result:
     """Find events, the newest first, and say how far back the search went."""
-    from pillarbox.errors import DatabaseUnavailable
+    from pillarbox.errors import DatabaseUnavailableError
     from pillarbox.ops import find as ops
     from pillarbox.relay_factory import open_tables
 
@@ -50,7 +50,7 @@ def find(
                 moments = (None if one is None else ops.moment_of(tables, one) for one in times)
                 query = ops.Query(event_id, aggregate_type, aggregate, key, type_, error, *moments)
                 found[name] = ops.find(tables, query, limit=limit, before=before, seconds=seconds)
-        except DatabaseUnavailable as trouble:
+        except DatabaseUnavailableError as trouble:
             if len(outboxes) == 1:
                 raise
             found[name] = ops.Found(trouble=trouble.message)

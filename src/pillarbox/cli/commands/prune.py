@@ -76,9 +76,9 @@ def _prune(config: Config, *, once: bool) -> Result:
 
 
 def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
-    """Step until all is done, or a signal comes; returns whether all is done. PrunerElsewhere (PB-070)."""
+    """Step until all is done, or a signal comes; returns whether all is done. PruneLockedError (PB-070)."""
     from pillarbox.cli.signals import run_until_signalled
-    from pillarbox.errors import PrunerElsewhere
+    from pillarbox.errors import PruneLockedError
 
     stopping = threading.Event()
     last: list[Step] = []
@@ -90,7 +90,7 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
             last[:] = [step]
             removed += step.removed
             if step.elsewhere:
-                raise PrunerElsewhere("Another pruner is at work on this database.")
+                raise PruneLockedError("Another pruner is at work on this database.")
             if once or step.finished:
                 return
             if time.monotonic() - told > 10:

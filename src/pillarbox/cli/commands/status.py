@@ -14,7 +14,7 @@ import typer
 from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
 from pillarbox.cli.options import Inboxes, option
 from pillarbox.cli.output import Styled, age, counted, printable, show
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 
 if TYPE_CHECKING:
     from pillarbox.ops.facts import Facts, Finding
@@ -47,7 +47,7 @@ def _watch(monitor: Monitor, pause: float, *, json: bool) -> NoReturn:
         try:
             now = monitor.status()
             value, lines = _plain(now), list(_lines(now))
-        except DatabaseUnavailable as error:
+        except DatabaseUnavailableError as error:
             value, lines = {"error": str(error)}, [str(error)]
         if sys.stdout.isatty() and not json:
             print("\x1b[H\x1b[2J", end="")

@@ -52,7 +52,7 @@ class PlannedRelay(NamedTuple):
 def planned_relays(task: RelayTask) -> list[PlannedRelay]:
     """The relays of one process.
 
-    Raises ConfigError (PB-001), BadUrl (PB-002) and BadTablePrefix (PB-033) for settings that no restart would mend.
+    Raises ConfigError (PB-001), InvalidUrlError (PB-002) and InvalidTablePrefixError (PB-033) for settings that no restart would mend.
     """
     config, process = task.config, task.process
     base = config.relay.id or new_relay_id()

@@ -34,7 +34,7 @@ class PrunedCount:
 
 @contextmanager
 def pruning(config: Config, pruned: PrunedCount) -> Iterator[None]:
-    """Prune for the length of the block, if so configured. NotImportable (PB-051): the archive is no function."""
+    """Prune for the length of the block, if so configured. ObjectImportError (PB-051): the archive is no function."""
     if not config.retention.by_relay:
         yield
         return

@@ -14,7 +14,7 @@ from pillarbox.db.drivers import driver_of, is_autocommit
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.naming import Naming, naming_of, prefixed, speaking
-from pillarbox.errors import ConfigError, InitBusy
+from pillarbox.errors import ConfigError, MigrationLockedError
 
 _LOCK: Final = 0x70696C6C617262  # "pillarb": the advisory lock's number, the same for every process of one outbox
 _POLL: Final = 0.05
@@ -54,7 +54,7 @@ def _commits_ddl(connection: Connection) -> bool:
 def alone(place: Place, deadline: float, naming: Naming) -> Iterator[Connection]:
     """A connection in a transaction, beside which nobody else migrates the outbox with this ``naming``.
 
-    Raises InitBusy (PB-009) when others did so for ``deadline`` seconds.
+    Raises MigrationLockedError (PB-009) when others did so for ``deadline`` seconds.
     """
     if isinstance(place.database, Engine):
         with (
@@ -89,7 +89,7 @@ def _without_schema_translation(connection: Connection) -> Iterator[None]:
 def lock_tables(connection: Connection, tables: Sequence[str], deadline: float) -> None:
     """On PostgreSQL, lock the tables for ourselves, all or none, without letting others wait long behind our own wait.
 
-    Raises InitBusy (PB-009) when transactions use them for longer than ``deadline`` seconds. MySQL locks by itself.
+    Raises MigrationLockedError (PB-009) when transactions use them for longer than ``deadline`` seconds. MySQL locks by itself.
     """
     if connection.dialect.name != "postgresql" or not tables:
         return
@@ -107,9 +107,9 @@ def lock_tables(connection: Connection, tables: Sequence[str], deadline: float) 
         time.sleep(_PATIENCE / 2)
 
 
-def in_use(what: str, seconds: float) -> InitBusy:
+def in_use(what: str, seconds: float) -> MigrationLockedError:
     """Others have had it for so long."""
-    return InitBusy(
+    return MigrationLockedError(
         f"Transactions that use {what} have been open for more than {seconds:g} s.",
         fix="Run it again when no long transaction is open.",
     )
@@ -222,8 +222,10 @@ def _within_sqlite(connection: Connection, deadline: float, _naming: Naming) -> 
     yield
 
 
-def _busy(deadline: float) -> InitBusy:
-    return InitBusy(f"Another process has been creating or migrating the tables for more than {deadline:g} s.")
+def _busy(deadline: float) -> MigrationLockedError:
+    return MigrationLockedError(
+        f"Another process has been creating or migrating the tables for more than {deadline:g} s."
+    )
 
 
 _OURS: Final = {

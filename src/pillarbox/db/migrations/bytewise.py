@@ -23,7 +23,7 @@ from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.migrations.alone import in_use
 from pillarbox.db.naming import naming_of
 from pillarbox.db.pooler import is_pooled
-from pillarbox.errors import InitBusy, SchemaMismatch
+from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.db")
@@ -78,7 +78,7 @@ def prepare(connection: Connection, tables: Sequence[TextKeys], deadline: float,
     """Build the indexes that large tables will need, beside the old ones; about a second for a million rows.
 
     On a second connection, since no transaction may be around it: ``connection`` holds the lock of `init`. Others read
-    and write meanwhile. Raises InitBusy (PB-009) where it cannot be had: within a transaction that is not ``ours``, for
+    and write meanwhile. Raises MigrationLockedError (PB-009) where it cannot be had: within a transaction that is not ``ours``, for
     a table that is partitioned, or when transactions have used the table for longer than ``deadline``.
     """
     for one in _in_another_order(connection, tables):
@@ -89,7 +89,7 @@ def prepare(connection: Connection, tables: Sequence[TextKeys], deadline: float,
             continue
         name = naming_of(connection).name(one.table)
         if not ours or _is_partitioned(connection, one):
-            raise InitBusy(
+            raise MigrationLockedError(
                 f"{name} is large: a new index for its text key would keep everybody waiting for it.",
                 fix="Run the text of `pillarbox init --sql --since REVISION` when nothing else runs."
                 if ours
@@ -243,12 +243,12 @@ def _second(connection: Connection, deadline: float) -> Iterator[Connection]:
     try:
         beside = connection.engine.connect()
     except exc.TimeoutError as error:
-        raise InitBusy(
+        raise MigrationLockedError(
             "A large table takes a second connection, and the engine's pool has none.", fix="Give it a pool of two."
         ) from error
     try:
         if is_pooled(beside.connection.dbapi_connection):
-            raise InitBusy(
+            raise MigrationLockedError(
                 "A pooler that gives each transaction another connection cannot build a large table's index.",
                 fix="Run `pillarbox init` with the URL of the server itself.",
             )
@@ -282,12 +282,12 @@ def _is_double(error: DBAPIError) -> bool:
 def _refusal(error: DBAPIError, connection: Connection, one: TextKeys) -> Exception | None:
     table, reason = naming_of(connection).name(one.table), " ".join(str(error.orig).split())
     if _is_double(error):
-        return SchemaMismatch(
+        return SchemaMismatchError(
             f"{table} has events with the same id that are both still to be sent: {reason}.",
             fix="Run it again when they were sent, or buried and pruned.",
         )
     if _state(error) == "0A000":
-        return SchemaMismatch(
+        return SchemaMismatchError(
             f"Something of yours depends on a text column of {table}, which must get another collation: {reason}.",
             fix="Drop it, run this again, and create it anew.",
         )

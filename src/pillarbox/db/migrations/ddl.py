@@ -17,7 +17,7 @@ from pillarbox.db import status_view as view
 from pillarbox.db.archive_schema import archive_metadata
 from pillarbox.db.naming import NAMES, Naming, naming_of
 from pillarbox.db.schema import INBOX_VERSION_TABLE, VERSION_TABLE, inbox_metadata, outbox_metadata
-from pillarbox.errors import BadUrl
+from pillarbox.errors import InvalidUrlError
 
 Part = Literal["outbox", "inbox"]
 PARTS: Final[tuple[Part, ...]] = ("outbox", "inbox")
@@ -40,7 +40,7 @@ def ddl(dialect_name: str, parts: Sequence[Part] = PARTS, *, since: str | None =
     """
     naming = Naming(table_prefix)
     if dialect_name not in DIALECTS:
-        raise BadUrl(f"Pillarbox has no tables for {dialect_name!r}, only for {', '.join(DIALECTS)}.")
+        raise InvalidUrlError(f"Pillarbox has no tables for {dialect_name!r}, only for {', '.join(DIALECTS)}.")
     return "\n".join(naming(_ddl_of(part, dialect_name, since)) for part in parts)
 
 

@@ -23,7 +23,7 @@ from pillarbox.db.migrations.mend import mend
 from pillarbox.db.migrations.target import Target, run_on
 from pillarbox.db.naming import PLAIN, Naming, naming_of
 from pillarbox.db.schema import SINCE, inbox_effect, outbox_ready, outbox_relay
-from pillarbox.errors import ConfigError, InitBusy, SchemaMismatch, TablesMissing
+from pillarbox.errors import ConfigError, MigrationLockedError, SchemaMismatchError, TablesMissingError
 
 __all__ = ["PARTS", "Part", "ddl", "downgrade", "include_object", "install"]
 
@@ -44,8 +44,8 @@ def install(
 
     Can be run at any time, also while writers and relays work. Of two at once the second waits up to ``deadline``
     seconds. ``table_prefix`` goes before the names of the outbox's tables; the inbox's have none. ``schema`` is the one
-    in which the tables are to be (PostgreSQL; it must exist). Raises InitBusy (PB-009), SchemaMismatch (PB-007) for
-    tables of a newer release, BadTablePrefix (PB-033), and what is wrong with a URL.
+    in which the tables are to be (PostgreSQL; it must exist). Raises MigrationLockedError (PB-009), SchemaMismatchError (PB-007) for
+    tables of a newer release, InvalidTablePrefixError (PB-033), and what is wrong with a URL.
     """
     unknown = [part for part in parts if part not in PARTS]
     if unknown:
@@ -80,7 +80,7 @@ def _install(connection: Connection, part: Part, deadline: float, *, ours: bool)
         said = f"The {part} is up to date (revision {head})"
         return f"{said}; put back what was missing in {' and '.join(mended)}." if mended else f"{said}."
     if before == head and not has_table(connection, outbox_relay.name):
-        raise SchemaMismatch(
+        raise SchemaMismatchError(
             "An earlier `init --downgrade` did not finish.", fix="Run it again; then `pillarbox init`, if you want."
         )
     _check_names_free(connection, part)
@@ -121,15 +121,15 @@ def downgrade(
     """Take the outbox (or the inbox) back to an older ``revision``, for an older release; says what it did.
 
     Run it with the newer release and without relays (consumers); events and marks stay, and what the older tables
-    cannot express (holds, later delivery) becomes a retry. The record of effects goes with its tables. Raises InitBusy
-    (PB-009), also while relays live or effects are in doubt, SchemaMismatch (PB-007) for an unknown revision,
-    TablesMissing (PB-006) where nothing is.
+    cannot express (holds, later delivery) becomes a retry. The record of effects goes with its tables. Raises MigrationLockedError
+    (PB-009), also while relays live or effects are in doubt, SchemaMismatchError (PB-007) for an unknown revision,
+    TablesMissingError (PB-006) where nothing is.
     """
     place = Place(engine, table_prefix)
     with alone(place, deadline, place.naming if part == "outbox" else PLAIN) as connection:
         before = migration(part, connection=connection).get_current_revision()
         if before is None:
-            raise TablesMissing(f"There is no {part} to take back.", fix="Nothing needs to be done.")
+            raise TablesMissingError(f"There is no {part} to take back.", fix="Nothing needs to be done.")
         _check_known(scripts(part), before, part)
         _check_known(scripts(part), revision, part)
         if revision >= before:
@@ -147,7 +147,9 @@ def _leave_ranges(connection: Connection) -> None:
     if not has_table(connection, "outbox_range"):
         return
     if connection.execute(text("SELECT 1 FROM outbox_log")).first():
-        raise InitBusy("This outbox is sent from the log.", fix="Run `pillarbox init --source polling` first.")
+        raise MigrationLockedError(
+            "This outbox is sent from the log.", fix="Run `pillarbox init --source polling` first."
+        )
     after: int | None = 0
     while after is not None:
         after = ranges.expand(connection, after=after)
@@ -163,7 +165,7 @@ def _check_no_row_is_leased(connection: Connection) -> None:
     left_for = clock.age(connection, "MAX(leased_until)")
     left = connection.execute(text(f"SELECT {left_for}, MAX(owner) FROM outbox_ready WHERE owner <> ''")).one()
     if left[0] is not None and left[0] < 0:
-        raise InitBusy(
+        raise MigrationLockedError(
             f"Events are leased by relays that lease single rows ({left[1]}), for up to {-left[0]:.0f} s more.",
             fix="Stop those relays, and run it again when the leases have ended.",
         )
@@ -175,7 +177,9 @@ def _check_no_relay_lives(connection: Connection, *which: ColumnElement[bool]) -
     living = select(outbox_relay.c.relay_id).where(outbox_relay.c.seen_until > text(clock.now(connection)), *which)
     found = connection.scalars(living.order_by(outbox_relay.c.relay_id)).all()
     if found:
-        raise InitBusy(f"Relays are at work on this outbox: {', '.join(found)}.", fix="Stop them first, all of them.")
+        raise MigrationLockedError(
+            f"Relays are at work on this outbox: {', '.join(found)}.", fix="Stop them first, all of them."
+        )
 
 
 def _check_no_doubt(connection: Connection) -> None:
@@ -183,7 +187,9 @@ def _check_no_doubt(connection: Connection) -> None:
         return
     doubtful = select(inbox_effect.c.effect_id).where(inbox_effect.c.state.in_(("started", "unknown"))).limit(1)
     if connection.scalars(doubtful).first() is not None:
-        raise InitBusy("Effects are in doubt.", fix="`pillarbox effects list`, and resolve them: their record goes.")
+        raise MigrationLockedError(
+            "Effects are in doubt.", fix="`pillarbox effects list`, and resolve them: their record goes."
+        )
 
 
 def _check_names_free(connection: Connection, part: Part) -> None:
@@ -200,7 +206,7 @@ def _check_names_free(connection: Connection, part: Part) -> None:
         ):
             lacking = {"primary key"}
         if lacking:
-            raise SchemaMismatch(
+            raise SchemaMismatchError(
                 f"There is a table {naming_of(connection).name(table.name)} already that is not Pillarbox's: "
                 f"it has no {', '.join(sorted(lacking))}.",
                 fix="Rename it, or give Pillarbox a database of its own.",
@@ -212,7 +218,7 @@ def _check_known(directory: ScriptDirectory, revision: str | None, part: Part) -
         if revision is not None:
             directory.get_revision(revision)
     except CommandError as error:
-        raise SchemaMismatch(
+        raise SchemaMismatchError(
             f"The {part} has revision {revision!r}, which this release does not know: a newer one made it.",
             fix="Run init with the newest release in use.",
         ) from error

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util.concurrency import in_greenlet
 
 from pillarbox.db.engines import Timeouts, connect_error, relay_engine
-from pillarbox.errors import ConfigError, WrongColour
+from pillarbox.errors import ConfigError, SessionTypeError
 
 T = TypeVar("T")
 Target = Engine | AsyncEngine | Connection | URL | str
@@ -23,7 +23,7 @@ LONG: Final = Timeouts(statement=3_600)
 
 
 def run_on(database: Target, work: Callable[[Engine | Connection], T]) -> T:
-    """Run ``work`` with it. ConfigError (PB-001) or WrongColour (PB-027) for something else."""
+    """Run ``work`` with it. ConfigError (PB-001) or SessionTypeError (PB-027) for something else."""
     if isinstance(database, Engine) and database.dialect.is_async and not in_greenlet():  # an engine's `sync_engine`
         database = AsyncEngine(database)
     if isinstance(database, (Engine, Connection)):
@@ -39,7 +39,9 @@ def run_on(database: Target, work: Callable[[Engine | Connection], T]) -> T:
         finally:
             engine.dispose()
     if isinstance(database, (AsyncConnection, AsyncSession)):
-        raise WrongColour(f"install got an {type(database).__name__}.", fix="`await connection.run_sync(install)`.")
+        raise SessionTypeError(
+            f"install got an {type(database).__name__}.", fix="`await connection.run_sync(install)`."
+        )
     raise ConfigError(
         f"install takes an Engine, a Connection or a URL, got {type(database).__name__}.",
         fix="In a migration that only prints SQL (`alembic upgrade --sql`), use the text of `pillarbox init --sql`.",

@@ -10,7 +10,7 @@ from pillarbox.db.id_allocation import check_id_allocation
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import settings
-from pillarbox.errors import UnorderedIds
+from pillarbox.errors import UnorderedIdsError
 
 _STEP: Final = "auto_increment_increment"
 
@@ -30,9 +30,9 @@ def auto_increment(at: Installation) -> Seen:
         yield failed(error.message, error.how_to_fix)
 
 
-def _find_block_allocation(connection: Connection) -> UnorderedIds | None:
+def _find_block_allocation(connection: Connection) -> UnorderedIdsError | None:
     try:
         check_id_allocation(connection)
-    except UnorderedIds as error:
+    except UnorderedIdsError as error:
         return error
     return None

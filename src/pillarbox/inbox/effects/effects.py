@@ -7,8 +7,8 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple
 
 from pillarbox.db.logins import Database
-from pillarbox.errors import EffectNotDone as NotDone
-from pillarbox.errors import EffectRefused as Refused
+from pillarbox.errors import EffectNotDoneError as NotDone
+from pillarbox.errors import EffectRefusedError as Refused
 from pillarbox.inbox.effects.idempotency import OURS, AnyEvent, effect_of
 from pillarbox.inbox.effects.in_doubt import ASK, InDoubt, Lookup
 from pillarbox.inbox.effects.recorded_calls import RecordedCalls
@@ -59,8 +59,8 @@ class Effects:
         that nobody knows, and so does a process that dies: the next delivery does what ``in_doubt`` says (SAME_KEY,
         Lookup, ASK).
 
-        Raises what ``function`` raises; Refused (PB-046), again at every delivery; EffectInDoubt (PB-044), for a person
-        to decide; EffectPending (PB-052), for the next delivery to look again. Our consumers set an event aside for the
+        Raises what ``function`` raises; Refused (PB-046), again at every delivery; EffectInDoubtError (PB-044), for a person
+        to decide; EffectPendingError (PB-052), for the next delivery to look again. Our consumers set an event aside for the
         first two and wait for the third, unless their ``on_error`` says otherwise. ConfigError (PB-001), before
         anything is called, for an ``async def`` function or another ``in_doubt``; what :class:`.Transactions` raises.
         """

@@ -6,7 +6,7 @@ import json
 from typing import Final, Protocol
 from uuid import UUID, uuid5
 
-from pillarbox.errors import InvalidEvent
+from pillarbox.errors import InvalidEventError
 from pillarbox.events.limits import check_name
 from pillarbox.inbox.sql.effects import EffectKey
 
@@ -38,10 +38,10 @@ def idempotency_key(consumer: str, event_id: str, step: str) -> str:
 
 
 def effect_of(consumer: str, event: AnyEvent, step: str, *, ours: bool = False) -> EffectKey:
-    """Check and name. Raises InvalidEvent (PB-010)."""
+    """Check and name. Raises InvalidEventError (PB-010)."""
     event_id = event if isinstance(event, str) else str(event if isinstance(event, UUID) else event.id)
     check_name("event id", event_id, most=MAX_NAME)
     check_name("step", step, most=MAX_NAME if ours else MAX_STEP)
     if step.startswith(OURS) and not ours:
-        raise InvalidEvent(f"The step {step!r} begins with a colon.", fix="Name it like the work: charge, notify.")
+        raise InvalidEventError(f"The step {step!r} begins with a colon.", fix="Name it like the work: charge, notify.")
     return EffectKey(idempotency_key(consumer, event_id, step), consumer, event_id, step)

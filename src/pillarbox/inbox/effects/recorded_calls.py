@@ -15,9 +15,9 @@ from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.logins import Database
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import ConfigError, DatabaseBusy, EffectInDoubt, EffectPending, PillarboxError
-from pillarbox.errors import EffectNotDone as NotDone
-from pillarbox.errors import EffectRefused as Refused
+from pillarbox.errors import ConfigError, DatabaseBusyError, EffectInDoubtError, EffectPendingError, PillarboxError
+from pillarbox.errors import EffectNotDoneError as NotDone
+from pillarbox.errors import EffectRefusedError as Refused
 from pillarbox.events.codec import encode
 from pillarbox.events.error_text import error_text
 from pillarbox.events.limits import check_name
@@ -112,13 +112,13 @@ class RecordedCalls:
                 return found
         if self._write(partial(table.take_over, effect_id=effect.id, had=there.claim, claim=claim)):
             return None
-        raise EffectPending(f"The step {effect.step!r} of event {effect.event_id} is being worked on elsewhere.")
+        raise EffectPendingError(f"The step {effect.step!r} of event {effect.event_id} is being worked on elsewhere.")
 
     def _resolved(self, effect: EffectKey, there: EffectRecord, in_doubt: InDoubt) -> EffectRecord | None:
         """None: call again."""
         if isinstance(in_doubt, Ask):
             self._leave(effect, there.claim, "unknown", there.error or "its process died, or was interrupted")
-            raise EffectInDoubt(
+            raise EffectInDoubtError(
                 f"Whether the step {effect.step!r} of event {effect.event_id} was done is not known.",
                 fix=f"Find out, then `pillarbox effects resolve {effect.id}`, and let the event come again.",
             )
@@ -128,7 +128,7 @@ class RecordedCalls:
         if found is not None:
             return self.settle(effect, answer=encode(found, event_type=effect.step).decode())
         if not is_believed(there.age, in_doubt.wait):
-            raise EffectPending(
+            raise EffectPendingError(
                 f"The step {effect.step!r} of event {effect.event_id} was begun {there.age:.1f} s ago and is not there "
                 f"yet; that it never will be is believed after {in_doubt.wait:g} s.",
                 seconds=in_doubt.wait - there.age,
@@ -156,7 +156,7 @@ class RecordedCalls:
     def _write(self, work: Callable[[Connection], T]) -> T:
         try:
             return self._tables.write(work)
-        except DatabaseBusy as error:
+        except DatabaseBusyError as error:
             if not self._sqlite:
                 raise
             raise ConfigError(

@@ -25,7 +25,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.raw import styled
-from pillarbox.errors import InvalidEvent
+from pillarbox.errors import InvalidEventError
 
 _INSERT: Final = "INSERT INTO inbox_event (consumer, event_id, applied_at) VALUES (?, ?, {now})"
 # A violation would abort the whole transaction on PostgreSQL, so the conflict is declared instead.
@@ -58,7 +58,7 @@ def mark(connection: Connection, consumer: str, event_id: str) -> bool:
 
     Waits while another transaction holds the same mark uncommitted, and then tells its outcome. Only the conflict of
     exactly this primary key means "already"; every other error is raised as it is. An id or name that ends in a space
-    raises InvalidEvent (PB-010): MySQL compares text without trailing spaces, so another id would count as this one.
+    raises InvalidEventError (PB-010): MySQL compares text without trailing spaces, so another id would count as this one.
     """
     check(consumer, (event_id,))
     if connection.dialect.name == "postgresql":
@@ -131,10 +131,12 @@ def _postgresql_key(original: BaseException) -> str | None:
 
 
 def check(consumer: str, event_ids: Iterable[str]) -> None:
-    """Raise InvalidEvent (PB-010) for a mark that MySQL would take for another one."""
+    """Raise InvalidEventError (PB-010) for a mark that MySQL would take for another one."""
     for one in event_ids:
         if consumer.endswith(" ") or one.endswith(" "):
-            raise InvalidEvent(f"The mark ({consumer!r}, {one!r}) ends in a space.", fix="Strip it, on every side.")
+            raise InvalidEventError(
+                f"The mark ({consumer!r}, {one!r}) ends in a space.", fix="Strip it, on every side."
+            )
 
 
 def _keeps_its_snapshot(connection: Connection) -> bool:

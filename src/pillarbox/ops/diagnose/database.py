@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
-from pillarbox.errors import StatementRejected
+from pillarbox.errors import StatementRejectedError
 from pillarbox.ops.diagnose.wording import REFUSED
 from pillarbox.ops.facts import Facts, Finding
 
@@ -19,7 +19,7 @@ def unreachable(error: str) -> Finding:
             "access-refused", "critical", "The database refuses this login", advice, ["pillarbox config show"], [error]
         )
     advice = "Bring the database back, or correct the URL. Relays go on by themselves."
-    if StatementRejected.code in error:
+    if StatementRejectedError.code in error:
         advice = "The database rejected a statement. Resolve the cause that its message names."
     return Finding("database-away", "critical", "The outbox cannot be read", advice, ["pillarbox config show"], [error])
 

@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 
 from pillarbox.db import clock
 from pillarbox.db.engines import check_schema
-from pillarbox.errors import BadFile, ConfigError
+from pillarbox.errors import ConfigError, InvalidFileError
 from pillarbox.ops.discrepancies import Discrepancy, Kind
 from pillarbox.ops.find import moment_of
 from pillarbox.ops.places import Gap, Places, asking
@@ -64,11 +64,11 @@ def reconcile(
     """Account for the events of the first outbox; the others are asked before something is called a ghost. Only reads.
 
     ``out`` gets a line for each discrepancy. Beside it stands ``<out>.work`` until all places have answered, from which
-    ``resume`` goes on. Raises DatabaseUnavailable (PB-004) for that outbox, ConfigError (PB-001), BadFile (PB-078).
+    ``resume`` goes on. Raises DatabaseUnavailableError (PB-004) for that outbox, ConfigError (PB-001), InvalidFileError (PB-078).
     """
     with _files(out) as (final, work, part):
         if resume and not work.exists():
-            raise BadFile(f"There is nothing to resume: {work} does not exist.", fix="Leave --resume out.")
+            raise InvalidFileError(f"There is nothing to resume: {work} does not exist.", fix="Leave --resume out.")
         places.outboxes[0].tables.read(check_schema)
         with open_ledger(work) as ledger:
             since, until, ids = _period(places, scope, ledger, resume=resume)
@@ -86,13 +86,15 @@ def reconcile(
 @contextmanager
 def _files(out: Path | None) -> Iterator[tuple[Path, Path, Path]]:
     if out is not None and out.exists() and not out.is_file():
-        raise BadFile(f"{out} is not a regular file.")
+        raise InvalidFileError(f"{out} is not a regular file.")
     try:
         with TemporaryDirectory(prefix="pillarbox-") if out is None else nullcontext("") as folder:
             final = out or Path(folder, "reconcile")
             yield final, Path(f"{final}.work"), Path(f"{final}.part")
     except OSError as error:
-        raise BadFile(f"{error.filename or out or 'The result'} cannot be written: {error.strerror}.") from error
+        raise InvalidFileError(
+            f"{error.filename or out or 'The result'} cannot be written: {error.strerror}."
+        ) from error
 
 
 def _period(places: Places, scope: Scope, ledger: Ledger, *, resume: bool) -> tuple[datetime, datetime, range]:
@@ -108,7 +110,9 @@ def _period(places: Places, scope: Scope, ledger: Ledger, *, resume: bool) -> tu
         ledger.add("period", [question, since.timestamp(), until.timestamp(), ids.start, ids.stop])
     asked, first, last, start, stop = ledger.note("period")
     if asked != question:
-        raise BadFile("The run to be resumed had other options.", fix="Give the same options, or leave --resume out.")
+        raise InvalidFileError(
+            "The run to be resumed had other options.", fix="Give the same options, or leave --resume out."
+        )
     return datetime.fromtimestamp(first, UTC), datetime.fromtimestamp(last, UTC), range(start, stop)
 
 

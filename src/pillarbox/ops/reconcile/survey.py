@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.browsing import Browser
 from pillarbox.db import clock
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
 from pillarbox.ops.places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
 from pillarbox.ops.reconcile.collect import Collector, Scope
@@ -74,7 +74,7 @@ class Survey:
             for name in sorted(names):
                 try:
                     found[name] = self._collect.topic(browser, name, receipts.get(name, {}))
-                except SourceMissing as error:
+                except SourceMissingError as error:
                     self.gaps.append(Gap(f"topic {name}", error.message, failed=name in needed))
         return found
 

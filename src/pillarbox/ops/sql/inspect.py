@@ -11,7 +11,7 @@ from sqlalchemy import Connection, select, text
 
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_event, outbox_replay
-from pillarbox.errors import DeadLetterNotFound
+from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.message import Message
 from pillarbox.ops.overview import DeadLetter, Overview
 from pillarbox.ops.sql.backlog import oldest_age
@@ -93,13 +93,13 @@ def count_dead(connection: Connection, which: DeadFilter | Sequence[str] | None 
 
 
 def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
-    """Everything about one dead or buried event. DeadLetterNotFound (PB-050) when no delivery of it is either."""
+    """Everything about one dead or buried event. DeadLetterNotFoundError (PB-050) when no delivery of it is either."""
     rows = ended_rows(connection, event_id)
     if not rows:
-        raise DeadLetterNotFound(f"No dead letter has the event id {event_id!r}.")
+        raise DeadLetterNotFoundError(f"No dead letter has the event id {event_id!r}.")
     event = connection.execute(select(outbox_event).where(outbox_event.c.id == rows[0].id)).one_or_none()
     if event is None:
-        raise DeadLetterNotFound(
+        raise DeadLetterNotFoundError(
             f"The event of {event_id} is gone, deleted by hand; what is left is its error: {rows[0].error}.",
             fix=f"`pillarbox dead bury {event_id}`; then `prune --keep-dead` removes it.",
         )
@@ -136,7 +136,7 @@ def _number(connection: Connection, event_id: str | None) -> int:
         return number
     found = connection.scalar(select(outbox_event.c.id).where(outbox_event.c.event_id == event_id))
     if found is None:
-        raise DeadLetterNotFound(f"There is no event with the id {event_id!r} to continue after.")
+        raise DeadLetterNotFoundError(f"There is no event with the id {event_id!r} to continue after.")
     return int(found)
 
 

@@ -14,7 +14,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from pillarbox.errors import BadFile
+from pillarbox.errors import InvalidFileError
 
 _SET_UP: Final = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA cache_size = -16000;
@@ -99,10 +99,10 @@ class Ledger:
 
 @contextmanager
 def open_ledger(path: Path) -> Iterator[Ledger]:
-    """For this process alone. BadFile (PB-078) when another has it, the disk is full, or it is some other file."""
+    """For this process alone. InvalidFileError (PB-078) when another has it, the disk is full, or it is some other file."""
     try:
         with closing(sqlite3.connect(path, timeout=0)) as file:
             file.executescript(_SET_UP)
             yield Ledger(file)
     except sqlite3.Error as error:
-        raise BadFile(f"The scratch file {path} cannot be used: {error}.") from error
+        raise InvalidFileError(f"The scratch file {path} cannot be used: {error}.") from error

@@ -40,7 +40,7 @@ class EffectRow(NamedTuple):
 
 
 def consumers(connection: Connection, *, optional: bool) -> list[str] | None:
-    """All that have a mark. Without an inbox: None if ``optional``, else TablesMissing (PB-006)."""
+    """All that have a mark. Without an inbox: None if ``optional``, else TablesMissingError (PB-006)."""
     if optional and not has_table(connection, inbox_event.name):
         return None
     check_schema(connection, "inbox")

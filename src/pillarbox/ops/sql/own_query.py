@@ -11,14 +11,14 @@ from uuid import UUID
 from sqlalchemy import Connection, DateTime, bindparam, exc, text
 
 from pillarbox.db.failures import Fault, fault_of
-from pillarbox.errors import BadQuery
+from pillarbox.errors import InvalidQueryError
 
 _BATCH: Final = 5_000
 _PLANS: Final = ("seqscan", "bitmapscan", "hashjoin", "mergejoin", "sort")
 
 
 def stream_ids(connection: Connection, sql: str, since: datetime, take: Callable[[list[str]], None]) -> None:
-    """Hand the first column to ``take``, in batches; ``:since`` is in UTC. BadQuery (PB-079) if it is refused."""
+    """Hand the first column to ``take``, in batches; ``:since`` is in UTC. InvalidQueryError (PB-079) if it is refused."""
     query = text(sql.strip().rstrip(";"))
     if "since" in query.compile().params:
         query = query.bindparams(bindparam("since", since, type_=DateTime(timezone=True)))
@@ -30,7 +30,7 @@ def stream_ids(connection: Connection, sql: str, since: datetime, take: Callable
         if fault_of(error) in (Fault.LOST, Fault.BUSY):
             raise
         words = " ".join(str(getattr(error, "orig", error)).split())
-        raise BadQuery(f"The query {sql[:200]!r} failed: {words}") from error
+        raise InvalidQueryError(f"The query {sql[:200]!r} failed: {words}") from error
 
 
 def _event_id(value: object) -> str:

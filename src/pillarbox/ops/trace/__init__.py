@@ -22,6 +22,6 @@ class Trace:
 
 
 def trace(places: Places, event_id: str) -> Trace:
-    """Follow one event. Only reads; raises nothing for a server, and BadEventId (PB-077) for what is no UUID."""
+    """Follow one event. Only reads; raises nothing for a server, and InvalidEventIdError (PB-077) for what is no UUID."""
     facts = gather(places, event_id_of(event_id))
     return Trace(verdict(facts), timeline(facts), facts)

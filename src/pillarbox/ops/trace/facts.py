@@ -13,7 +13,7 @@ from pillarbox.brokers.browsing import Browser
 from pillarbox.cdc.state import mode_of
 from pillarbox.db import clock, modes
 from pillarbox.db.engines import check_schema
-from pillarbox.errors import SourceMissing
+from pillarbox.errors import SourceMissingError
 from pillarbox.ops.places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
 from pillarbox.ops.sql import events, marks, one_event
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
@@ -208,6 +208,6 @@ def _with_dead_letters(
             try:
                 if letter := broker.set_aside(one.name, source, event_id):
                     found.append((source, letter))
-            except SourceMissing as error:
+            except SourceMissingError as error:
                 gaps.append(Gap(place, error.message))
     return replace(one, dead_letters=tuple(found))

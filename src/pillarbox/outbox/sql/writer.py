@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from pillarbox.db import modes
-from pillarbox.errors import NotForDebezium
+from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.outbox.sql.alone import make_ready, write_alone
 from pillarbox.outbox.sql.insert import Executor, Row, insert_with
 
@@ -64,7 +64,9 @@ class Writer:
     def _check_for_relay(self, execute: Executor) -> None:
         self._mode(execute)
         if self._known[0] == modes.CDC:
-            raise NotForDebezium("Debezium sends this outbox: it knows neither available_at nor several destinations.")
+            raise UnsupportedWithDebeziumError(
+                "Debezium sends this outbox: it knows neither available_at nor several destinations."
+            )
 
     def _begin(self, execute: Executor, rows: Sequence[Row], mode: str) -> bool:
         """Write a transaction's first events alone; False if this outbox may be in another mode."""

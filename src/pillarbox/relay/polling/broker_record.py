@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.publishing import BrokerIdentity
-from pillarbox.errors import WrongBroker
+from pillarbox.errors import BrokerMismatchError
 
 _MAX_REMEMBERED: Final = 32
 _LOOPBACK: Final = ("localhost:", "127.", "[::1]:")
@@ -33,7 +33,7 @@ def check_broker(record: BrokerRecord | None, broker: BrokerIdentity, *, connect
             the record does not change, so a mistyped address is never recorded.
 
     Raises:
-        WrongBroker: The relay must not publish (PB-155).
+        BrokerMismatchError: The relay must not publish (PB-155).
     """
     if record is None:
         return BrokerRecord(broker) if connected else None
@@ -70,5 +70,5 @@ def _limited(values: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(values))[:_MAX_REMEMBERED]
 
 
-def _refusal(known: BrokerIdentity, broker: BrokerIdentity, reason: str) -> WrongBroker:
-    return WrongBroker(f"This outbox publishes to {known}, but this relay is configured for {broker}. {reason}")
+def _refusal(known: BrokerIdentity, broker: BrokerIdentity, reason: str) -> BrokerMismatchError:
+    return BrokerMismatchError(f"This outbox publishes to {known}, but this relay is configured for {broker}. {reason}")

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, select, text
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.db import clock
 from pillarbox.db.schema import NEVER, outbox_note, outbox_partition
-from pillarbox.errors import WrongBroker
+from pillarbox.errors import BrokerMismatchError
 from pillarbox.logs import get_logger
 from pillarbox.ops.sql import audit, notes
 from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
@@ -37,7 +37,7 @@ class DatabaseBrokerRegistry:
             record = self._database.read(lambda connection: _decode(connection.scalar(_BODY)))
             if check_broker(record, broker, connected=connected) != record:
                 self._database.write(partial(self._update, broker=broker))
-        except WrongBroker:
+        except BrokerMismatchError:
             self._refused = True
             self._database.write(partial(self._registration.want_share, wanted=False))
             raise

@@ -14,7 +14,7 @@ from pillarbox.db.failures import connect_error
 from pillarbox.db.limits import storable_error
 from pillarbox.db.reconnect import Waiting
 from pillarbox.db.schema import outbox_attempt
-from pillarbox.errors import DatabaseUnavailable
+from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.ops.sql import history, orphan_watch
 from pillarbox.ops.sql.backlog import by_destination
@@ -151,7 +151,7 @@ class DatabaseJournal:
             return False
         try:
             refusal = self._run(once)
-        except DatabaseUnavailable as error:  # the relay itself says that
+        except DatabaseUnavailableError as error:  # the relay itself says that
             log.debug("the journal is not written: %s", error)
             return False
         if refusal is not None:

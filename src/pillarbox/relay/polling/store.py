@@ -13,7 +13,7 @@ from pillarbox.db.id_allocation import check_id_allocation
 from pillarbox.db.lock_holders import silent_holder
 from pillarbox.db.server import Capabilities, look_at
 from pillarbox.db.transactions import Transactions
-from pillarbox.errors import BadUrl, ConfigError, DatabaseUnavailable
+from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidUrlError
 from pillarbox.logs import get_logger
 from pillarbox.relay.journal import RelayState
 from pillarbox.relay.polling import has_work, holds, moving, ownership
@@ -66,10 +66,10 @@ class DatabaseStore:
     ``relay_id`` (1 to 64 printable ASCII characters) must differ between living relays. ``lease`` in seconds, judged by
     the database's clock only; every settlement renews it. ``host`` and ``version`` are shown to people.
 
-    Nothing is opened before the first call, which also checks the tables and the isolation level: TablesMissing
-    (PB-006), SchemaMismatch (PB-007) or ConfigError (PB-001). Two connections are kept from then on: one for ``stay``,
-    which another thread may call, and one for all else. Every call may raise DatabaseUnavailable (PB-004),
-    DatabaseBusy (PB-031) or AccessRefused (PB-008), and may then be repeated with the same arguments.
+    Nothing is opened before the first call, which also checks the tables and the isolation level: TablesMissingError
+    (PB-006), SchemaMismatchError (PB-007) or ConfigError (PB-001). Two connections are kept from then on: one for ``stay``,
+    which another thread may call, and one for all else. Every call may raise DatabaseUnavailableError (PB-004),
+    DatabaseBusyError (PB-031) or AccessDeniedError (PB-008), and may then be repeated with the same arguments.
 
     >>> from pillarbox.db.engines import relay_engine
     >>> store = DatabaseStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
@@ -194,7 +194,7 @@ class DatabaseStore:
             self._check_commits()
         if self._entered and not found.relays:
             self._engine.dispose()  # both kept connections are replaced by it
-            raise DatabaseUnavailable(
+            raise DatabaseUnavailableError(
                 f"{shown(self._engine.url)} does not show what this relay has written: its registration is not there.",
                 fix="It is read from a server that gets no more data, or was frozen itself; it connects again.",
             )
@@ -267,7 +267,7 @@ class DatabaseStore:
     def _check_commits(self) -> None:
         """Without a new connection, too: a pooler hides a failover, and a restore may leave the sessions alone."""
         if self._newest.check(self._database.read, False):
-            raise DatabaseUnavailable(
+            raise DatabaseUnavailableError(
                 f"{shown(self._engine.url)} has lost commits.", fix="The relay goes on; see `pillarbox status`."
             )
 
@@ -307,7 +307,7 @@ class DatabaseStore:
 
 def _statements(dialect: str) -> Statements:
     if dialect not in _STATEMENTS:
-        raise BadUrl(f"Pillarbox does not work with {dialect}.")
+        raise InvalidUrlError(f"Pillarbox does not work with {dialect}.")
     return _STATEMENTS[dialect]()
 
 

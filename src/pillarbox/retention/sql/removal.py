@@ -37,7 +37,7 @@ def remove_events(connection: Connection, dialect: PruneDialect, ids: Sequence[i
 def small_row_image(connection: Connection, dialect: PruneDialect, *, wanted: bool) -> Iterator[None]:
     """On MySQL and MariaDB, let the binary log have only the primary keys of what is deleted within.
 
-    Takes the right to set it (MySQL: SESSION_VARIABLES_ADMIN or SYSTEM_VARIABLES_ADMIN), else AccessRefused (PB-008).
+    Takes the right to set it (MySQL: SESSION_VARIABLES_ADMIN or SYSTEM_VARIABLES_ADMIN), else AccessDeniedError (PB-008).
     """
     if not wanted or dialect.dialect != "mysql":
         yield

@@ -2,7 +2,7 @@
 
 The points are those of :data:`pillarbox.faultpoints.POINTS`, and your own: ``reach("shop.paid")`` in your code names
 one. Each fault hits one passage, the first unless ``times`` says another, in whatever thread makes it. A block that
-ends without its point having been reached raises :class:`PointNotReached`: a fault that never came proves nothing.
+ends without its point having been reached raises :class:`FaultPointNotReachedError`: a fault that never came proves nothing.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from pillarbox import faultpoints
-from pillarbox.errors import LabError, PointNotReached
+from pillarbox.errors import FaultPointNotReachedError, LabError
 from pillarbox.faultpoints import reach
 
 SIGKILL: Final = 9
@@ -41,9 +41,9 @@ class PointFault:
         return self._reached.is_set()
 
     def wait(self, seconds: float = 10.0) -> None:
-        """Wait until it has come; PointNotReached (PB-111) when it does not in time."""
+        """Wait until it has come; FaultPointNotReachedError (PB-111) when it does not in time."""
         if not self._reached.wait(seconds):
-            raise PointNotReached(f"{self.point} was not reached within {seconds:g} s.")
+            raise FaultPointNotReachedError(f"{self.point} was not reached within {seconds:g} s.")
 
     def __call__(self, name: str) -> None:
         """The point ``name`` is passed."""
@@ -137,7 +137,7 @@ def _attached(fault: PointFault) -> Iterator[PointFault]:
     finally:
         faultpoints.attach(before)
     if not fault.reached:
-        raise PointNotReached(f"{fault.point} was never reached, so there was no fault.")
+        raise FaultPointNotReachedError(f"{fault.point} was never reached, so there was no fault.")
 
 
 __all__ = ["SIGKILL", "PointFault", "StalledThread", "fail_at", "kill_at", "reach", "signal_at", "stall_at"]

@@ -25,7 +25,7 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit, urlunsplit
 
-from pillarbox.errors import CannotListen, ProxyClosed
+from pillarbox.errors import ListenError, ProxyClosedError
 from pillarbox.testing.faults.connection import End, ProxiedConnection, reset_at_close
 
 _PIECE = 65_536  # bytes read at once; a connection holds at most three of them for each direction
@@ -54,7 +54,7 @@ class FaultProxy:
     def __init__(self, host: str, port: int, *, listen_on: int = 0) -> None:
         """Listen on 127.0.0.1, at ``listen_on`` or a free port, for connections to ``host:port``.
 
-        The server need not be there yet. Raises :class:`CannotListen` when the port is taken.
+        The server need not be there yet. Raises :class:`ListenError` when the port is taken.
         """
         self.sent = 0
         """Bytes from clients that were handed to the server."""
@@ -66,7 +66,7 @@ class FaultProxy:
         try:
             self._listener = socket.create_server(("127.0.0.1", listen_on), backlog=_BACKLOG)
         except OSError as error:
-            raise CannotListen(f"Cannot listen on 127.0.0.1:{listen_on}: {error.strerror}.") from error
+            raise ListenError(f"Cannot listen on 127.0.0.1:{listen_on}: {error.strerror}.") from error
         self._listener.setblocking(False)
         self.port: int = self._listener.getsockname()[1]
         self._links: set[ProxiedConnection] = set()
@@ -174,9 +174,9 @@ class FaultProxy:
             self._loop.call_soon_threadsafe(change)
             self._loop.call_soon_threadsafe(done.set)
         except RuntimeError as error:  # its loop is closed
-            raise ProxyClosed(f"The proxy on port {self.port} is closed.") from error
+            raise ProxyClosedError(f"The proxy on port {self.port} is closed.") from error
         if not done.wait(_DEADLINE):
-            raise ProxyClosed(f"The proxy on port {self.port} did not answer within {_DEADLINE:g} s.")
+            raise ProxyClosedError(f"The proxy on port {self.port} did not answer within {_DEADLINE:g} s.")
 
     # From here on everything runs in the proxy's own thread.
 
