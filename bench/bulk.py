@@ -68,7 +68,7 @@ def show(url: str) -> None:
 
 
 READY = (
-    "INSERT INTO outbox_ready (partition_no, id, dest, lane) SELECT k.partition_no, e.id, 0, k.key_hash"
+    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT k.partition_no, e.id, 0, k.key_hash"
     " FROM {source} JOIN bench_key k ON k.name = e.event_key {where} ORDER BY e.id"
 )
 HIDDEN = "bench_pending p CROSS JOIN outbox_event e"
@@ -119,19 +119,19 @@ class Filler:
         event_id = EVENT_ID[self._dialect].format(n="g.n")
         payload = PAYLOAD[self._dialect].format(size=max(0, self._wanted.payload_bytes - 11))
         now = NOW[self._dialect]
-        lane = "k.key_hash" if self._wanted.alone else "NULL"
+        key_hash = "k.key_hash" if self._wanted.alone else "NULL"
         numbers = self._numbers(first, last)
         self._do(
             "INSERT INTO outbox_event (id, event_id, event_type, schema_version, aggregate_type, aggregate_id,"
-            " event_key, destination, content_type, payload, occurred_at, recorded_at, log_lane)"
+            " event_key, destination, content_type, payload, occurred_at, recorded_at, log_key_hash)"
             f" SELECT g.n, {event_id}, 'order.created', 1, 'order', k.name, k.name,"
-            f" '{self._wanted.destination}', 'application/json', {payload}, {now}, {now}, {lane}"
+            f" '{self._wanted.destination}', 'application/json', {payload}, {now}, {now}, {key_hash}"
             f" FROM {numbers} JOIN bench_key k ON k.n = g.n % {self._wanted.keys} ORDER BY g.n"
         )
         sent_to = min(last, self._wanted.sent)
         if first <= sent_to:
             self._do(
-                "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset)"
+                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
                 " SELECT id, 0, recorded_at, 'long ago', 1, 0, id FROM outbox_event"
                 f" WHERE id BETWEEN {first} AND {sent_to}"
             )
@@ -170,20 +170,20 @@ def hold(url: str, destination: str, *, event_id: int = 1) -> None:
     try:
         with engine.begin() as connection:
             now = NOW["mysql" if connection.dialect.name == "mariadb" else connection.dialect.name]
-            hashes = {"no": partition_of(key_hash), "key": key_hash, "target": destination_hash}
+            hashes = {"no": partition_of(key_hash), "key": key_hash, "destination_hash": destination_hash}
             place = hashes | {"id": event_id, "to": destination}
             connection.execute(text("DELETE FROM outbox_receipt WHERE id = :id"), place)
             connection.execute(
                 text(
-                    "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, attempts, target, error, error_at)"
-                    f" VALUES (:no, :key, :id, 0, 'DEAD', 1, :target, 'for the bench', {now})"
+                    "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, destination_hash, error, error_at)"
+                    f" VALUES (:no, :key, :id, 0, 'DEAD', 1, :destination_hash, 'for the bench', {now})"
                 ),
                 place,
             )
             connection.execute(
                 text(
-                    "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
-                    f" VALUES (:no, :key, :target, 'dead', :id, {now}, :to, 'for the bench')"
+                    "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
+                    f" VALUES (:no, :key, :destination_hash, 'dead', :id, {now}, :to, 'for the bench')"
                 ),
                 place,
             )

@@ -82,7 +82,7 @@ def event_rows(ids: range, destination: str, payload: bytes, keys: int) -> Itera
 def ready_row(event: Row, *, ordered: bool) -> Row:
     """The row of ``outbox_ready`` that belongs to this one of ``outbox_event``."""
     key_hash = key_hash_of(event["event_key"], event["event_id"], ordered=ordered)
-    return {"partition_no": partition_of(key_hash), "id": event["id"], "dest": 0, "lane": key_hash}
+    return {"partition_no": partition_of(key_hash), "id": event["id"], "destination_no": 0, "key_hash": key_hash}
 
 
 def write(connection: Connection, table: Table, rows: list[Row]) -> None:

@@ -31,11 +31,11 @@ TABLES = (
     "outbox_receipt",
     "outbox_replay",
     "outbox_event",
-    "outbox_lane",
+    "outbox_hold",
     "outbox_relay",
-    "outbox_minute",
+    "outbox_stats",
     "outbox_attempt",
-    "outbox_note",
+    "outbox_incident",
     "outbox_log",
     "outbox_range",
 )
@@ -44,7 +44,7 @@ MOMENTS = {
     "outbox_partition": "leased_until",
     "outbox_relay": "seen_until",
     "outbox_parked": "due_at",
-    "outbox_lane": "due_at",
+    "outbox_hold": "due_at",
 }
 
 
@@ -115,17 +115,19 @@ class SqlOutbox:
 
     def states(self) -> dict[tuple[int, int], str]:
         rows = self.rows(
-            "SELECT id, dest, 'SENT' FROM outbox_receipt UNION ALL SELECT id, dest, state FROM outbox_parked"
-            " UNION ALL SELECT id, dest, 'PENDING' FROM outbox_ready"
+            "SELECT id, destination_no, 'SENT' FROM outbox_receipt UNION ALL SELECT id, destination_no, state FROM outbox_parked"
+            " UNION ALL SELECT id, destination_no, 'PENDING' FROM outbox_ready"
         )
         return {(row[0], row[1]): row[2] for row in rows}
 
     def receipts(self) -> dict[tuple[int, int], StoredReceipt]:
-        rows = self.rows("SELECT id, dest, relay, token, broker_partition, broker_offset FROM outbox_receipt")
+        rows = self.rows("SELECT id, destination_no, relay, token, broker_partition, broker_offset FROM outbox_receipt")
         return {(row[0], row[1]): StoredReceipt(*row[2:]) for row in rows}
 
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
-        rows = self.rows("SELECT id, dest, state, attempts, error FROM outbox_parked ORDER BY id, dest")
+        rows = self.rows(
+            "SELECT id, destination_no, state, attempts, error FROM outbox_parked ORDER BY id, destination_no"
+        )
         return {(row[0], row[1]): (row[2], row[3], row[4]) for row in rows}
 
     # By hand ----------------------------------------------------------------------------------------------------------
@@ -153,7 +155,7 @@ class SqlOutbox:
 
     def ready_again(self, delivery: Delivery) -> None:
         values = ", ".join(map(str, (*delivery.key, delivery.key_hash)))
-        self.run(f"INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES ({values})")
+        self.run(f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({values})")
 
     def edit_partition(self, number: int, **columns: int) -> None:
         changes = ", ".join(f"{name} = {value:d}" for name, value in columns.items())
@@ -172,8 +174,8 @@ class SqlOutbox:
     def set_mode(self, ordering_key: OrderingKey, mode: str) -> None:
         number, key_hash, destination_hash = ordering_key
         self.run(
-            f"UPDATE outbox_lane SET mode = '{mode}', due_at = NULL"
-            f" WHERE partition_no = {number} AND lane = {key_hash} AND target = {destination_hash}"
+            f"UPDATE outbox_hold SET mode = '{mode}', due_at = NULL"
+            f" WHERE partition_no = {number} AND key_hash = {key_hash} AND destination_hash = {destination_hash}"
         )
 
     @contextmanager

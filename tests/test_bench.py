@@ -25,7 +25,7 @@ from bench.runs import RUNS
 from bench.servers import Broker, fresh_database, installed, wait_for_arrival
 from pillarbox import Event, Outbox
 from pillarbox.db.migrations.install import install
-from pillarbox.db.schema import outbox_event, outbox_lane, outbox_ready, outbox_receipt
+from pillarbox.db.schema import outbox_event, outbox_hold, outbox_ready, outbox_receipt
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import UNORDERED, hash_of, partition_of
 
@@ -133,7 +133,7 @@ class TestAdd:
                 by_add(connection, 7)
             with engine.connect() as connection:
                 events = connection.execute(select(*SAME_IN_BOTH).order_by(outbox_event.c.id)).fetchall()
-                work = connection.execute(select(outbox_ready.c.partition_no, outbox_ready.c.lane)).fetchall()
+                work = connection.execute(select(outbox_ready.c.partition_no, outbox_ready.c.key_hash)).fetchall()
             engine.dispose()
 
         assert events[0] == events[1]
@@ -195,7 +195,7 @@ class TestBulk:
 
         assert [row.id for row in ready] == list(range(31, 51))
         assert len(receipts) == 30
-        assert (ready[0].lane, ready[0].partition_no) == (
+        assert (ready[0].key_hash, ready[0].partition_no) == (
             hash_of(event.event_key),
             partition_of(hash_of(event.event_key)),
         )
@@ -211,10 +211,10 @@ class TestBulk:
         show(url)
         with engine.connect() as connection:
             after = connection.execute(select(outbox_ready)).fetchall()
-            held = connection.execute(select(outbox_lane)).one()
+            held = connection.execute(select(outbox_hold)).one()
 
         assert (len(before), len(after)) == (0, 3)
-        assert (held.lane, held.partition_no) == (after[0].lane, after[0].partition_no)
+        assert (held.key_hash, held.partition_no) == (after[0].key_hash, after[0].partition_no)
 
 
 class TestCounters:
@@ -278,7 +278,10 @@ class TestRounds:
         assert len(event.payload) == 300
         json.loads(event.payload)
         assert (event.destination, event.event_key) == ("orders", event.aggregate_id)
-        assert (ready.lane, ready.partition_no) == (hash_of(event.event_key), partition_of(hash_of(event.event_key)))
+        assert (ready.key_hash, ready.partition_no) == (
+            hash_of(event.event_key),
+            partition_of(hash_of(event.event_key)),
+        )
         assert set(Message._fields) - {"key"} <= set(outbox_event.c.keys())
 
     def test_events_that_need_no_order_are_filled_with_their_key_as_add_would_leave_them(self, engine: Engine) -> None:
@@ -287,14 +290,14 @@ class TestRounds:
             fill(connection, 20, "orders", 300, keys=1, ordered=False)
             Outbox(bind=engine).add(connection, event, to="orders")
             keys = connection.scalars(select(outbox_event.c.event_key)).all()
-            hashes = connection.scalars(select(outbox_ready.c.lane)).all()
+            hashes = connection.scalars(select(outbox_ready.c.key_hash)).all()
 
         assert set(keys) == {"order-0000"}
         assert len(set(hashes)) == 21
         assert all(one >= UNORDERED for one in hashes)
 
     def test_a_round_in_which_an_event_has_no_receipt_is_no_result(self, engine: Engine) -> None:
-        receipt = {"dest": 0, "sent_at": text("CURRENT_TIMESTAMP"), "relay": "raw", "token": 1}
+        receipt = {"destination_no": 0, "sent_at": text("CURRENT_TIMESTAMP"), "relay": "raw", "token": 1}
         with engine.begin() as connection:
             for number in (1, 2):
                 connection.execute(insert(outbox_receipt).values(id=number, **receipt))

@@ -34,7 +34,7 @@ EVENT = (
     " destination, content_type, payload, occurred_at, recorded_at) VALUES (?, 'order.created', 1, 'order', ?, ?,"
     " 'orders', 'application/json', ?, ?, {now})"
 )
-READY = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES (?, ?, 0, ?)"
+READY = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES (?, ?, 0, ?)"
 NOW = {"postgresql": "clock_timestamp()", "sqlite": "strftime('%Y-%m-%d %H:%M:%f', 'now')"}
 KINDS = ("business", "raw", "add")
 CALLS = {"raw": "raw call", "add": "add call"}

@@ -19,12 +19,12 @@ from pillarbox.events.partitions import hash_of, partition_of
 WRITERS = 4
 COLUMNS = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, destination, content_type, payload,"
-    " occurred_at, recorded_at, log_lane"
+    " occurred_at, recorded_at, log_key_hash"
 )
 EVENT = (
     f"INSERT INTO outbox_event ({COLUMNS}) VALUES (%s, 'order.created', 1, 'order', %s, %s, %s, 'application/json', %s"
 )
-READY = "INSERT INTO outbox_ready (partition_no, id, dest, lane) "
+READY = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) "
 MYSQL_EVENT = EVENT + ", UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), %s)"
 MYSQL_READY = READY + "VALUES (%s, %s, 0, %s)"
 PG_EVENT = EVENT + ", clock_timestamp(), clock_timestamp(), %s)"

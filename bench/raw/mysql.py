@@ -21,7 +21,9 @@ from bench.raw.loop import (
     owned,
 )
 
-RECEIPTS = "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset) VALUES "
+RECEIPTS = (
+    "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) VALUES "
+)
 
 
 class RawMySQL:
@@ -62,7 +64,9 @@ class RawMySQL:
         execute("BEGIN")
         all_or_nothing(execute(self._fence(last_ids(rows))), len(ids))
         gone = sum(
-            execute(f"DELETE FROM outbox_ready WHERE partition_no = {no} AND dest = 0 AND id IN ({','.join(some)})")
+            execute(
+                f"DELETE FROM outbox_ready WHERE partition_no = {no} AND destination_no = 0 AND id IN ({','.join(some)})"
+            )
             for no, some in ids.items()
         )
         all_or_nothing(gone, len(rows))
@@ -73,7 +77,7 @@ class RawMySQL:
         cases = " ".join(f"WHEN {no} THEN {number}" for no, number in last.items())
         return (
             f"UPDATE outbox_partition SET leased_until = UTC_TIMESTAMP(6) + INTERVAL {LEASE_SECONDS} SECOND,"
-            f" handed_to = CASE partition_no {cases} END WHERE partition_no IN ({','.join(map(str, last))})"
+            f" in_flight_max_id = CASE partition_no {cases} END WHERE partition_no IN ({','.join(map(str, last))})"
             f" AND owner = '{OWNER}' AND token = {self._token} AND nonce = {self._nonce}"
         )
 

@@ -39,11 +39,11 @@ class RawPostgres:
     ALL = READ.format("ORDER BY partition_no, id")
     SETTLE = (
         f"WITH fence AS (UPDATE outbox_partition p SET leased_until = clock_timestamp() + interval '{LEASE_SECONDS} s',"
-        " handed_to = s.last FROM unnest(%s::smallint[], %s::bigint[]) AS s(no, last)"
+        " in_flight_max_id = s.last FROM unnest(%s::smallint[], %s::bigint[]) AS s(no, last)"
         f" WHERE p.partition_no = s.no AND p.owner = '{OWNER}' AND p.token = %s AND p.nonce = %s RETURNING 1),"
         " gone AS (DELETE FROM outbox_ready d USING unnest(%s::tid[], %s::bigint[]) AS k(at, id)"
         " WHERE d.ctid = k.at AND d.id = k.id RETURNING 1)"
-        " INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset)"
+        " INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
         f" SELECT k.id, 0, clock_timestamp(), '{OWNER}', %s, k.at_partition, k.at_offset"
         " FROM unnest(%s::bigint[], %s::int[], %s::bigint[]) AS k(id, at_partition, at_offset)"
         " WHERE 1 / (SELECT (count(*) = %s)::int FROM gone) = 1 AND 1 / (SELECT (count(*) = %s)::int FROM fence) = 1"

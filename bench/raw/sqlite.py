@@ -57,13 +57,13 @@ class RawSQLite:
         fence = (
             "UPDATE outbox_partition"
             f" SET leased_until = strftime('%Y-%m-%d %H:%M:%f', 'now', '+{LEASE_SECONDS} seconds'),"
-            f" handed_to = ? WHERE partition_no = ? AND owner = '{OWNER}' AND token = ? AND nonce = ?"
+            f" in_flight_max_id = ? WHERE partition_no = ? AND owner = '{OWNER}' AND token = ? AND nonce = ?"
         )
         last = last_ids(rows)
         self._connection.execute("BEGIN IMMEDIATE")
         owned = many(fence, [(number, no, self._token, self._nonce) for no, number in last.items()]).rowcount
         all_or_nothing(owned, len(last))
-        delete = "DELETE FROM outbox_ready WHERE partition_no = ? AND id = ? AND dest = 0"
+        delete = "DELETE FROM outbox_ready WHERE partition_no = ? AND id = ? AND destination_no = 0"
         all_or_nothing(many(delete, [row[:2] for row in rows]).rowcount, len(rows))
         pairs = zip(rows, positions, strict=True)
         many(RECEIPT, [(row[1], self._token, *position) for row, position in pairs])

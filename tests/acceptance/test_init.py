@@ -75,7 +75,7 @@ def test_an_outbox_is_taken_back_for_an_older_release_and_forward_again(inline: 
 def test_the_upgrade_alone_can_be_printed_and_options_that_do_not_fit_are_refused(inline: Inline) -> None:
     printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", "0001")
     assert printed.code == 0
-    assert "CREATE TABLE IF NOT EXISTS outbox_lane" in printed.out
+    assert "CREATE TABLE IF NOT EXISTS outbox_hold" in printed.out
     assert "outbox_receipt (" not in printed.out
     assert inline.run("init", "--since", "0001").code == 2
     assert inline.run("init", "--sql", "--downgrade", "0001").code == 2

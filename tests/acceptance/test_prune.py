@@ -101,12 +101,12 @@ class Refuses:
 def test_a_key_goes_on_once_its_dead_letter_was_pruned(shop: Shop, inline: Inline) -> None:
     shop.place(2)
     relay_for(shop.database, Refuses()).run(until_empty=True)
-    assert shop.rows("SELECT mode FROM outbox_lane") == [("dead",), ("dead",)]
+    assert shop.rows("SELECT mode FROM outbox_hold") == [("dead",), ("dead",)]
     assert inline.run("prune", "--keep-dead", "0s", "--json", env=shop.env).json["removed"] == 1  # the last id stays
     shop.place(1)  # of the same key
     done = inline.run("relay", "--until-empty", "--json", env=shop.env)
     assert (done.code, done.json["sent"]) == (0, 1)
-    assert shop.rows("SELECT mode FROM outbox_lane") == [("dead",)]
+    assert shop.rows("SELECT mode FROM outbox_hold") == [("dead",)]
 
 
 def test_a_function_of_yours_archives(shop: Shop, inline: Inline, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ def test_orphans_are_counted_put_back_on_the_record_and_sent(inline: Inline, sho
     ids = shop.place(6)
     shop.execute("DELETE FROM outbox_ready WHERE id <= 3")
     shop.send_all()
-    shop.execute("UPDATE outbox_partition SET low_id = 6")
+    shop.execute("UPDATE outbox_partition SET low_watermark = 6")
     assert "3 deliveries would be put back" in inline.run("requeue", "--dry-run", env=shop.env).out
     assert states(shop) == {"ORPHAN": 3, "SENT": 3}
     who = ("--by", "ann", "--reason", "deleted", "--json")

@@ -160,8 +160,8 @@ def test_only_dead_letters_that_random_kills_explain_are_replayed(error: str, re
         with shop.begin() as connection:
             connection.execute(
                 text(
-                    "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, attempts, error, error_at)"
-                    " SELECT partition_no, lane, id, dest, 'DEAD', 1, :error, CURRENT_TIMESTAMP FROM outbox_ready"
+                    "INSERT INTO outbox_parked (partition_no, lane, id, destination_no, state, attempts, error, error_at)"
+                    " SELECT partition_no, lane, id, destination_no, 'DEAD', 1, :error, CURRENT_TIMESTAMP FROM outbox_ready"
                 ),
                 {"error": error},
             )

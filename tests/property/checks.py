@@ -69,22 +69,22 @@ def _gaps(rows: Rows, first: dict[tuple[str, str], dict[int, int]]) -> Iterator[
 def _losses(rows: Rows, broker: Broker) -> Iterator[str]:
     arrived = Counter((one.message.event_id, one.message.destination) for one in broker.arrivals)
     for number, messages in rows.events.items():
-        for dest, message in enumerate(messages):
-            places = [(number, dest) in one for one in (rows.ready, rows.parked, rows.receipts)]
+        for destination_no, message in enumerate(messages):
+            places = [(number, destination_no) in one for one in (rows.ready, rows.parked, rows.receipts)]
             if sum(places) != 1:
-                yield f"({number}, {dest}) is in {sum(places)} places (ready, parked, receipts): {places}"
-            if (number, dest) in rows.receipts and not arrived[message.event_id, message.destination]:
-                yield f"({number}, {dest}) has a receipt, but is not at the broker"
+                yield f"({number}, {destination_no}) is in {sum(places)} places (ready, parked, receipts): {places}"
+            if (number, destination_no) in rows.receipts and not arrived[message.event_id, message.destination]:
+                yield f"({number}, {destination_no}) has a receipt, but is not at the broker"
 
 
 def _receipts(rows: Rows, broker: Broker) -> Iterator[str]:
     offsets: dict[tuple[str, str], set[int]] = defaultdict(set)
     for arrival in broker.arrivals:
         offsets[arrival.message.event_id, arrival.message.destination].add(arrival.offset)
-    for (number, dest), receipt in rows.receipts.items():
-        message = rows.events[number][dest]
+    for (number, destination_no), receipt in rows.receipts.items():
+        message = rows.events[number][destination_no]
         if receipt.offset is not None and receipt.offset not in offsets[message.event_id, message.destination]:
-            yield f"the receipt of ({number}, {dest}) names offset {receipt.offset}, which is not its"
+            yield f"the receipt of ({number}, {destination_no}) names offset {receipt.offset}, which is not its"
 
 
 def effects(engine: Engine, arrivals: list[Arrival], random: Random) -> Iterator[str]:

@@ -56,7 +56,7 @@ class LogWorld(SqlWorld):
         self._plain = not self._plain
         with self.engine.begin() as connection:
             connection.exec_driver_sql("DELETE FROM outbox_range")
-            connection.exec_driver_sql("DELETE FROM outbox_note")
+            connection.exec_driver_sql("DELETE FROM outbox_incident")
 
     @contextmanager
     def writing(self) -> Iterator[Writing]:
@@ -88,7 +88,7 @@ class LogWorld(SqlWorld):
         """Ranges count as receipts, and what the tables know nothing of as ready."""
         with self.engine.begin() as connection:
             ranges = connection.exec_driver_sql("SELECT first_id, last_id, relay FROM outbox_range").all()
-            missed = connection.exec_driver_sql("SELECT * FROM outbox_note WHERE kind = 'log-incomplete'").all()
+            missed = connection.exec_driver_sql("SELECT * FROM outbox_incident WHERE kind = 'log-incomplete'").all()
         assert not missed, "the reader passed over events, and only its audit found them"
         rows = super().rows()
         for first, last, relay in ranges:

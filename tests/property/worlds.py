@@ -46,11 +46,11 @@ class Rows(NamedTuple):
     receipts: dict[tuple[int, int], Receipt]
     holds: dict[OrderingKey, str]
 
-    def ordering_key(self, number: int, dest: int) -> OrderingKey:
+    def ordering_key(self, number: int, destination_no: int) -> OrderingKey:
         """Of a delivery."""
         first = self.events[number][0]
         key_hash = key_hash_of(first.key, first.event_id, ordered=first.event_type != UNORDERED)
-        return OrderingKey(partition_of(key_hash), key_hash, hash_of(self.events[number][dest].destination))
+        return OrderingKey(partition_of(key_hash), key_hash, hash_of(self.events[number][destination_no].destination))
 
 
 class Writing(Protocol):
@@ -130,8 +130,8 @@ class MemoryWorld:
 
     def replay_dead(self) -> int:
         dead = [number for number, state in self.outbox.states().items() if state == "DEAD"]
-        for number, dest in dead:
-            self.outbox.replay(number, dest)
+        for number, destination_no in dead:
+            self.outbox.replay(number, destination_no)
         return len(dead)
 
     def rows(self) -> Rows:
@@ -139,9 +139,9 @@ class MemoryWorld:
         with tables.lock:
             return Rows(
                 dict(tables.events),
-                {(key.id, key.dest) for key in tables.ready},
-                {(key.id, key.dest): row.state for key, row in tables.parked.items()},
-                {(key.id, key.dest): row.error for key, row in tables.parked.items()},
+                {(key.id, key.destination_no) for key in tables.ready},
+                {(key.id, key.destination_no): row.state for key, row in tables.parked.items()},
+                {(key.id, key.destination_no): row.error for key, row in tables.parked.items()},
                 {k: Receipt(r.relay, r.partition, r.offset) for k, r in self.outbox.receipts().items()},
                 {ordering_key: row.mode for ordering_key, row in tables.holds.items()},
             )
@@ -165,7 +165,7 @@ class _MemoryWriting:
             self._transaction.add([message], more, ordered=message.event_type != UNORDERED)
 
 
-_EMPTIED = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_replay", "outbox_lane", "outbox_relay")
+_EMPTIED = ("outbox_ready", "outbox_parked", "outbox_receipt", "outbox_replay", "outbox_hold", "outbox_relay")
 
 
 class SqlWorld:
@@ -205,8 +205,8 @@ class SqlWorld:
             for table in (*_EMPTIED, "inbox_event", "effect", "outbox_event"):
                 connection.exec_driver_sql(f"DELETE FROM {table}")
             connection.exec_driver_sql(
-                "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_id = 0,"
-                " handed_to = 0, careful_to = 0, crashes = 0"
+                "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_watermark = 0,"
+                " in_flight_max_id = 0, recovery_max_id = 0, crashes = 0"
             )
 
     @contextmanager
@@ -246,12 +246,12 @@ class SqlWorld:
             def all_of(sql: str) -> Sequence[Any]:
                 return connection.exec_driver_sql(sql).all()
 
-            parked = all_of("SELECT id, dest, state, error FROM outbox_parked")
-            receipts = all_of("SELECT id, dest, relay, broker_partition, broker_offset FROM outbox_receipt")
-            holds = all_of("SELECT partition_no, lane, target, mode FROM outbox_lane")
+            parked = all_of("SELECT id, destination_no, state, error FROM outbox_parked")
+            receipts = all_of("SELECT id, destination_no, relay, broker_partition, broker_offset FROM outbox_receipt")
+            holds = all_of("SELECT partition_no, key_hash, destination_hash, mode FROM outbox_hold")
             return Rows(
                 dict(_messages(row) for row in all_of(_EVENTS)),
-                {(row[0], row[1]) for row in all_of("SELECT id, dest FROM outbox_ready")},
+                {(row[0], row[1]) for row in all_of("SELECT id, destination_no FROM outbox_ready")},
                 {(row[0], row[1]): row[2] for row in parked},
                 {(row[0], row[1]): row[3] for row in parked},
                 {(row[0], row[1]): Receipt(*row[2:]) for row in receipts},

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.db.schema import inbox_metadata, outbox_lane, outbox_metadata, outbox_partition
+from pillarbox.db.schema import inbox_metadata, outbox_hold, outbox_metadata, outbox_partition
 from pillarbox.ops.status import WHY
 
 TEXT = (Path(__file__).parents[2] / "docs" / "tables.md").read_text(encoding="utf-8")
@@ -17,7 +17,7 @@ def test_each_table_has_its_line_and_no_line_is_about_a_table_that_is_gone() -> 
     assert listed == TABLES
 
 
-@pytest.mark.parametrize("column", [one.name for one in (*outbox_partition.c, *outbox_lane.c)])
+@pytest.mark.parametrize("column", [one.name for one in (*outbox_partition.c, *outbox_hold.c)])
 def test_each_column_of_partitions_and_holds_is_explained(column: str) -> None:
     assert column in {"since", "reason", "destination"} or f"`{column}`" in TEXT
 

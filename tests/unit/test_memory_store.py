@@ -56,8 +56,8 @@ def acquired(store: MemoryStore) -> Partition:
     return partition
 
 
-def going_on(lease: Lease, low_id: int = 0, handed_to: int = 0) -> Progress:
-    return Progress(lease, low_id, handed_to, 0, 0)
+def going_on(lease: Lease, low_watermark: int = 0, in_flight_max_id: int = 0) -> Progress:
+    return Progress(lease, low_watermark, in_flight_max_id, 0, 0)
 
 
 def parked(delivery: Delivery, state: Literal["RETRY", "HELD", "DEAD"], due_in: float | None = None) -> Parked:
@@ -111,18 +111,18 @@ def test_renewal_and_settlement_both_prolong_the_lease(outbox: MemoryOutbox, clo
 def test_a_released_partition_is_free_at_once_and_no_crash(outbox: MemoryOutbox) -> None:
     outbox.add([message(1)])
     first, second = entered(outbox), entered(outbox, "b")
-    first.release([going_on(acquired(first).lease, handed_to=1)])
+    first.release([going_on(acquired(first).lease, in_flight_max_id=1)])
     found = acquired(second)
-    assert (found.careful_to, found.crashes) == (0, 0)
+    assert (found.recovery_max_id, found.crashes) == (0, 0)
 
 
 def test_a_crash_is_counted_when_something_was_on_its_way(outbox: MemoryOutbox, clock: FakeClock) -> None:
     outbox.add([message(1), message(2)])
     first, second = entered(outbox), entered(outbox, "b")
-    first.settle(Settlement([going_on(acquired(first).lease, handed_to=1_000)]))
+    first.settle(Settlement([going_on(acquired(first).lease, in_flight_max_id=1_000)]))
     clock.advance(10)
     found = acquired(second)
-    assert (found.careful_to, found.crashes) == (2, 1), "bounded by the highest id there is"
+    assert (found.recovery_max_id, found.crashes) == (2, 1), "bounded by the highest id there is"
     clock.advance(10)
     assert acquired(entered(outbox, "c")).crashes == 1, "nothing was on its way this time"
 
@@ -279,7 +279,7 @@ def test_due_rows_come_back_below_the_watermark_unless_something_holds_them(
     one, two, three = read(store)
     store.settle(
         Settlement(
-            [going_on(lease, low_id=3)],
+            [going_on(lease, low_watermark=3)],
             parked=[parked(one, "RETRY", due_in=5), parked(two, "RETRY", due_in=5), parked(three, "DEAD")],
             holds=[Hold(ordering_key_of(one), "backoff", 1, 5.0, "orders", "no")],
         )
@@ -290,7 +290,7 @@ def test_due_rows_come_back_below_the_watermark_unless_something_holds_them(
     assert store.move_due([lease._replace(nonce=-1)], 10) == {}
     assert store.move_due([lease], 10) == {0: 2}
     assert outbox.states() == {(1, 0): "RETRY", (2, 0): "PENDING", (3, 0): "DEAD", (4, 0): "PENDING"}
-    assert outbox.tables.partitions[0].low_id == 1
+    assert outbox.tables.partitions[0].low_watermark == 1
 
 
 def test_a_suspect_is_charged_until_an_outcome_is_settled(outbox: MemoryOutbox) -> None:
@@ -322,4 +322,4 @@ def test_an_event_has_a_row_for_each_destination(outbox: MemoryOutbox) -> None:
     outbox.add([message(1)], [Destination("audit", None)])
     store = entered(outbox)
     acquired(store)
-    assert [(one.key.dest, one.message.destination) for one in read(store)] == [(0, "orders"), (1, "audit")]
+    assert [(one.key.destination_no, one.message.destination) for one in read(store)] == [(0, "orders"), (1, "audit")]

@@ -119,10 +119,10 @@ def test_events_of_one_key_share_a_hash_and_events_without_a_key_have_their_own(
         outbox = Outbox(engine)
         for aggregate in (("order", 7), ("invoice", "7"), None, None):
             outbox.add(connection, Event({}, type="t", aggregate=aggregate), to=["a", "b"])
-        lanes = column(connection, "SELECT lane FROM outbox_ready WHERE dest = 0 ORDER BY id")
-        assert lanes[:2] == [hash_of("7")] * 2
-        assert len(set(lanes)) == 3
-        assert column(connection, "SELECT count(*) FROM outbox_ready WHERE partition_no <> lane % 16") == [0]
+        key_hashes = column(connection, "SELECT key_hash FROM outbox_ready WHERE destination_no = 0 ORDER BY id")
+        assert key_hashes[:2] == [hash_of("7")] * 2
+        assert len(set(key_hashes)) == 3
+        assert column(connection, "SELECT count(*) FROM outbox_ready WHERE partition_no <> key_hash % 16") == [0]
 
 
 # Fault points -----------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ def of_key(count: int, key: str = "k") -> list[Message]:
 def crashed(outbox: MemoryOutbox, times: int, key: str = "k") -> None:
     """Relays died with all that there is on its way."""
     row = outbox.tables.partitions[partition_of(hash_of(key))]
-    row.owner, row.crashes, row.careful_to = "", times, max(outbox.tables.events)
+    row.owner, row.crashes, row.recovery_max_id = "", times, max(outbox.tables.events)
 
 
 def relay(outbox: MemoryOutbox, publisher: MemoryPublisher, fault: Callable[[str, str], None] | None = None) -> Relay:

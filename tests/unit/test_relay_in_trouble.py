@@ -104,7 +104,9 @@ def test_what_came_due_without_the_relay_hearing_of_it_is_read_below_the_waterma
         outbox.add([message(1), message(2), message(3)])
         numbers = itertools.count(4)
         wait_until(  # the watermark moves as events come
-            lambda: any(one.low_id >= 3 for one in list(relay._owned)) or not outbox.add([message(next(numbers))])
+            lambda: (
+                any(one.low_watermark >= 3 for one in list(relay._owned)) or not outbox.add([message(next(numbers))])
+            )
         )
         lost.on = True
         wait_until(lambda: lost.count > 0)
@@ -117,9 +119,9 @@ def test_an_outage_while_events_are_sent_alone_after_crashes_gives_nobody_up() -
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     outbox.add([message(1)])
     for row in outbox.tables.partitions.values():  # as so many relays left it that died with the event on its way
-        row.owner, row.handed_to = "dead", 1
+        row.owner, row.in_flight_max_id = "dead", 1
         row.leased_until, row.lease = datetime.now(UTC) - timedelta(seconds=1), 0.5
-        row.crashes, row.careful_to = len(crash_loop.GROUPS), 1
+        row.crashes, row.recovery_max_id = len(crash_loop.GROUPS), 1
     publisher.down = True
     relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5), publisher, SETTINGS)
     with relay.started():
@@ -314,7 +316,7 @@ def test_one_look_ends_the_care_for_all_partitions_with_nothing_left_of_a_crash(
     outbox.add([message(number, f"k{number}") for number in range(100)])
     relay_on(outbox, MemoryPublisher(), calls, "before").run(until_empty=True)
     for row in outbox.tables.partitions.values():
-        row.owner, row.handed_to, row.leased_until = "dead", 50_000, datetime.now(UTC) - timedelta(seconds=1)
+        row.owner, row.in_flight_max_id, row.leased_until = "dead", 50_000, datetime.now(UTC) - timedelta(seconds=1)
     relay = relay_on(outbox, MemoryPublisher(), calls)
     with relay.started():
         wait_until(lambda: relay.stats.crashes_seen == len(outbox.tables.partitions))
@@ -333,8 +335,8 @@ def test_dead_events_without_a_key_hold_nothing_and_go_again_when_they_are_repla
         assert not outbox.tables.holds
         assert relay.health().details["held_keys"] == 0
         publisher.answer = None
-        for number, dest in outbox.states():
-            outbox.replay(number, dest)
+        for number, destination_no in outbox.states():
+            outbox.replay(number, destination_no)
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
 
 

@@ -68,7 +68,7 @@ def sqlite(code: int, text: str = "said the library") -> Exception:
         (sqlite(1, "no such table: outbox_meta"), Fault.NO_TABLE),
         (mysql(1054), Fault.NO_COLUMN),
         (postgres("42703"), Fault.NO_COLUMN),
-        (sqlite(1, "table outbox_ready has no column named lane"), Fault.NO_COLUMN),
+        (sqlite(1, "table outbox_ready has no column named key_hash"), Fault.NO_COLUMN),
         (mysql(1665), Fault.SETTING),
         (mysql(1064), Fault.UNKNOWN),
         (postgres("22P02"), Fault.UNKNOWN),

@@ -104,7 +104,7 @@ def waiting(connection: Connection, dialect: PruneDialect, first: int, last: int
 
 def alone(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> list[int]:
     """Those of ``ids`` (ascending) whose events are there, and were written without work rows."""
-    sql = f"SELECT id FROM outbox_event{dialect.by_key} WHERE log_lane IS NOT NULL AND "
+    sql = f"SELECT id FROM outbox_event{dialect.by_key} WHERE log_key_hash IS NOT NULL AND "
     found: list[int] = []
     for part in in_parts([number for number in ids if number > 0], IDS_PER_STATEMENT):
         among = f"id BETWEEN {part[0]:d} AND {part[-1]:d}" if part[-1] - part[0] < len(part) else dialect.among(part)
@@ -137,8 +137,8 @@ def expand(connection: Connection, *, after: int = 0, to: int = 2**63 - 1, sent_
     for last in lasts:
         for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
             connection.exec_driver_sql(
-                "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token) SELECT s.id, 0, g.sent_at, g.relay, 0"
-                f" {_events(last, range(first, last + 1))}{unless_there(connection, 'outbox_receipt.dest')}"
+                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token) SELECT s.id, 0, g.sent_at, g.relay, 0"
+                f" {_events(last, range(first, last + 1))}{unless_there(connection, 'outbox_receipt.destination_no')}"
             )
             connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id = {last:d}")
     return max(lasts, default=None)

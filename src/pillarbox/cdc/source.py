@@ -11,7 +11,7 @@ from pillarbox.events.message import Message
 
 COLUMNS: Final = (
     *("id", "event_id", "event_type", "schema_version", "aggregate_type", "aggregate_id", "event_key", "destination"),
-    *("routing_key", "more_destinations", "headers", "content_type", "payload", "occurred_at", "log_lane"),
+    *("routing_key", "more_destinations", "headers", "content_type", "payload", "occurred_at", "log_key_hash"),
 )
 """What is read of ``outbox_event``, in the table's order."""
 

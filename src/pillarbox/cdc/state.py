@@ -126,14 +126,16 @@ def queue(connection: Connection, events: Sequence[Logged], partitions: int) -> 
 def queue_rows(connection: Connection, ids: Sequence[int], partitions: int) -> None:
     """The same for events in the table that were written alone."""
     for part in in_parts(ids, 1_000):
-        sql = f"SELECT id, log_lane, more_destinations FROM outbox_event WHERE id IN ({','.join(map(str, part))})"
+        sql = f"SELECT id, log_key_hash, more_destinations FROM outbox_event WHERE id IN ({','.join(map(str, part))})"
         _make_ready(connection, fetch(connection, sql), partitions)
 
 
 def _make_ready(connection: Connection, events: Iterable[tuple[int, int, str | None]], partitions: int) -> None:
     rows = [
-        (lane % partitions, row, dest, lane) for row, lane, more in events for dest in range(destinations(more) or 1)
+        (key_hash % partitions, row, destination_no, key_hash)
+        for row, key_hash, more in events
+        for destination_no in range(destinations(more) or 1)
     ]
     for part in in_parts(sorted(rows), 2_000):
-        sql = f"INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES {','.join(map(str, part))}"
-        connection.exec_driver_sql(sql + unless_there(connection, "lane"))
+        sql = f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES {','.join(map(str, part))}"
+        connection.exec_driver_sql(sql + unless_there(connection, "key_hash"))

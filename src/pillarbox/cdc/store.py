@@ -123,7 +123,7 @@ class LogStore(DatabaseStore):
             self._log, self._progress = None, {}
         taken = super().acquire(partition_nos)
         if self._by_log:
-            taken = [one._replace(low_id=0) for one in taken]  # commits come in any order of ids
+            taken = [one._replace(low_watermark=0) for one in taken]  # commits come in any order of ids
             self._claimed |= {one.lease.partition_no: one._replace(holds=()) for one in taken}
         return taken
 

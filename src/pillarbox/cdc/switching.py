@@ -298,7 +298,7 @@ def _check_log_table(connection: Connection) -> None:
 
 def _first_id(connection: Connection) -> int:
     """No event up to here was written alone, unless ids have begun again: then the row that had it is another."""
-    sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id WHERE e.log_lane IS NULL"
+    sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id WHERE e.log_key_hash IS NULL"
     first = int((fetch(connection, f"{sql} AND l.lost = ''") or [(0,)])[0][0])
     connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first:d} WHERE one = 1")
     return first
@@ -311,7 +311,7 @@ def _lock_partitions(connection: Connection) -> None:
 
 def _end_leases(connection: Connection) -> None:
     """And the watermarks: events get ready rows whatever their ids."""
-    free = "owner = '', leased_until = '1970-01-01 00:00:00', handed_to = 0, low_id = 0"
+    free = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0, low_watermark = 0"
     connection.exec_driver_sql(f"UPDATE outbox_partition SET {free}")
 
 

@@ -27,7 +27,7 @@ outbox_archive = Table(
     "outbox_archive",
     archive_metadata,
     _like(outbox_event.c.event_id, key=True),
-    *(_like(column) for column in outbox_event.c if column.name not in ("event_id", "log_lane")),
+    *(_like(column) for column in outbox_event.c if column.name not in ("event_id", "log_key_hash")),
     Column("archived_at", outbox_event.c.recorded_at.type, nullable=False),
     **_options,
 )
@@ -35,10 +35,14 @@ outbox_archive_delivery = Table(
     "outbox_archive_delivery",
     archive_metadata,
     _like(outbox_event.c.event_id, key=True),
-    _like(outbox_receipt.c.dest, key=True),
+    _like(outbox_receipt.c.destination_no, key=True),
     _like(outbox_parked.c.state),  # SENT, DEAD or BURIED
     Column("ended_at", outbox_receipt.c.sent_at.type, nullable=False),
-    *(_like(column, nullable=True) for column in outbox_receipt.c if column.name not in ("id", "dest", "sent_at")),
+    *(
+        _like(column, nullable=True)
+        for column in outbox_receipt.c
+        if column.name not in ("id", "destination_no", "sent_at")
+    ),
     _like(outbox_parked.c.error, nullable=True),
     **_options,
 )

@@ -26,13 +26,13 @@ LONGEST: Final = 32
 NAMES: Final = frozenset(
     {
         # Tables and the view.
-        *("outbox_event", "outbox_ready", "outbox_parked", "outbox_partition", "outbox_lane", "outbox_relay"),
+        *("outbox_event", "outbox_ready", "outbox_parked", "outbox_partition", "outbox_hold", "outbox_relay"),
         *("outbox_receipt", "outbox_replay", "outbox_meta", "outbox_status", "outbox_alembic"),
-        *("outbox_archive", "outbox_archive_delivery", "outbox_minute", "outbox_attempt", "outbox_note"),
+        *("outbox_archive", "outbox_archive_delivery", "outbox_stats", "outbox_attempt", "outbox_incident"),
         *("outbox_log", "outbox_range"),
         # Indexes and constraints: on PostgreSQL and SQLite, and those of checks on MySQL, names of the whole schema.
         *("outbox_event_event_id", "outbox_ready_partition", "outbox_parked_due", "outbox_parked_state"),
-        *("outbox_lane_mode", "outbox_replay_event", "outbox_alembic_pkc", "outbox_note_kind"),
+        *("outbox_hold_mode", "outbox_replay_event", "outbox_alembic_pkc", "outbox_incident_kind"),
     }
 )
 """Everything that a prefix goes before. A column or an alias must not be called like one of them."""

@@ -4,11 +4,11 @@
 * ``outbox_ready``    one narrow row per event and destination that can go now: the hot table, no secondary index.
 * ``outbox_parked``   what cannot go now: RETRY and SCHEDULED (later), HELD (behind another one), DEAD, BURIED.
 * ``outbox_partition`` who owns each partition, under which token and nonce, and how far it is settled.
-* ``outbox_lane``     holds: keys (or whole destinations) whose later events wait, and why.
+* ``outbox_hold``     holds: keys (or whole destinations) whose later events wait, and why.
 * ``outbox_relay``    the relays that live, what each is doing, since when and why.
-* ``outbox_minute``   one row a minute and destination in which something was sent or waited.
+* ``outbox_stats``   one row a minute and destination in which something was sent or waited.
 * ``outbox_attempt``  one row for each send that was charged or got no answer.
-* ``outbox_note``     what relays noticed and what people said: kept where the next person looks.
+* ``outbox_incident``     what relays noticed and what people said: kept where the next person looks.
 * ``outbox_receipt``  what was sent, when, by whom, to which partition and offset. SENT is what a receipt says.
 * ``outbox_range``    the same for a run of ids that were sent from the log.
 * ``outbox_log``      one row while the log is the source: how far it is read.
@@ -19,7 +19,7 @@
 * ``inbox_resolution`` what people decided about effects in doubt: who, when, why.
 
 No foreign key from ready to event: deleting parents would lock gaps of a nearly empty hot table.
-Lock order everywhere: partition, lane, ready/parked by primary key, event, receipt.
+Lock order everywhere: partition, key_hash, ready/parked by primary key, event, receipt.
 """
 
 from __future__ import annotations
@@ -111,14 +111,16 @@ outbox_event = Table(
     Column("event_key", _text(255), nullable=True),
     Column("destination", _text(255), nullable=False),
     Column("routing_key", _text(255), nullable=True),
-    Column("more_destinations", _long_text, nullable=True),  # JSON [[name, routing key or null], …] for dest 1, 2, …
+    Column(
+        "more_destinations", _long_text, nullable=True
+    ),  # JSON [[name, routing key or null], …] for destination_no 1, 2, …
     Column("headers", _long_text, nullable=True),
     Column("content_type", _text(255), nullable=False),
     Column("payload", _blob, nullable=False),
     Column("occurred_at", _moment, nullable=False),  # the application's word
     Column("recorded_at", _moment, nullable=False),  # the database's clock at the insert
     Column(
-        "log_lane", BigInteger, nullable=True, info=_SINCE_3
+        "log_key_hash", BigInteger, nullable=True, info=_SINCE_3
     ),  # hash of the key, if it was written without work rows
     UniqueConstraint("event_id", name="outbox_event_event_id"),
     sqlite_autoincrement=True,  # ids are never used again
@@ -130,8 +132,8 @@ outbox_ready = Table(
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("id", _id, primary_key=True, autoincrement=False),
-    Column("dest", SmallInteger, primary_key=True, autoincrement=False),
-    Column("lane", BigInteger, nullable=False),
+    Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
+    Column("key_hash", BigInteger, nullable=False),
     Column("claims", SmallInteger, nullable=False, server_default="0"),
     Column("attempts", SmallInteger, nullable=False, server_default="0"),
     sqlite_with_rowid=False,
@@ -142,14 +144,16 @@ outbox_parked = Table(
     "outbox_parked",
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("lane", BigInteger, primary_key=True, autoincrement=False),
+    Column("key_hash", BigInteger, primary_key=True, autoincrement=False),
     Column("id", _id, primary_key=True, autoincrement=False),
-    Column("dest", SmallInteger, primary_key=True, autoincrement=False),
+    Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("state", _bytewise(_ascii(9)), nullable=False),
     Column("due_at", _moment, nullable=True),  # NULL for HELD, DEAD and BURIED
     Column("attempts", SmallInteger, nullable=False),
     Column("claims", SmallInteger, nullable=False, server_default="0", info=_SINCE_2),
-    Column("target", BigInteger, nullable=False, server_default="0", info=_SINCE_2),  # hash of the destination
+    Column(
+        "destination_hash", BigInteger, nullable=False, server_default="0", info=_SINCE_2
+    ),  # hash of the destination
     Column("error", _long_text, nullable=False),
     Column("error_at", _moment, nullable=False),
     Index("outbox_parked_due", "state", "due_at", "partition_no", "id"),
@@ -167,21 +171,25 @@ outbox_partition = Table(
     Column("nonce", BigInteger, nullable=False, server_default="0"),  # a token alone is no fence after a failover
     Column("leased_until", _moment, nullable=False, server_default=NEVER),
     Column("lease_ms", Integer, nullable=False, server_default="0"),  # an end further away than this is impossible
-    Column("low_id", BigInteger, nullable=False, server_default="0"),  # nothing at or below it can become ready
-    Column("handed_to", BigInteger, nullable=False, server_default="0"),  # ids up to here may be on their way; 0: none
-    Column("careful_to", BigInteger, nullable=False, server_default="0"),  # ids up to here were on their way at a crash
+    Column("low_watermark", BigInteger, nullable=False, server_default="0"),  # nothing at or below it can become ready
+    Column(
+        "in_flight_max_id", BigInteger, nullable=False, server_default="0"
+    ),  # ids up to here may be on their way; 0: none
+    Column(
+        "recovery_max_id", BigInteger, nullable=False, server_default="0"
+    ),  # ids up to here were on their way at a crash
     Column("crashes", SmallInteger, nullable=False, server_default="0"),
     **_engine,
 )
 
-outbox_lane = Table(
-    "outbox_lane",
+outbox_hold = Table(
+    "outbox_hold",
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
     Column(
-        "lane", BigInteger, primary_key=True, autoincrement=False
+        "key_hash", BigInteger, primary_key=True, autoincrement=False
     ),  # hash of the key; -1: every key of the destination
-    Column("target", BigInteger, primary_key=True, autoincrement=False),  # hash of the destination
+    Column("destination_hash", BigInteger, primary_key=True, autoincrement=False),  # hash of the destination
     Column("mode", _bytewise(_ascii(9)), nullable=False),  # backoff, dead, outage, drain
     Column("head_id", BigInteger, nullable=False),
     Column("due_at", _moment, nullable=True),  # NULL for dead
@@ -189,7 +197,7 @@ outbox_lane = Table(
     Column("destination", _text(255), nullable=False),
     Column("reason", _long_text, nullable=False),
     # To see each second what is to be drained, among any number. Partial, lest PostgreSQL take it for the primary key.
-    Index("outbox_lane_mode", "mode", "partition_no", postgresql_where=text("mode = 'drain'")),
+    Index("outbox_hold_mode", "mode", "partition_no", postgresql_where=text("mode = 'drain'")),
     sqlite_with_rowid=False,
     **_engine,
 )
@@ -210,8 +218,8 @@ outbox_relay = Table(
     **_engine,
 )
 
-outbox_minute = Table(
-    "outbox_minute",
+outbox_stats = Table(
+    "outbox_stats",
     outbox_metadata,
     Column("minute_at", _moment, primary_key=True),
     Column("destination", _bytewise(_text(255)), primary_key=True),
@@ -227,7 +235,7 @@ outbox_attempt = Table(
     "outbox_attempt",
     outbox_metadata,
     Column("id", _id, primary_key=True, autoincrement=False),
-    Column("dest", SmallInteger, primary_key=True, autoincrement=False),
+    Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("tried_at", _moment, primary_key=True),
     Column("relay", _ascii(64), nullable=False),
     Column("outcome", _ascii(9), nullable=False),  # rejected, unknown
@@ -236,8 +244,8 @@ outbox_attempt = Table(
     **_engine,
 )
 
-outbox_note = Table(
-    "outbox_note",
+outbox_incident = Table(
+    "outbox_incident",
     outbox_metadata,
     Column("note_id", _bytewise(_ascii(64)), primary_key=True),
     Column("kind", _bytewise(_ascii(16)), nullable=False),
@@ -247,7 +255,7 @@ outbox_note = Table(
     Column("body", _long_text, nullable=False),
     Column("first_id", BigInteger, nullable=False),  # the event rows that it is about; 0 for none
     Column("last_id", BigInteger, nullable=False),
-    Index("outbox_note_kind", "kind", "noted_at"),
+    Index("outbox_incident_kind", "kind", "noted_at"),
     sqlite_with_rowid=False,
     **_engine,
 )
@@ -256,7 +264,7 @@ outbox_receipt = Table(
     "outbox_receipt",
     outbox_metadata,
     Column("id", _id, primary_key=True, autoincrement=False),
-    Column("dest", SmallInteger, primary_key=True, autoincrement=False),
+    Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("sent_at", _moment, nullable=False),
     Column("relay", _ascii(64), nullable=False),
     Column("token", BigInteger, nullable=False),
@@ -296,13 +304,13 @@ outbox_replay = Table(
     outbox_metadata,
     Column("seq", _id, primary_key=True, autoincrement=True),
     Column("id", _id, nullable=False),
-    Column("dest", SmallInteger, nullable=False),
+    Column("destination_no", SmallInteger, nullable=False),
     Column("replayed_at", _moment, nullable=False),
     Column("replayed_by", _text(255), nullable=False),
     Column("reason", _long_text, nullable=False),
     Column("attempts", SmallInteger, nullable=False),
     Column("error", _long_text, nullable=False),
-    Index("outbox_replay_event", "id", "dest"),
+    Index("outbox_replay_event", "id", "destination_no"),
     **_engine,
 )
 

@@ -50,9 +50,9 @@ _NOW: Final = {
 
 # Destination 0 stands in the event; 1, 2, … in its JSON list of [name, routing key or null].
 _MORE: Final = {
-    "postgresql": "CAST(e.more_destinations AS json) -> (w.dest - 1) ->> {field}",
-    "mysql": "NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.dest - 1, '][{field}]'))), 'null')",
-    "sqlite": "json_extract(e.more_destinations, '$[' || (w.dest - 1) || '][{field}]')",
+    "postgresql": "CAST(e.more_destinations AS json) -> (w.destination_no - 1) ->> {field}",
+    "mysql": "NULLIF(JSON_UNQUOTE(JSON_EXTRACT(e.more_destinations, CONCAT('$[', w.destination_no - 1, '][{field}]'))), 'null')",
+    "sqlite": "json_extract(e.more_destinations, '$[' || (w.destination_no - 1) || '][{field}]')",
 }
 
 _TEXT: Final = {
@@ -76,14 +76,14 @@ def of_range(column: str, event: str = "e") -> str:
     """SQL for a column of the range that has the event with this alias, NULL without one; see :mod:`..prune.ranges`."""
     return (
         # Joined to the event once more: MySQL takes the bounds of an index range from a join, not from an outer query.
-        f"CASE WHEN {event}.log_lane IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_range g"
+        f"CASE WHEN {event}.log_key_hash IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_range g"
         f" ON g.last_id BETWEEN o.id AND o.id + {LONGEST_RANGE} WHERE o.id = {event}.id AND g.first_id <= o.id"
         " AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,"
         " o.recorded_at <= g.sent_at) LIMIT 1) END"
     )
 
 
-IN_LOG: Final = "e.log_lane IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
+IN_LOG: Final = "e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
 """SQL: the event ``e`` is the business of the relay that reads the log."""
 
 WITHOUT_ROWS: Final = (
@@ -118,7 +118,7 @@ def _ready(dialect: str, schema: int) -> str:
     source, lease, held = "outbox_ready w", "w", f"w.leased_until > {_NOW[dialect]}"
     if schema >= 3:
         source, lease = f"{source} LEFT JOIN outbox_partition p ON p.partition_no = w.partition_no", "p"
-        held = f"w.id <= p.handed_to AND p.leased_until > {_NOW[dialect]}"
+        held = f"w.id <= p.in_flight_max_id AND p.leased_until > {_NOW[dialect]}"
     return _branch(
         dialect,
         source=f"{source} LEFT JOIN outbox_event e ON e.id = w.id",
@@ -161,7 +161,7 @@ def _without_rows(dialect: str, schema: int, ranges: bool) -> str:
         partitions += " UNION SELECT partition_no FROM outbox_partition"
     return _branch(
         dialect,
-        source="(SELECT id, 0 AS dest FROM outbox_event) w JOIN outbox_event e ON e.id = w.id",
+        source="(SELECT id, 0 AS destination_no FROM outbox_event) w JOIN outbox_event e ON e.id = w.id",
         **(_FROM_LOG if ranges else {"status": "'ORPHAN'"}),
         where=(
             "NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = w.id)\n"
@@ -183,8 +183,8 @@ def _branch(dialect: str, *, source: str, status: str, where: str = "", **given:
         "aggregate_type": "e.aggregate_type",
         "aggregate_id": "e.aggregate_id",
         "event_key": "e.event_key",
-        "destination": f"CASE WHEN w.dest = 0 THEN e.destination ELSE {more.format(field=0)} END",
-        "routing_key": f"CASE WHEN w.dest = 0 THEN e.routing_key ELSE {more.format(field=1)} END",
+        "destination": f"CASE WHEN w.destination_no = 0 THEN e.destination ELSE {more.format(field=0)} END",
+        "routing_key": f"CASE WHEN w.destination_no = 0 THEN e.routing_key ELSE {more.format(field=1)} END",
         "status": status,
         "retry_count": given.get("retry_count", number),
         "next_retry_at": given.get("next_retry_at", moment),
@@ -201,7 +201,7 @@ def _branch(dialect: str, *, source: str, status: str, where: str = "", **given:
         "content_type": "e.content_type",
         "payload_text": _TEXT[dialect].replace("{textual}", _TEXTUAL),
         "id": "w.id",
-        "dest": "w.dest",
+        "destination_no": "w.destination_no",
     }
     listed = ",\n  ".join(f"{expression} AS {name}" for name, expression in columns.items())
     return f"SELECT\n  {listed}\nFROM {source}" + (f"\nWHERE {where}" if where else "")

@@ -85,7 +85,7 @@ class HeldKey(_ReadOnly):
     """A key, or a whole destination, whose events wait. ``id`` is that of the event that they wait for."""
 
     id = models.BigIntegerField(primary_key=True, db_column="head_id")
-    key_hash = models.BigIntegerField(db_column="lane")
+    key_hash = models.BigIntegerField(db_column="key_hash")
     destination = models.CharField(max_length=255)
     mode = models.CharField(max_length=9)
     since = models.DateTimeField()
@@ -93,7 +93,7 @@ class HeldKey(_ReadOnly):
     reason = models.TextField()
 
     class Meta(_ReadOnly.Meta):
-        db_table = "outbox_lane"
+        db_table = "outbox_hold"
 
 
 class Overview(OutboxEvent):

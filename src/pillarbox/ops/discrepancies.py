@@ -33,13 +33,13 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Discrepancy:
-    """``where`` names topic or consumer. ``dest`` and ``sent_at`` say which delivery and which receipt were judged."""
+    """``where`` names topic or consumer. ``destination_no`` and ``sent_at`` say which delivery and which receipt were judged."""
 
     kind: Kind
     event_id: str
     where: str = ""
     evidence: str = ""
-    dest: int | None = None
+    destination_no: int | None = None
     sent_at: datetime | None = None
 
     def line(self) -> bytes:

@@ -16,7 +16,7 @@ Severity = Literal["critical", "warning", "notice"]
 
 
 class Note(NamedTuple):
-    """A row of ``outbox_note``."""
+    """A row of ``outbox_incident``."""
 
     note_id: str
     kind: str
@@ -74,7 +74,7 @@ class PartitionFacts(NamedTuple):
     owner: str
     leased_until: datetime
     crashes: int
-    careful_to: int
+    recovery_max_id: int
     first_id: int | None
     oldest: datetime | None
     under_way: bool = False
@@ -154,7 +154,7 @@ class InDoubt(NamedTuple):
 
 
 class Minute(NamedTuple):
-    """A row of ``outbox_minute``; ``oldest_age`` in seconds."""
+    """A row of ``outbox_stats``; ``oldest_age`` in seconds."""
 
     at: datetime
     destination: str

@@ -19,7 +19,7 @@ class DeadLetter(NamedTuple):
     event_id: str
     event_type: str
     destination: str
-    dest: int
+    destination_no: int
     attempts: int
     error: str
     error_at: datetime

@@ -60,7 +60,7 @@ def count_rows(connection: Connection, found: Iterable[DeadRow]) -> Counted:
     ids, dests, last, doubtful, rows = array("q"), array("h"), None, 0, iter(found)
     while page := list(islice(rows, PAGE)):
         ids.extend(row.id for row in page)
-        dests.extend(row.dest for row in page)
+        dests.extend(row.destination_no for row in page)
         newest = aware(max(row.error_at for row in page))
         last = max(newest, last or newest)
         doubtful += may_have_arrived(connection, page)
@@ -104,7 +104,7 @@ def unsent_first(tables: Transactions, letters: Counted, seconds: float) -> Deli
     deadline = time.monotonic() + seconds
     while True:
         found = tables.read(lambda c: deliveries_of(c, numbered(c, [letters.ids[0]])))
-        one = next((one for one in found if one.dest == letters.dests[0]), None)
+        one = next((one for one in found if one.destination_no == letters.dests[0]), None)
         if one is None or one.state == "SENT":  # with `keep = 0`, an event goes when it is sent
             return None
         if one.state in ("DEAD", "BURIED") or time.monotonic() > deadline:
@@ -120,4 +120,6 @@ def _change(connection: Connection, letters: Counted, how: Callable[[Connection,
     assert letters.died_by is not None
     wanted = set(zip(letters.ids, letters.dests, strict=True))
     rows = numbered_rows(connection, letters.ids)
-    return how(connection, [r for r in rows if (r.id, r.dest) in wanted and aware(r.error_at) <= letters.died_by])
+    return how(
+        connection, [r for r in rows if (r.id, r.destination_no) in wanted and aware(r.error_at) <= letters.died_by]
+    )

@@ -71,9 +71,9 @@ def requeue(tables: Transactions, found: Batches, *, by: str, reason: str, dry_r
 
 
 def _unchanged(connection: Connection, lines: Sequence[Discrepancy]) -> list[DeliveryState]:
-    judged = {(one.event_id, one.dest, one.sent_at) for one in lines}
+    judged = {(one.event_id, one.destination_no, one.sent_at) for one in lines}
     return [
         one
         for one in deliveries_of(connection, sorted(events.named(connection, [*{one.event_id for one in lines}])))
-        if one.state == "ORPHAN" or (one.state == "SENT" and (one.event.event_id, one.dest, one.at) in judged)
+        if one.state == "ORPHAN" or (one.state == "SENT" and (one.event.event_id, one.destination_no, one.at) in judged)
     ]

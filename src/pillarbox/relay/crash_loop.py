@@ -84,12 +84,12 @@ def end_if_through(one: OwnedPartition, first_ready: int | None, now: float) -> 
     ``first_ready``: the lowest id that is still to be sent.
     """
     if len(one.charged) < ALONE_ENOUGH:
-        if (first_ready is not None and first_ready <= one.careful_to) or one.holds.due(now, 1):
+        if (first_ready is not None and first_ready <= one.recovery_max_id) or one.holds.due(now, 1):
             return
-        if any(waiting.hold.head_id <= one.careful_to for waiting in one.holds.coming):
+        if any(waiting.hold.head_id <= one.recovery_max_id for waiting in one.holds.coming):
             one.resting = True
             return
-    one.crashes = one.careful_to = 0
+    one.crashes = one.recovery_max_id = 0
     one.charged.clear()
 
 

@@ -125,7 +125,7 @@ class Housekeeping:
 
     def _sweep(self, now: float) -> None:
         self._next["sweep"] = now + SWEEP_SECONDS
-        spans = [Span(one.number, one.low_id) for one in self._owned if one.is_free]
+        spans = [Span(one.number, one.low_watermark) for one in self._owned if one.is_free]
         if spans and (found := self._store.stragglers(spans)):
             self.begin_anew(found[0])
 
@@ -144,4 +144,4 @@ class Housekeeping:
 
 def _lower(owned: OwnedPartition, to: int) -> None:
     """There is something to read below the watermark; the next read takes it up again."""
-    owned.low_id = min(owned.low_id, to)
+    owned.low_watermark = min(owned.low_watermark, to)

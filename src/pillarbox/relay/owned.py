@@ -41,11 +41,11 @@ class OwnedPartition:
     """One partition of ours. At most one batch of it is under way (``busy``)."""
 
     lease: Lease
-    low_id: int
-    careful_to: int
+    low_watermark: int
+    recovery_max_id: int
     crashes: int
     holds: Holds
-    handed_to: int = 0
+    in_flight_max_id: int = 0
     settled_to: int = 0  # everything that was ever read up to here has left the queue
     passed: int = 0  # no transaction can commit anything at or below it any more; not yet read again
     busy: bool = False
@@ -75,19 +75,19 @@ class OwnedPartition:
 
     def spans(self) -> list[Span]:
         """Where it is read: from its watermark on. And among the first ids: there they are when they began again."""
-        if self.low_id <= FIRST_IDS:
+        if self.low_watermark <= FIRST_IDS:
             return [Span(self.number, 0)]
-        return [Span(self.number, 0, FIRST_IDS), Span(self.number, self.low_id)]
+        return [Span(self.number, 0, FIRST_IDS), Span(self.number, self.low_watermark)]
 
     def begin_anew(self) -> None:
         """Its marks are of ids that are drawn a second time now."""
-        self.low_id = self.settled_to = self.passed = 0
+        self.low_watermark = self.settled_to = self.passed = 0
         self.outdated = self.busy
 
-    def progress(self, *, handed_to: int | None = None) -> Progress:
+    def progress(self, *, in_flight_max_id: int | None = None) -> Progress:
         """Its state as the database is to have it."""
-        to = self.handed_to if handed_to is None else handed_to
-        return Progress(self.lease, self.low_id, to, self.careful_to, self.crashes)
+        to = self.in_flight_max_id if in_flight_max_id is None else in_flight_max_id
+        return Progress(self.lease, self.low_watermark, to, self.recovery_max_id, self.crashes)
 
 
 @dataclass(slots=True)
@@ -110,12 +110,12 @@ class OwnedPartitions:
         """A partition that was just acquired."""
         owned = OwnedPartition(
             partition.lease,
-            partition.low_id,
-            partition.careful_to if partition.crashes else 0,
-            partition.crashes if partition.careful_to else 0,
+            partition.low_watermark,
+            partition.recovery_max_id if partition.crashes else 0,
+            partition.crashes if partition.recovery_max_id else 0,
             Holds(partition.holds, now),
-            settled_to=partition.low_id,
-            passed=partition.low_id,
+            settled_to=partition.low_watermark,
+            passed=partition.low_watermark,
         )
         self.by_number[owned.number] = owned
         return owned

@@ -139,7 +139,7 @@ class Reader:
         held = frozenset(key_hash for holds in holding for key_hash in holds.key_hashes(_HASHES_PER_READ))
         read = {one.number: one for one in partitions}
         reading = self._store.read(spans, limit, budget, held)
-        stray = next((n for n, rows in ids_in(reading).items() if min(rows) <= read[n].low_id), None)
+        stray = next((n for n, rows in ids_in(reading).items() if min(rows) <= read[n].low_watermark), None)
         if stray is not None:
             self._begin_anew(stray)
             return self._read(partitions, limit, budget, whole=whole)
@@ -150,7 +150,7 @@ class Reader:
         for number, to in batch.read_to.items():
             read[number].drains = 0
             if number not in batch.owned:  # nothing is left there up to the mark
-                read[number].low_id = max(read[number].low_id, to)
+                read[number].low_watermark = max(read[number].low_watermark, to)
         return reading, batch
 
     # Parked events ------------------------------------------------------------------------------------------------

@@ -104,7 +104,7 @@ class Rebalancing:
             self._stats.acquired += 1
             if owned.after_crash:
                 crashes[owned.number] = owned.crashes
-                log.debug("partition %d: rows up to %d may have been on their way", owned.number, owned.careful_to)
+                log.debug("partition %d: rows up to %d may have been on their way", owned.number, owned.recovery_max_id)
         if crashes:
             self._stats.crashes_seen += len(crashes)
             text = "partitions %s: an owner died with events perhaps on their way, %d in a row at most"
@@ -115,7 +115,7 @@ class Rebalancing:
         """Give up what is too much, once nothing of it is under way."""
         gone = [one for one in self._owned if one.leaving and not one.busy]
         if gone:
-            self._store.release([one.progress(handed_to=0) for one in gone])
+            self._store.release([one.progress(in_flight_max_id=0) for one in gone])
             log.info("hands over partitions %s", ", ".join(str(one.number) for one in gone))
             for one in gone:
                 self._owned.lose(one.lease)
@@ -133,7 +133,7 @@ class Rebalancing:
     def release_all(self) -> None:
         """Before leaving: others take over at once. What is still under way may be sent twice."""
         rest = list(self._owned)
-        self._store.release([one.progress(handed_to=None if one.busy else 0) for one in rest])
+        self._store.release([one.progress(in_flight_max_id=None if one.busy else 0) for one in rest])
         self._stats.released += len(rest)
 
     def forget_lost(self) -> None:

@@ -293,12 +293,12 @@ class Relay(Lifecycle):
 
     def _make_known(self, batch: Batch) -> None:
         """Before ids are handed out, the database has to know it; nearly always the settlement before said so."""
-        before = {number: one.handed_to for number, one in batch.owned.items()}
+        before = {number: one.in_flight_max_id for number, one in batch.owned.items()}
         try:
             self._tell_bounds(batch)
         except DatabaseUnavailableError:
-            for number, handed_to in before.items():
-                batch.owned[number].handed_to = handed_to
+            for number, in_flight_max_id in before.items():
+                batch.owned[number].in_flight_max_id = in_flight_max_id
             raise
 
     def _tell_bounds(self, batch: Batch) -> None:
@@ -312,10 +312,10 @@ class Relay(Lifecycle):
                     if before:  # it was sent, and we live: it is not to blame any more
                         continue
                     owned.sent_alone_at = self._clock.monotonic()
-                owned.handed_to = max(highest, owned.low_id, 1)
+                owned.in_flight_max_id = max(highest, owned.low_watermark, 1)
                 progress.append(owned.progress())
-            elif max(highest, 1) > owned.handed_to:
-                owned.handed_to = highest + HANDED_AHEAD
+            elif max(highest, 1) > owned.in_flight_max_id:
+                owned.in_flight_max_id = highest + HANDED_AHEAD
                 progress.append(owned.progress())
         if progress:
             lost = self._store.settle(Settlement(progress)).lost
@@ -339,8 +339,8 @@ class Relay(Lifecycle):
             if one.sent_alone_at is None or not crash_loop.is_cleared(now - one.sent_alone_at, self.settings.lease):
                 continue
             one.sent_alone_at = None
-            if one.busy and one.handed_to:
-                one.handed_to = 0
+            if one.busy and one.in_flight_max_id:
+                one.in_flight_max_id = 0
                 self._store.settle(Settlement([one.progress()]))
 
     def _end_crash_loops(self) -> None:

@@ -20,7 +20,7 @@ from pillarbox.relay.store import Lease, Parked, Progress, Sent, SentParked, Set
 log = get_logger("pillarbox.relay")
 
 HANDED_AHEAD = 50_000
-"""Row ids by which ``handed_to`` runs ahead, so that it can ride on the settlement before."""
+"""Row ids by which ``in_flight_max_id`` runs ahead, so that it can ride on the settlement before."""
 
 _LEVELS: Final = {"HELD": logging.DEBUG, "RETRY": logging.INFO, "DEAD": logging.ERROR}
 _PAUSE = 0.2  # seconds between attempts to record outcomes while the database is away
@@ -98,14 +98,14 @@ class Settler:
                 continue
             staying, to = decided.staying.get(number), batch.read_to.get(number)
             if to is not None:
-                owned.low_id = max(owned.low_id, to if staying is None else min(to, staying - 1))
+                owned.low_watermark = max(owned.low_watermark, to if staying is None else min(to, staying - 1))
             if number in gone and not batch.is_drain:
                 highest = gone[number] if staying is None else min(gone[number], staying - 1)
                 owned.settled_to = max(owned.settled_to, highest)
             if owned.after_crash:
-                owned.handed_to = 0
-            elif owned.handed_to and number in gone:
-                owned.handed_to = max(owned.handed_to, gone[number] + HANDED_AHEAD)
+                owned.in_flight_max_id = 0
+            elif owned.in_flight_max_id and number in gone:
+                owned.in_flight_max_id = max(owned.in_flight_max_id, gone[number] + HANDED_AHEAD)
         return [owned.progress() for owned in batch.owned.values()]
 
     def _apply(self, batch: Batch, decided: Decided, settlement: Settlement, settled: Settled) -> None:
@@ -153,7 +153,7 @@ class Settler:
         """An exchange that is missing refuses every event for it, at every attempt: that is one thing to be said."""
         level, more = _LEVELS[one.state], ""
         if one.state == "RETRY":
-            destination = one.key.dest if message is None else message.destination
+            destination = one.key.destination_no if message is None else message.destination
             before = self._repeats.due((destination, one.error), self._patience.monotonic())
             level = logging.DEBUG if before is None else level
             more = f" ({before} more in the minute before)" if before else ""
@@ -168,5 +168,5 @@ class Settler:
 def _named(one: Parked, message: Message | None) -> str:
     """What people look for: what was parked as it was read, or has no event, is known by its row alone."""
     if message is None:
-        return f"event row {one.key.id}, destination {one.key.dest}"
+        return f"event row {one.key.id}, destination {one.key.destination_no}"
     return f"event {message.event_id} (row {one.key.id}, key {message.key!r}) for {message.destination!r}"

@@ -17,11 +17,11 @@ SUSPICIOUS: Final = 5
 
 
 class WorkKey(NamedTuple):
-    """A work row: one event (``id``) for one of its destinations (``dest`` counts from 0)."""
+    """A work row: one event (``id``) for one of its destinations (``destination_no`` counts from 0)."""
 
     partition_no: int
     id: int
-    dest: int
+    destination_no: int
 
 
 class Delivery(NamedTuple):
@@ -88,13 +88,13 @@ class Lease(NamedTuple):
 class Partition(NamedTuple):
     """A partition as its new owner finds it.
 
-    Nothing at or below ``low_id`` can become ready any more. Ids up to ``careful_to`` were on their way when an owner
+    Nothing at or below ``low_watermark`` can become ready any more. Ids up to ``recovery_max_id`` were on their way when an owner
     crashed, ``crashes`` times in a row; 0 for both when the last one left in order.
     """
 
     lease: Lease
-    low_id: int
-    careful_to: int
+    low_watermark: int
+    recovery_max_id: int
     crashes: int
     holds: Sequence[Hold]
 
@@ -145,13 +145,13 @@ class HasWork(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The new state of one owned partition, written with each settlement. Marks go up, except ``low_id`` after a
-    straggler. ``handed_to`` 0: nothing is on its way."""
+    """The new state of one owned partition, written with each settlement. Marks go up, except ``low_watermark`` after a
+    straggler. ``in_flight_max_id`` 0: nothing is on its way."""
 
     lease: Lease
-    low_id: int
-    handed_to: int
-    careful_to: int
+    low_watermark: int
+    in_flight_max_id: int
+    recovery_max_id: int
     crashes: int
 
 

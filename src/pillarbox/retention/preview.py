@@ -90,6 +90,6 @@ def _oldest(connection: Connection) -> dict[str, float]:
     sent = clock.age(connection, "sent_at")
     rows = [
         *fetch(connection, f"SELECT state, {parked} FROM outbox_parked GROUP BY state"),
-        *fetch(connection, f"SELECT 'SENT', {sent} FROM outbox_receipt ORDER BY id, dest LIMIT 1"),
+        *fetch(connection, f"SELECT 'SENT', {sent} FROM outbox_receipt ORDER BY id, destination_no LIMIT 1"),
     ]
     return {state: float(age) for state, age in rows if age is not None}

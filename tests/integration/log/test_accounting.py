@@ -19,7 +19,7 @@ def test_what_waits_in_the_log_is_no_orphan_and_a_loss_within_a_range_is_sent_ag
     broker, file = f"embedded:///{tmp_path / 'log.db'}", tmp_path / "found"
     world.add(3)
     world.drain()  # to another broker
-    world.sql("DELETE FROM outbox_note WHERE kind = 'broker'")  # so that the next broker is accepted
+    world.sql("DELETE FROM outbox_incident WHERE kind = 'broker'")  # so that the next broker is accepted
     world.add(2)
     with open_places({"outbox": Config(database=world.url, broker=broker)}, deadline=60) as places:
         tables = places.outboxes[0].tables

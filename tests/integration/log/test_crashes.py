@@ -16,7 +16,7 @@ from tests.integration.log.world import World, until
 
 MANY = (
     "INSERT INTO outbox_event (event_id, event_type, schema_version, event_key, destination, content_type, payload,"
-    " occurred_at, recorded_at, log_lane) SELECT LPAD(CONCAT(n), 36, '0'), 't', 1, CONCAT('k', MOD(n, 1000)), 'orders',"
+    " occurred_at, recorded_at, log_key_hash) SELECT LPAD(CONCAT(n), 36, '0'), 't', 1, CONCAT('k', MOD(n, 1000)), 'orders',"
     " 'text/plain', CAST(LPAD(CONCAT(n), 300, '0') AS {bytes}), NOW(), NOW(), MOD(n, 1000)"
     " FROM (SELECT a.n * 1000 + b.n + 1 AS n FROM thousand a, thousand b) m ORDER BY n"
 )

@@ -19,7 +19,7 @@ from tests.integration.log.world import World, check_loss_is_said_and_cured, fin
 def test_a_running_application_and_relay_follow_there_and_back(database_url: str) -> None:
     def adds_alone() -> bool:
         world.add()
-        return world.sql("SELECT log_lane FROM outbox_event ORDER BY id DESC LIMIT 1") != [(None,)]
+        return world.sql("SELECT log_key_hash FROM outbox_event ORDER BY id DESC LIMIT 1") != [(None,)]
 
     with world_at(database_url, log=False) as world:
         with world.relay().started():
@@ -113,7 +113,7 @@ def test_status_counts_what_waits_in_the_log_and_calls_only_orphans_orphans(worl
     assert (status.counts["SENT"], status.counts["PENDING"]) == (3, 2)
     assert [(one.cause, one.severity, one.events) for one in status.findings] == [("no-relay", "critical", 2)]
     assert [(one.name, one.waiting) for one in status.facts.backlog.destinations] == [("audit", 2)]
-    world.sql("UPDATE outbox_event SET log_lane = NULL WHERE id = 5")
+    world.sql("UPDATE outbox_event SET log_key_hash = NULL WHERE id = 5")
     assert Monitor(world.engine).status().facts.orphans[:3] == (1, 5, 5)
 
 

@@ -133,7 +133,7 @@ def test_a_minimal_row_image_partitions_and_columns_of_the_users_will_do(world: 
     world.add()
     with pytest.raises(LogMisconfiguredError, match="another layout"):
         world.drain()
-    world.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_lane")
+    world.sql("ALTER TABLE outbox_event MODIFY tenant VARCHAR(9) AFTER log_key_hash")
     check_loss_is_said_and_cured(world, "another layout")
 
 

@@ -8,9 +8,9 @@ from tests.integration.log.world import until, world_at
 def test_a_relay_with_rights_to_the_tables_of_sending_alone_outlives_a_reconnect(postgres_url: str) -> None:
     url = make_url(postgres_url)
     user = f"relay_{url.database}"
-    tables = "outbox_meta, outbox_event, outbox_ready, outbox_parked, outbox_partition, outbox_lane, outbox_relay"
+    tables = "outbox_meta, outbox_event, outbox_ready, outbox_parked, outbox_partition, outbox_hold, outbox_relay"
     with world_at(postgres_url, log=False) as world:
-        world.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_note TO {user}")
+        world.sql(f"CREATE ROLE {user} LOGIN", f"GRANT ALL ON {tables}, outbox_receipt, outbox_incident TO {user}")
         world.url = str(url.set(username=user))
         with world.relay().started() as relay:
             world.add()

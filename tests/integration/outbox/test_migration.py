@@ -47,12 +47,12 @@ OLD_EVENT = (
     " (:name, 't', 1, NULL, NULL, :name, {now}, NULL, 'text/plain', :payload, 'orders', NULL, NULL, {now})"
 )
 OLD_READY = (
-    "INSERT INTO outbox_ready (partition_no, id, dest, lane) SELECT :partition_no, id, 0, :lane"
+    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT :partition_no, id, 0, :key_hash"
     " FROM outbox_event WHERE event_id = :name"
 )
 OLD_PARKED = (
-    "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, due_at, attempts, error, error_at)"
-    " SELECT partition_no, lane, id, dest, '{state}', {due}, 3, 'refused', {now} FROM outbox_ready"
+    "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at)"
+    " SELECT partition_no, key_hash, id, destination_no, '{state}', {due}, 3, 'refused', {now} FROM outbox_ready"
     " WHERE id = (SELECT id FROM outbox_event WHERE event_id = :name)"
 )
 
@@ -84,7 +84,9 @@ def put(engine: Engine, name: str) -> None:
     now, key_hash = AGO[engine.dialect.name], hash_of(name)
     with engine.begin() as connection:
         connection.execute(text(OLD_EVENT.format(now=now)), {"name": name, "payload": b"x"})
-        connection.execute(text(OLD_READY), {"name": name, "lane": key_hash, "partition_no": partition_of(key_hash)})
+        connection.execute(
+            text(OLD_READY), {"name": name, "key_hash": key_hash, "partition_no": partition_of(key_hash)}
+        )
 
 
 def run(engine: Engine, sql: str, **values: object) -> None:
@@ -118,7 +120,7 @@ def events_in_flight(engine: Engine) -> None:
     park_as(engine, "dead", "DEAD")
     run(
         engine,
-        "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token)"
+        "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
         f" SELECT id, 0, {ago}, 'old', 4 FROM outbox_event WHERE event_id = 'dead'",
     )
 
@@ -199,7 +201,9 @@ def test_rows_that_relays_have_leased_are_waited_for(engine: Engine, revision: s
     put(engine, "leased")
     lease_row(engine, "leased", LATER[engine.dialect.name])
     if revision == "0002":
-        run(engine, "UPDATE outbox_partition SET low_id = 1000, careful_to = 7, crashes = 1")  # from an earlier time
+        run(
+            engine, "UPDATE outbox_partition SET low_watermark = 1000, recovery_max_id = 7, crashes = 1"
+        )  # from an earlier time
         run(
             engine,
             "INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at)"
@@ -213,7 +217,7 @@ def test_rows_that_relays_have_leased_are_waited_for(engine: Engine, revision: s
     assert states(engine) == IN_FLIGHT | {"leased": {"PROCESSING"}}, "nothing was touched"
     lease_row(engine, "leased", AGO[engine.dialect.name])
     assert install(engine, ["outbox"]) == [f"Migrated the outbox from {revision} to 0006."]
-    assert one(engine, "SELECT MAX(low_id + careful_to + crashes) FROM outbox_partition") == 0
+    assert one(engine, "SELECT MAX(low_watermark + recovery_max_id + crashes) FROM outbox_partition") == 0
     assert states(engine) == IN_FLIGHT | {"leased": {"PENDING"}}
     assert sent(engine) == ["abandoned", "leased", "ready", "retry"]
 
@@ -226,7 +230,7 @@ def test_a_living_relay_that_owns_partitions_goes_on_working_through_the_upgrade
     run(engine, "UPDATE outbox_meta SET lease = 'partition'")
     for name in ("dead", "behind", "retry", "ready", "later"):
         put(engine, name)
-    run(engine, f"UPDATE outbox_ready SET lane = {hash_of('dead')}, partition_no = {partition_of(hash_of('dead'))}")
+    run(engine, f"UPDATE outbox_ready SET key_hash = {hash_of('dead')}, partition_no = {partition_of(hash_of('dead'))}")
     park_as(engine, "scheduled", "SCHEDULED", LATER[engine.dialect.name])
     monkeypatch.setattr(engines, "SCHEMA_VERSION", 2)
     old = Owner(DatabaseStore(relay_engine(engine.url), relay_id="old", lease=60.0)).enter()
@@ -235,11 +239,11 @@ def test_a_living_relay_that_owns_partitions_goes_on_working_through_the_upgrade
     old.settle(
         parked=[park(dead, "DEAD"), park(behind, "HELD"), park(retry, "RETRY", 0.0)], holds=[hold_on(dead, "dead")]
     )
-    run(engine, "UPDATE outbox_partition SET low_id = 1")
+    run(engine, "UPDATE outbox_partition SET low_watermark = 1")
     before = states(engine)
     assert install(engine, ["outbox"]) == ["Migrated the outbox from 0002 to 0006."]
     assert states(engine) == before
-    assert one(engine, "SELECT MIN(low_id) FROM outbox_partition") == 1, "its marks are right"
+    assert one(engine, "SELECT MIN(low_watermark) FROM outbox_partition") == 1, "its marks are right"
     assert list(old.store.stay(60.0, old.leases)) == []
     put(engine, "from an old writer")
     assert old.settle(sent=[ready]).sent == 1
@@ -247,7 +251,7 @@ def test_a_living_relay_that_owns_partitions_goes_on_working_through_the_upgrade
     assert old.settle(sent=[later], freed=[]).sent == 1
     old.leave()
     old.store.close()
-    run(engine, "UPDATE outbox_lane SET mode = 'drain'")  # somebody lets the key go on
+    run(engine, "UPDATE outbox_hold SET mode = 'drain'")  # somebody lets the key go on
     assert sent(engine) == ["behind", "from an old writer", "retry"]
     assert states(engine)["dead"] == {"DEAD"}
     assert states(engine)["scheduled"] == {"SCHEDULED"}
@@ -283,7 +287,7 @@ def parked_in_every_way(engine: Engine) -> None:
         park_as(engine, name, state, due)
     run(
         engine,
-        "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
+        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" VALUES (1, 17, 5, 'dead', 1, {ago}, 'orders', 'refused')",
     )
 
@@ -327,8 +331,8 @@ def test_the_way_back_makes_retries_of_what_the_first_schema_does_not_know(engin
         "buried": "DEAD",
         "dead": "DEAD",
     }
-    assert not set(inspect(engine).get_table_names()) & {"outbox_partition", "outbox_lane", "outbox_relay"}
-    assert not columns(engine, "outbox_parked") & {"claims", "target"}
+    assert not set(inspect(engine).get_table_names()) & {"outbox_partition", "outbox_hold", "outbox_relay"}
+    assert not columns(engine, "outbox_parked") & {"claims", "destination_hash"}
     assert columns(engine, "outbox_ready") >= {"leased_until", "owner", "token"}
     assert one(engine, "SELECT schema_version FROM outbox_meta") == 1
     put(engine, "written by the old release")
@@ -351,7 +355,7 @@ def test_an_upgrade_or_a_way_back_that_is_killed_at_each_statement_is_finished_b
     assert states(engine) == IN_FLIGHT
     assert until_done(engine, lambda: [downgrade(engine, "0001")]) > 7
     assert one(engine, "SELECT schema_version FROM outbox_meta") == 1
-    assert not inspect(engine).has_table("outbox_lane")
+    assert not inspect(engine).has_table("outbox_hold")
     assert states(engine) == IN_FLIGHT
 
 
@@ -477,7 +481,9 @@ def test_the_printed_upgrade_runs_as_it_is_on_old_tables(
     assert sent(engine) == ["in flight"]
 
 
-WRONG = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES ({partition_no}, 5000, 0, {lane})"
+WRONG = (
+    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({partition_no}, 5000, 0, {key_hash})"
+)
 
 
 @on("postgres", "mysql", "mariadb", "mariadb102")
@@ -485,15 +491,15 @@ def test_the_server_refuses_a_writer_with_another_number_of_partitions_or_anothe
     install(engine, ["outbox"])
     for partition_no, key_hash in ((23, 23), (7, 24), (1, -1)):
         with pytest.raises(DBAPIError, match="outbox_ready_partition"):
-            run(engine, WRONG.format(partition_no=partition_no, lane=key_hash))
-    run(engine, WRONG.format(partition_no=7, lane=23))
+            run(engine, WRONG.format(partition_no=partition_no, key_hash=key_hash))
+    run(engine, WRONG.format(partition_no=7, key_hash=23))
 
 
 @on("sqlite", "mysql57")
 def test_where_the_server_cannot_refuse_them_misplaced_rows_are_counted(engine: Engine) -> None:
     install(engine, ["outbox"])
     put(engine, "right")
-    run(engine, WRONG.format(partition_no=23, lane=23))
+    run(engine, WRONG.format(partition_no=23, key_hash=23))
     with engine.connect() as connection:
         counts = overview(connection).counts
     assert (counts["PENDING"], counts["MISPLACED"]) == (1, 1)
@@ -521,7 +527,7 @@ def test_a_writer_that_knows_an_old_number_of_partitions_is_told_to_start_again(
         "CHECK" if engine.dialect.name == "mysql" and not getattr(engine.dialect, "is_mariadb", False) else "CONSTRAINT"
     )
     run(engine, f"ALTER TABLE outbox_ready DROP {drop} outbox_ready_partition")
-    check = "ADD CONSTRAINT outbox_ready_partition CHECK (partition_no = MOD(lane, 64))"
+    check = "ADD CONSTRAINT outbox_ready_partition CHECK (partition_no = MOD(key_hash, 64))"
     run(engine, f"ALTER TABLE outbox_ready {check}")
     run(engine, "UPDATE outbox_meta SET partitions = 64")
     run(engine, "INSERT INTO outbox_partition (partition_no) VALUES (63)")

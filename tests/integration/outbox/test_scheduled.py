@@ -29,9 +29,9 @@ def parked(engine: Engine, name: str) -> list[Any]:
         return list(
             connection.execute(
                 text(
-                    "SELECT p.partition_no, p.lane, p.dest, p.state, p.due_at, p.attempts, p.target, p.error"
+                    "SELECT p.partition_no, p.key_hash, p.destination_no, p.state, p.due_at, p.attempts, p.destination_hash, p.error"
                     " FROM outbox_parked p JOIN outbox_event e ON e.id = p.id WHERE e.aggregate_id = :name"
-                    " ORDER BY p.id, p.dest"
+                    " ORDER BY p.id, p.destination_no"
                 ),
                 {"name": name},
             )
@@ -44,15 +44,17 @@ def as_moment(value: Any) -> datetime:
 
 @pytest.mark.parametrize("count", [1, 30])
 def test_an_event_for_later_is_parked_with_its_time_and_not_ready(engine: Engine, count: int) -> None:
-    name, lane = new_name(), 0
+    name, key_hash = new_name(), 0
     with engine.begin() as connection:
         insert_order(connection, name)
         drafts = [event(name) for _ in range(count)]
         Outbox(engine).add_all(connection, drafts, to=DESTINATIONS, available_at=SOON)
-    found, lane = parked(engine, name), hash_of(name)
-    assert [tuple(row[:4]) for row in found] == [(partition_of(lane), lane, n, "SCHEDULED") for n in (0, 1)] * count
+    found, key_hash = parked(engine, name), hash_of(name)
+    assert [tuple(row[:4]) for row in found] == [
+        (partition_of(key_hash), key_hash, n, "SCHEDULED") for n in (0, 1)
+    ] * count
     assert {as_moment(row.due_at) for row in found} == {SOON.astimezone(UTC)}
-    assert [(row.attempts, row.target, row.error) for row in found] == [
+    assert [(row.attempts, row.destination_hash, row.error) for row in found] == [
         (0, hash_of("orders"), ""),
         (0, hash_of("shop"), ""),
     ] * count
@@ -140,5 +142,5 @@ def added(async_engine: AsyncEngine) -> str:
 
 def test_async_writes_the_same(added: str, reader: Engine) -> None:
     found = parked(reader, added)
-    assert [(row.dest, row.state) for row in found] == [(n, "SCHEDULED") for n in (0, 1, 0, 0)]
+    assert [(row.destination_no, row.state) for row in found] == [(n, "SCHEDULED") for n in (0, 1, 0, 0)]
     assert {as_moment(row.due_at) for row in found} == {SOON.astimezone(UTC)}

@@ -107,7 +107,7 @@ def test_every_name_has_the_prefix_and_the_inbox_none(empty: Engine) -> None:
     named = {str(one["name"]) for table in tables for one in there.get_indexes(table)} - {"None"}
     ours = {one for one in named if not one.startswith(("sqlite_autoindex", "inbox_"))}
     assert ours <= {f"shop_{name}" for name in NAMES}
-    assert {"shop_outbox_parked_due", "shop_outbox_lane_mode"} <= named
+    assert {"shop_outbox_parked_due", "shop_outbox_hold_mode"} <= named
     if empty.dialect.name == "postgresql":
         with empty.connect() as connection:
             of_ours = "SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace"

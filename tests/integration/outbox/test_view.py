@@ -24,7 +24,7 @@ SOON = {
 }
 
 
-def rows(engine: Engine, where: str, order: str = "id, dest") -> list[dict[str, Any]]:
+def rows(engine: Engine, where: str, order: str = "id, destination_no") -> list[dict[str, Any]]:
     with engine.connect() as connection:
         found = connection.execute(text(f"SELECT * FROM outbox_status WHERE {where} ORDER BY {order}"))
         return [dict(row) for row in found.mappings()]
@@ -43,17 +43,17 @@ def test_each_state_is_shown_with_its_facts(database_url: str) -> None:
                 connection.execute(text(sql.replace("{of}", of)))
 
             park = (
-                "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, due_at, attempts, error, error_at) "
-                f"SELECT partition_no, lane, id, dest, '{{state}}', {{due}}, 3, 'refused', {soon} "
+                "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at) "
+                f"SELECT partition_no, key_hash, id, destination_no, '{{state}}', {{due}}, 3, 'refused', {soon} "
                 "FROM outbox_ready WHERE {of}"
             )
             receipt = (
-                "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset) "
+                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) "
                 f"SELECT id, 0, {soon}, 'relay-1', 9, 4, 5000000000 FROM outbox_ready WHERE {{of}}"
             )
             change("UPDATE outbox_ready SET attempts = 2 WHERE {of}", "processing")
             handed = "(SELECT id FROM outbox_event WHERE event_type = 'processing')"
-            owned = f"UPDATE outbox_partition SET owner = 'relay-1', leased_until = {soon}, handed_to = {handed}"
+            owned = f"UPDATE outbox_partition SET owner = 'relay-1', leased_until = {soon}, in_flight_max_id = {handed}"
             connection.execute(text(owned))
             for state, due in parked.items():
                 change(park.replace("{state}", state.upper()).replace("{due}", due), state)
@@ -96,7 +96,7 @@ def test_what_a_living_owner_has_handed_out_is_processing_and_the_rest_is_pendin
         relay = Owner(DatabaseStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
         _, second, *_ = relay.read()
         assert shown() == ["PENDING"] * 4, "owned, and nothing handed out"
-        relay.store.settle(Settlement(relay.progress([second.key.partition_no], handed_to=second.key.id)))
+        relay.store.settle(Settlement(relay.progress([second.key.partition_no], in_flight_max_id=second.key.id)))
         assert shown() == ["PROCESSING", "PROCESSING", "PENDING", "PENDING"]
         with engine.begin() as connection:
             connection.execute(text("UPDATE outbox_partition SET leased_until = '2020-01-01'"))
@@ -109,7 +109,10 @@ def test_each_destination_has_its_row(database_url: str) -> None:
         with engine.begin() as connection:
             to = ["orders", Exchange("shop", "a.b"), 'quo"ted']
             Outbox(engine).add(connection, Event({}, type="t"), to=to)
-        shown = [(row["dest"], row["destination"], row["routing_key"], row["status"]) for row in rows(engine, "1 = 1")]
+        shown = [
+            (row["destination_no"], row["destination"], row["routing_key"], row["status"])
+            for row in rows(engine, "1 = 1")
+        ]
         assert shown == [
             (0, "orders", None, "PENDING"),
             (1, "shop", "a.b", "PENDING"),

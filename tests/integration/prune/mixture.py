@@ -69,8 +69,8 @@ def put(outbox: SqlOutbox, planned: list[Planned]) -> None:
         say("DELETE FROM outbox_ready")
         say(f"UPDATE outbox_event SET recorded_at = {_ago(outbox, 100)}")
         for one in planned:
-            for dest, (state, days) in enumerate(zip(one.deliveries, one.days, strict=True)):
-                _put_delivery(outbox, say, one, dest, state, days)
+            for destination_no, (state, days) in enumerate(zip(one.deliveries, one.days, strict=True)):
+                _put_delivery(outbox, say, one, destination_no, state, days)
             if one.also_ready:
                 _put_delivery(outbox, say, one, 0, "READY", 0)
             if one.unreadable:
@@ -79,25 +79,25 @@ def put(outbox: SqlOutbox, planned: list[Planned]) -> None:
                 say(f"DELETE FROM outbox_event WHERE id = {one.number}")
 
 
-def _put_delivery(outbox, say, one: Planned, dest: int, state: str | None, days: int) -> None:  # type: ignore[no-untyped-def]
+def _put_delivery(outbox, say, one: Planned, destination_no: int, state: str | None, days: int) -> None:  # type: ignore[no-untyped-def]
     key_hash = hash_of(one.key)
     partition = partition_of(key_hash)
     moment = _ago(outbox, days)
     if state == "SENT":
         say(
-            "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token)"
-            f" VALUES ({one.number}, {dest}, {moment}, 'relay', 1)"
+            "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
+            f" VALUES ({one.number}, {destination_no}, {moment}, 'relay', 1)"
         )
     elif state == "READY":
         say(
-            "INSERT INTO outbox_ready (partition_no, id, dest, lane)"
-            f" VALUES ({partition}, {one.number}, {dest}, {key_hash})"
+            "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
+            f" VALUES ({partition}, {one.number}, {destination_no}, {key_hash})"
         )
     elif state is not None:
         due = moment if state in ("RETRY", "SCHEDULED") else "NULL"
         say(
-            "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, due_at, attempts, error, error_at)"
-            f" VALUES ({partition}, {key_hash}, {one.number}, {dest}, '{state}', {due}, 1, 'broken', {moment})"
+            "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, error, error_at)"
+            f" VALUES ({partition}, {key_hash}, {one.number}, {destination_no}, '{state}', {due}, 1, 'broken', {moment})"
         )
 
 
@@ -114,7 +114,7 @@ def everything(outbox: SqlOutbox) -> dict[str, list[tuple[object, ...]]]:
         "outbox_ready": "*",
         "outbox_parked": "*",
         "outbox_receipt": "*",
-        "outbox_lane": "*",
+        "outbox_hold": "*",
         "outbox_replay": "*",
     }
     with outbox.engine.begin() as connection:

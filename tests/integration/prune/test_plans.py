@@ -60,15 +60,15 @@ def crowd(connection: Connection) -> None:
         size *= 2
     first, second, third = (f"id > {n * CROWD} AND id <= {(n + 1) * CROWD}" for n in range(3))
     say(
-        "INSERT INTO outbox_parked (partition_no, id, dest, lane, state, due_at, attempts, error, error_at)"
+        "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, due_at, attempts, error, error_at)"
         f" SELECT id %% 16, id, 0, id, 'DEAD', NULL, 1, '', {past} FROM outbox_event WHERE {first}"
     )
     say(
-        f"INSERT INTO outbox_receipt (id, dest, sent_at, relay, token) SELECT id, 0, {past}, 'r', 1 FROM outbox_event"
+        f"INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token) SELECT id, 0, {past}, 'r', 1 FROM outbox_event"
         f" WHERE {second}"
     )
     say(
-        "INSERT INTO outbox_ready (partition_no, id, dest, lane)"
+        "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
         f" SELECT id %% 16, id, 0, id FROM outbox_event WHERE {third}"
     )
 

@@ -89,24 +89,26 @@ def test_the_dead_head_of_a_hold_stays_while_something_waits_behind_it(
     put(outbox, planned)
     with outbox.engine.begin() as connection:
         partition, key_hash = connection.exec_driver_sql(
-            f"SELECT partition_no, lane FROM outbox_parked WHERE id = {planned[0].number}"
+            f"SELECT partition_no, key_hash FROM outbox_parked WHERE id = {planned[0].number}"
         ).one()
         connection.exec_driver_sql(
-            "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
+            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES ({partition}, {key_hash}, 5, 'dead', {planned[0].number}, '2020-01-01', 'orders', 'broken')"
         )
         row = f"({partition}, {key_hash}, {planned[2].number}, 0"
         if waiting == "fresh":
-            connection.exec_driver_sql(f"INSERT INTO outbox_ready (partition_no, lane, id, dest) VALUES {row})")
+            connection.exec_driver_sql(
+                f"INSERT INTO outbox_ready (partition_no, key_hash, id, destination_no) VALUES {row})"
+            )
         elif waiting == "parked":
             connection.exec_driver_sql(
-                "INSERT INTO outbox_parked (partition_no, lane, id, dest, target, state, attempts, error, error_at)"
+                "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, destination_hash, state, attempts, error, error_at)"
                 f" VALUES {row}, 5, 'HELD', 0, '', '2020-01-01')"
             )
     prune(engine, PruneRules(Keep(sent=0, dead=30 * DAY)))
     with outbox.engine.begin() as connection:
-        mode = connection.exec_driver_sql("SELECT mode FROM outbox_lane").scalar_one()
-        connection.exec_driver_sql("DELETE FROM outbox_lane")
+        mode = connection.exec_driver_sql("SELECT mode FROM outbox_hold").scalar_one()
+        connection.exec_driver_sql("DELETE FROM outbox_hold")
     left = {planned[0].number, planned[2].number} if waiting != "nothing" else {planned[2].number}
     assert (event_ids(outbox), mode) == (left, "dead" if waiting != "nothing" else "drain")
 
@@ -134,14 +136,16 @@ def test_an_archive_table_has_every_event_that_went_with_its_deliveries(outbox: 
     with outbox.engine.begin() as connection:
         events = connection.exec_driver_sql("SELECT id, event_id, payload FROM outbox_archive").all()
         deliveries = connection.exec_driver_sql(
-            "SELECT a.id, d.dest, d.state FROM outbox_archive_delivery d"
+            "SELECT a.id, d.destination_no, d.state FROM outbox_archive_delivery d"
             " JOIN outbox_archive a ON a.event_id = d.event_id"
         ).all()
         for table in ("outbox_archive", "outbox_archive_delivery"):
             connection.exec_driver_sql(f"DROP TABLE {table}")
     assert {number: bytes(payload) for number, _, payload in events} == {n: bytes(payloads[n]) for n in going}
     assert sorted(map(tuple, deliveries)) == sorted(
-        (number, dest, state) for number, one in going.items() for dest, state in enumerate(one.deliveries)
+        (number, destination_no, state)
+        for number, one in going.items()
+        for destination_no, state in enumerate(one.deliveries)
     )
 
 
@@ -256,7 +260,7 @@ def test_replay_records_go_with_their_event(outbox: SqlOutbox, engine: Engine) -
     with outbox.engine.begin() as connection:
         for one in planned[:2]:
             connection.exec_driver_sql(
-                "INSERT INTO outbox_replay (id, dest, replayed_at, replayed_by, reason, attempts, error)"
+                "INSERT INTO outbox_replay (id, destination_no, replayed_at, replayed_by, reason, attempts, error)"
                 f" VALUES ({one.number}, 0, '2026-01-01', 'me', 'why', 1, 'broken')"
             )
     prune(engine, PruneRules(WEEK))

@@ -21,14 +21,16 @@ from tests.sql_outbox import SqlOutbox
 
 def settle(connection: Connection, sent: list[tuple[int, int]]) -> set[int]:
     """As a store would: ready rows first, then what can go at once, then receipts for the rest."""
-    for number, dest in sent:
-        connection.exec_driver_sql(f"DELETE FROM outbox_ready WHERE id = {number} AND dest = {dest}")
+    for number, destination_no in sent:
+        connection.exec_driver_sql(
+            f"DELETE FROM outbox_ready WHERE id = {number} AND destination_no = {destination_no}"
+        )
     gone = remove_sent(connection, dialect_of(detect(connection)), sent, 16)
-    for number, dest in sent:
+    for number, destination_no in sent:
         if number not in gone:
             connection.exec_driver_sql(
-                "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token)"
-                f" VALUES ({number}, {dest}, '2026-01-01', 'r', 1)"
+                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
+                f" VALUES ({number}, {destination_no}, '2026-01-01', 'r', 1)"
             )
     return gone
 
@@ -60,9 +62,9 @@ def test_an_event_goes_with_its_last_delivery_only(outbox: SqlOutbox) -> None:
 def test_an_event_with_another_delivery_parked_stays(outbox: SqlOutbox, state: str) -> None:
     first, _ = add(outbox, 2, 1)
     with outbox.engine.begin() as connection:
-        connection.exec_driver_sql(f"DELETE FROM outbox_ready WHERE id = {first} AND dest = 1")
+        connection.exec_driver_sql(f"DELETE FROM outbox_ready WHERE id = {first} AND destination_no = 1")
         connection.exec_driver_sql(
-            "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, attempts, error, error_at)"
+            "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
             f" VALUES (0, 1, {first}, 1, '{state}', 1, '', '2026-01-01')"
         )
         assert settle(connection, [(first, 0)]) == set()

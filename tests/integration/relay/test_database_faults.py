@@ -116,8 +116,8 @@ EDITS = [
     "DELETE FROM outbox_partition",
     "DELETE FROM outbox_relay",
     "UPDATE outbox_partition SET owner = 'nobody', token = token + 5",
-    "UPDATE outbox_partition SET nonce = 1, low_id = 0, handed_to = 0",
-    "UPDATE outbox_partition SET low_id = 1000000000, handed_to = 1000000000, owner = '', token = 0",
+    "UPDATE outbox_partition SET nonce = 1, low_watermark = 0, in_flight_max_id = 0",
+    "UPDATE outbox_partition SET low_watermark = 1000000000, in_flight_max_id = 1000000000, owner = '', token = 0",
     "UPDATE outbox_meta SET partitions = 8",
     "UPDATE outbox_meta SET partitions = 32",
     f"UPDATE outbox_meta SET partitions = {PARTITIONS}",
@@ -142,7 +142,7 @@ def test_held_events_whose_hold_was_deleted_go_out_with_the_next_sweep(lab: Lab)
     lab.add("k", "k", "k")
     with relay(lab.url, broker):
         wait_until(lambda: lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'HELD'") == 3, 10, "the hold")
-    lab.execute("DELETE FROM outbox_lane")
+    lab.execute("DELETE FROM outbox_hold")
     with relay(lab.url, broker):  # its first housekeeping has a sweep
         wait_until(lambda: lab.sent() == 3, 10, "the three")
     assert lab.one("SELECT COUNT(*) FROM outbox_parked WHERE state = 'DEAD'") == 1

@@ -45,14 +45,14 @@ class Cluster(NamedTuple):
             for sql in FENCE[self.old.dialect.name]:
                 connection.execute(text(sql))
         install(self.new)
-        with self.old.connect() as source, self.new.begin() as target:
+        with self.old.connect() as source, self.new.begin() as destination_hash:
             for table in reversed(outbox_metadata.sorted_tables):
-                target.execute(table.delete())
+                destination_hash.execute(table.delete())
             for table in outbox_metadata.sorted_tables:
                 if rows := source.execute(select(table)).mappings().all():
-                    target.execute(table.insert(), [dict(row) for row in rows])
-            if target.dialect.name == "postgresql":
-                target.execute(text("SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), 1000)"))
+                    destination_hash.execute(table.insert(), [dict(row) for row in rows])
+            if destination_hash.dialect.name == "postgresql":
+                destination_hash.execute(text("SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), 1000)"))
         self.name._target = ("127.0.0.1", self.new.url.port or 0)
 
 

@@ -32,12 +32,12 @@ def test_each_failed_send_has_a_row_and_one_that_went_well_is_only_counted(lab: 
     work(lab)
     attempts = lab.rows("SELECT id, outcome, error FROM outbox_attempt ORDER BY tried_at")
     assert sorted(attempts) == [(2, "rejected", "never"), (2, "rejected", "not now"), (2, "unknown", "silence")]
-    assert lab.rows("SELECT destination, SUM(sent), SUM(dead) FROM outbox_minute GROUP BY destination") == [
+    assert lab.rows("SELECT destination, SUM(sent), SUM(dead) FROM outbox_stats GROUP BY destination") == [
         ("orders", 2, 1)
     ]
 
 
 def test_a_relay_delivers_without_its_journal(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
-    lab.execute("DROP TABLE outbox_attempt, outbox_minute, outbox_note")
+    lab.execute("DROP TABLE outbox_attempt, outbox_stats, outbox_incident")
     work(lab)
     assert caplog.text.count("events are sent without it") == 1

@@ -31,8 +31,8 @@ def steady(lab: Lab) -> Iterator[None]:
 
 def marks_rise(lab: Lab) -> Callable[[], bool]:
     """Whether the watermarks have risen since now."""
-    before = int(lab.one("SELECT SUM(low_id) FROM outbox_partition"))
-    return lambda: int(lab.one("SELECT SUM(low_id) FROM outbox_partition")) > before
+    before = int(lab.one("SELECT SUM(low_watermark) FROM outbox_partition"))
+    return lambda: int(lab.one("SELECT SUM(low_watermark) FROM outbox_partition")) > before
 
 
 def end(lab: Lab, one: Relay, broker: MemoryPublisher) -> None:
@@ -142,7 +142,7 @@ def test_ids_that_begin_again_are_sent_at_once_and_in_order(lab: Lab, broker: Me
     with relay(lab.url, broker):
         with lab.load(0.02):
             wait_until(
-                lambda: lab.one(f"SELECT low_id FROM outbox_partition WHERE partition_no = {number}") > 2_000,
+                lambda: lab.one(f"SELECT low_watermark FROM outbox_partition WHERE partition_no = {number}") > 2_000,
                 30,
                 "the low mark",
             )

@@ -146,7 +146,7 @@ def test_rabbitmq_is_recognised_behind_a_proxy_but_not_with_another_virtual_host
         drain(world, proxy.through(rabbitmq_url))
     with pytest.raises(BrokerMismatchError, match=r"virtual host /[,)]"):
         drain(world, f"{rabbitmq_url.rpartition('/')[0]}/%2F")
-    stored = str(world.sql("SELECT * FROM outbox_note"))
+    stored = str(world.sql("SELECT * FROM outbox_incident"))
     assert "guest" not in stored
     assert "heartbeat" not in stored
 
@@ -190,4 +190,4 @@ def test_celery_is_identified_by_its_broker_url(world: World, rabbitmq_url: str,
     for other in (publisher(rabbitmq4_url), publisher(rabbitmq_url, events="embedded:elsewhere.db")):
         with pytest.raises(BrokerMismatchError):
             drain(world, other)
-    assert "guest" not in str(world.sql("SELECT * FROM outbox_note"))
+    assert "guest" not in str(world.sql("SELECT * FROM outbox_incident"))

@@ -43,7 +43,7 @@ def test_the_overview_counts_each_state_and_dates_the_oldest_unconfirmed(outbox:
     relay = outbox.relay()
     one, two, three, *rest = relay.read()
     relay.settle(sent=[one], parked=[park(two, "RETRY", 60.0), park(three, "DEAD")])
-    relay.store.settle(Settlement(relay.progress([one.key.partition_no], handed_to=rest[2].key.id)))
+    relay.store.settle(Settlement(relay.progress([one.key.partition_no], in_flight_max_id=rest[2].key.id)))
     counts = {"PENDING": 4, "PROCESSING": 3, "RETRY": 1, "DEAD": 1, "SENT": 1, "SCHEDULED": 1}
     with outbox.engine.begin() as connection:
         found = overview(connection)
@@ -72,7 +72,7 @@ def test_dead_letters_are_listed_page_by_page_in_order(outbox: SqlOutbox) -> Non
         assert dead_letters(connection, 3, third[-1].event_id) == []
     listed = [*first, *second, *third]
     assert [one.event_id for one in listed] == [one.event_id for one in messages]
-    assert {(one.event_type, one.destination, one.dest, one.attempts, one.replays) for one in listed} == {
+    assert {(one.event_type, one.destination, one.destination_no, one.attempts, one.replays) for one in listed} == {
         ("thing.happened", "things", 0, 1, 0)
     }
     assert listed[0].error == f"refused: {messages[0].event_id}"
@@ -113,8 +113,8 @@ def test_what_is_left_of_a_deleted_event_lets_its_key_go_on_when_buried_and_is_p
     outbox.lose_event(first)
     with outbox.engine.begin() as connection:
         assert bury(connection, [f"row:{first}"], by="me", reason="deleted by hand") == 1
-    assert outbox.rows("SELECT mode FROM outbox_lane") == [("drain",)]
-    outbox.run("DELETE FROM outbox_lane")
+    assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
+    outbox.run("DELETE FROM outbox_hold")
     run(Pruner(outbox.engine, PruneRules(Keep(sent=0, dead=0))))
     assert outbox.states() == {(second, 0): "HELD", (last, 0): "PENDING"}
     assert outbox.rows("SELECT COUNT(*) FROM outbox_replay") == [(0,)]

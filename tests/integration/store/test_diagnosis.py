@@ -96,11 +96,11 @@ def test_minutes_add_up_and_go_when_they_are_old(outbox: SqlOutbox, monitor: Mon
     assert writes.counts({"things": 3}, {})
     tables.write(lambda connection: history.add_waiting(connection, backlog.by_destination(connection)))
     assert writes.counts({"things": 4}, {"things": 1})
-    outbox.run("INSERT INTO outbox_minute VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
+    outbox.run("INSERT INTO outbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
     tables.write(journal._remove_old)
     minutes = monitor.status().facts.minutes
     assert [sum(getattr(one, name) for one in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
-    assert set(column(outbox, "SELECT destination FROM outbox_minute")) == {"things"}
+    assert set(column(outbox, "SELECT destination FROM outbox_stats")) == {"things"}
 
 
 def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
@@ -159,7 +159,9 @@ def test_after_a_reconnect_a_loss_is_told_from_pruning(outbox: SqlOutbox, monito
     for table in ("outbox_receipt", "outbox_event")[: 1 if what == "receipt" else 2]:
         outbox.run(f"DELETE FROM {table} WHERE id {'<=' if what == 'pruned' else '='} {row}")
     if what == "receipt":
-        outbox.run(f"INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES ({number}, {row}, 0, {number})")
+        outbox.run(
+            f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES ({number}, {row}, 0, {number})"
+        )
     relay.store._engine.dispose()
     relay.store.members()
     relay.store.journal.state(WORKING)
@@ -171,13 +173,13 @@ def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
     outbox: SqlOutbox, monitor: Monitor, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay = outbox.relay()
-    outbox.run("ALTER TABLE outbox_minute RENAME TO elsewhere")
+    outbox.run("ALTER TABLE outbox_stats RENAME TO elsewhere")
     try:
         assert not relay.store.journal.counts({"things": 1}, {})
         assert relay.store.stay(60.0, relay.leases) == []
         assert found(monitor)["partial-view"].commands == ["pillarbox init"]
     finally:
-        outbox.run("ALTER TABLE elsewhere RENAME TO outbox_minute")
+        outbox.run("ALTER TABLE elsewhere RENAME TO outbox_stats")
     assert "events are sent without it" in caplog.text
 
 

@@ -47,7 +47,7 @@ def carries_a_relay(outbox: SqlOutbox) -> None:
     outbox.add(messages, [Destination("audit", "r-☃")])
     slow = outbox.relay("slow")
     old = slow.read()
-    assert {one.message.event_id: one.message for one in old if one.key.dest == 0} == {
+    assert {one.message.event_id: one.message for one in old if one.key.destination_no == 0} == {
         one.event_id: one for one in messages
     }
     assert slow.store.stay(60.0, slow.leases) == []

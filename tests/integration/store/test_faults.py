@@ -135,7 +135,7 @@ def only_sent(place: Place, number: int) -> tuple[Settlement, list[Delivery]]:
 
 def states_of(outbox: SqlOutbox, deliveries: list[Delivery]) -> list[str]:
     states = outbox.states()
-    return [states[one.key.id, one.key.dest] for one in deliveries]
+    return [states[one.key.id, one.key.destination_no] for one in deliveries]
 
 
 @pytest.mark.parametrize("kind", ["kill", "kill after", "deadlock", "lock"])

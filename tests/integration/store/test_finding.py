@@ -78,13 +78,15 @@ def test_a_search_says_how_far_it_came_and_goes_on_there(
 
 def test_two_operators_put_one_lost_destination_back_once(outbox: SqlOutbox, tables: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(5)], [Destination("", "queue")])
-    outbox.run("DELETE FROM outbox_ready WHERE dest = 1")
+    outbox.run("DELETE FROM outbox_ready WHERE destination_no = 1")
     relay = outbox.relay()
     relay.settle(sent=relay.read())
     seen = [*requeue.orphans(tables)]
     with ThreadPoolExecutor(2) as both:
         assert sorted(both.map(lambda _: requeue.requeue(tables, seen, **WHO).requeued, "ab")) == [0, 5]
-    assert outbox.states() == {(n, dest): state for n in ids for dest, state in enumerate(("SENT", "RETRY"))}
+    assert outbox.states() == {
+        (n, destination_no): state for n in ids for destination_no, state in enumerate(("SENT", "RETRY"))
+    }
 
 
 def test_an_event_that_is_pruned_while_it_is_looked_at_is_no_orphan(outbox: SqlOutbox, tables: Transactions) -> None:
@@ -108,7 +110,7 @@ def test_a_held_event_shows_its_head_and_goes_on_when_that_is_requeued(outbox: S
     assert [(len(page.keys), page.total) for page in pages] == [(1, 1), (0, 0)]
     outbox.run("DELETE FROM outbox_parked WHERE state = 'DEAD'")
     assert requeue.requeue(tables, requeue.orphans(tables), **WHO).requeued == 1
-    assert outbox.rows("SELECT mode FROM outbox_lane") == [("drain",)]
+    assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
 
 
 def test_a_replay_takes_neither_what_died_since_nor_what_died_again(outbox: SqlOutbox, tables: Transactions) -> None:
@@ -162,7 +164,7 @@ def test_a_page_and_its_replay_do_not_read_all_dead_letters(database_url: str) -
     with closing(SqlOutbox(database_url)) as outbox:
         outbox.add([event() for _ in range(20_000)])
         outbox.run(
-            "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, attempts, error, error_at)"
+            "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
             " SELECT MOD(id, 16), id, id, 0, 'DEAD', 1, 'no', recorded_at FROM outbox_event"
         )
         with outbox.engine.begin() as connection:

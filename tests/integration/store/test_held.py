@@ -42,8 +42,8 @@ def give_up(outbox: SqlOutbox, numbers: list[int]) -> None:
     """As a relay does."""
     ids = ",".join(map(str, numbers))
     outbox.run(
-        "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, attempts, error, error_at)"
-        f" SELECT partition_no, lane, id, dest, 'DEAD', 1, 'refused', '2026-01-01' FROM outbox_ready"
+        "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, attempts, error, error_at)"
+        f" SELECT partition_no, key_hash, id, destination_no, 'DEAD', 1, 'refused', '2026-01-01' FROM outbox_ready"
         f" WHERE id IN ({ids})",
         f"DELETE FROM outbox_ready WHERE id IN ({ids})",
     )
@@ -61,9 +61,9 @@ def dead_key(outbox: SqlOutbox, key: str, behind: int = 2, mode: str = "dead", s
     key_hash, destination_hash, ids = hash_of(key), hash_of("things"), ",".join(map(str, numbers[1:])) or "0"
     due = "NULL" if mode == "dead" else "'2100-01-01'"
     outbox.run(
-        f"UPDATE outbox_parked SET state = 'HELD', attempts = 0, target = {destination_hash} WHERE id IN ({ids})",
+        f"UPDATE outbox_parked SET state = 'HELD', attempts = 0, destination_hash = {destination_hash} WHERE id IN ({ids})",
         f"UPDATE outbox_parked SET state = '{state}', claims = 2 WHERE id = {numbers[0]}",
-        "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, due_at, since, destination, reason)"
+        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
         f" VALUES ({partition_of(key_hash)}, {key_hash}, {destination_hash}, '{mode}', {numbers[0]}, {due},"
         " '2026-01-01', 'things', 'refused')",
     )
@@ -72,8 +72,8 @@ def dead_key(outbox: SqlOutbox, key: str, behind: int = 2, mode: str = "dead", s
 
 def modes(outbox: SqlOutbox) -> dict[int, str]:
     with outbox.engine.connect() as connection:
-        rows = connection.execute(text("SELECT lane, mode FROM outbox_lane")).all()
-        due = connection.execute(text("SELECT count(*) FROM outbox_lane WHERE mode = 'drain' AND due_at IS NULL"))
+        rows = connection.execute(text("SELECT key_hash, mode FROM outbox_hold")).all()
+        due = connection.execute(text("SELECT count(*) FROM outbox_hold WHERE mode = 'drain' AND due_at IS NULL"))
         assert due.scalar_one() == 0
     return {row[0]: row[1] for row in rows}
 
@@ -124,7 +124,7 @@ def test_a_replay_of_one_that_is_not_the_head_waits_for_its_turn(outbox: SqlOutb
 
 def test_a_replay_of_a_key_that_is_not_held_is_due_for_the_mover(outbox: SqlOutbox) -> None:
     queue = dead_key(outbox, "a", behind=0)
-    outbox.run("DELETE FROM outbox_lane")
+    outbox.run("DELETE FROM outbox_hold")
     with outbox.engine.begin() as connection:
         assert replay(connection, DeadFilter(), by="ann", reason="") == 1
     assert parked(outbox)[queue.head] == ("RETRY", 0, 0)
@@ -137,8 +137,8 @@ def test_a_replay_of_thousands_sets_each_hold_to_drain(outbox: SqlOutbox) -> Non
     with outbox.engine.begin() as connection:
         connection.execute(
             text(
-                "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
-                f" SELECT partition_no, lane, {hash_of('things')}, 'dead', id, '2026-01-01', 'things', ''"
+                "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
+                f" SELECT partition_no, key_hash, {hash_of('things')}, 'dead', id, '2026-01-01', 'things', ''"
                 " FROM outbox_parked"
             )
         )
@@ -169,7 +169,7 @@ def test_a_buried_letter_is_kept_for_the_record_and_its_key_goes_on(outbox: SqlO
 def test_what_is_held_is_listed_with_its_reason(outbox: SqlOutbox) -> None:
     first, second = dead_key(outbox, "ключ"), dead_key(outbox, "b", behind=1, mode="backoff", state="RETRY")
     whole = (
-        "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, due_at, since, destination, reason)"
+        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
         f" VALUES (3, -1, {hash_of('things')}, 'outage', 0, '2100-01-01', '2026-02-01', 'things', 'no leader')"
     )
     outbox.run(whole)
@@ -206,8 +206,8 @@ def test_releasing_a_destination_lets_go_all_its_keys_and_no_others(outbox: SqlO
     for key in ("a", "b", "c"):
         dead_key(outbox, key, behind=0)
     outbox.run(
-        f"UPDATE outbox_lane SET target = 9, destination = 'x' WHERE lane = {hash_of('c')}",
-        "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
+        f"UPDATE outbox_hold SET destination_hash = 9, destination = 'x' WHERE key_hash = {hash_of('c')}",
+        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" VALUES (3, {EVERY_KEY}, {hash_of('things')}, 'outage', 0, '2026-02-01', 'things', '')",
     )
     assert ops.release_destination(tables, "things") == 3
@@ -234,10 +234,10 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
     (number,) = outbox.add([message], [Destination("audit")])
     give_up(outbox, [number])
     key_hash = hash_of("a")
-    for name, dest in (("things", 0), ("audit", 1)):
+    for name, destination_no in (("things", 0), ("audit", 1)):
         outbox.run(
-            f"UPDATE outbox_parked SET target = {hash_of(name)} WHERE dest = {dest}",
-            "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
+            f"UPDATE outbox_parked SET destination_hash = {hash_of(name)} WHERE destination_no = {destination_no}",
+            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES ({partition_of(key_hash)}, {key_hash}, {hash_of(name)}, 'dead', {number}, '2026-01-01',"
             f" '{name}', '')",
         )
@@ -246,8 +246,10 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
         assert holds.streams_of_key(connection, "a", "audit") == ordering_keys
         assert skip(connection, ordering_keys, by="ann", reason="") == 1
     with outbox.engine.connect() as connection:
-        states = connection.execute(text("SELECT dest, state FROM outbox_parked ORDER BY dest")).all()
-        held = connection.execute(text("SELECT destination, mode FROM outbox_lane")).all()
+        states = connection.execute(
+            text("SELECT destination_no, state FROM outbox_parked ORDER BY destination_no")
+        ).all()
+        held = connection.execute(text("SELECT destination, mode FROM outbox_hold")).all()
     assert [tuple(one) for one in states] == [(0, "DEAD"), (1, "BURIED")]
     assert {tuple(one) for one in held} == {("things", "dead"), ("audit", "drain")}
 

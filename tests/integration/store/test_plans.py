@@ -57,7 +57,7 @@ def crowded(request: pytest.FixtureRequest) -> Iterator[Crowded]:
 def crowd(connection: Connection) -> None:
     postgres = connection.dialect.name == "postgresql"
     if postgres:  # analysed while it was empty, and not since: what a queue's statistics look like after a quiet night
-        for table in ("outbox_ready", "outbox_parked", "outbox_event", "outbox_lane"):
+        for table in ("outbox_ready", "outbox_parked", "outbox_event", "outbox_hold"):
             connection.exec_driver_sql(f"ALTER TABLE {table} SET (autovacuum_enabled = off)")
         connection.exec_driver_sql("ANALYZE")
     past, future = "'2000-01-01'", "'2100-01-01'"
@@ -77,12 +77,10 @@ def crowd(connection: Connection) -> None:
         connection.exec_driver_sql(f"SELECT setval(pg_get_serial_sequence('outbox_event', 'id'), {3 * CROWD + 1})")
     destination_hash = hash_of("things")
     connection.exec_driver_sql(
-        "INSERT INTO outbox_ready (partition_no, id, dest, lane)"
+        "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash)"
         f" SELECT id %% 16, id, 0, id FROM outbox_event WHERE id <= {CROWD}"
     )
-    parked = (
-        "INSERT INTO outbox_parked (partition_no, id, dest, lane, state, due_at, attempts, target, error, error_at) "
-    )
+    parked = "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, due_at, attempts, destination_hash, error, error_at) "
     for first, state, due, count, key_hash in (
         (CROWD, "DEAD", "NULL", CROWD, "id"),
         (2 * CROWD, "HELD", "NULL", CROWD - 2_000, f"{CROWD + 16} + id %% 976"),
@@ -93,7 +91,7 @@ def crowd(connection: Connection) -> None:
             f" FROM outbox_event WHERE id > {first} AND id <= {first + count}"
         )
     connection.exec_driver_sql(
-        "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
+        "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
         f" SELECT id %% 16, id, {destination_hash}, 'dead', id, {past}, 'things', '' FROM outbox_event"
         f" WHERE id > {CROWD} AND id <= {CROWD + 1_000}"
     )

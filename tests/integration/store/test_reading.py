@@ -27,7 +27,7 @@ def test_a_delivery_to_a_destination_that_the_event_does_not_name_is_an_orphan(o
     outbox.run(f"UPDATE outbox_event SET more_destinations = {more}")
     found = outbox.relay().store.read(EVERYTHING, 10, 10**6, ())
     assert [one.message.destination for one in found.deliveries] == ["orders"]
-    assert [one.key.dest for one in found.orphans] == [1]
+    assert [one.key.destination_no for one in found.orphans] == [1]
 
 
 @contextmanager

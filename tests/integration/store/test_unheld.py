@@ -19,16 +19,16 @@ def held(outbox: SqlOutbox) -> None:
         (number, key_hash) for number, key_hash, event in rows if event == key_hash and (number, key_hash) != (1, GONE)
     ]
     with outbox.engine.begin() as connection:
-        for table in ("outbox_lane", "outbox_parked"):
+        for table in ("outbox_hold", "outbox_parked"):
             connection.exec_driver_sql(f"DELETE FROM {table}")
         values = ", ".join(f"({n}, {event}, 0, {key_hash}, 'HELD', 1, 7, '', {moment})" for n, key_hash, event in rows)
         connection.exec_driver_sql(
-            "INSERT INTO outbox_parked (partition_no, id, dest, lane, state, attempts, target, error, error_at)"
+            "INSERT INTO outbox_parked (partition_no, id, destination_no, key_hash, state, attempts, destination_hash, error, error_at)"
             f" VALUES {values}"
         )
         values = ", ".join(f"({n}, {key_hash}, 7, 'dead', 1, {moment}, 'things', '')" for n, key_hash in holds)
         connection.exec_driver_sql(
-            "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, since, destination, reason)"
+            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, since, destination, reason)"
             f" VALUES {values}"
         )
 
@@ -47,18 +47,18 @@ def test_what_has_lost_its_hold_comes_due_and_nothing_else_does(outbox: SqlOutbo
         assert release(connection, [(1, GONE), (1, GONE + 1), (0, LONG)]) == 1
     with outbox.engine.begin() as connection:
         assert in_retry(connection) == [(1, GONE)]
-        connection.exec_driver_sql("DELETE FROM outbox_lane WHERE lane = 5")
+        connection.exec_driver_sql("DELETE FROM outbox_hold WHERE key_hash = 5")
         assert release(connection, [(0, LONG)]) == 3 * PAGE + 1
 
 
 def test_a_hold_on_the_whole_destination_holds_them_all(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
-        connection.exec_driver_sql("UPDATE outbox_lane SET lane = -1 WHERE partition_no = 1 AND lane = 1")
+        connection.exec_driver_sql("UPDATE outbox_hold SET key_hash = -1 WHERE partition_no = 1 AND key_hash = 1")
         walk = Unheld()
         assert [walk.look(connection, [0, 1]) for _ in range(4)] == [[]] * 4
         assert release(connection, [(1, GONE), (1, 1)]) == 0
 
 
 def in_retry(connection: Connection) -> list[tuple[int, int]]:
-    rows = connection.exec_driver_sql("SELECT partition_no, lane FROM outbox_parked WHERE state = 'RETRY'").all()
+    rows = connection.exec_driver_sql("SELECT partition_no, key_hash FROM outbox_parked WHERE state = 'RETRY'").all()
     return [(row[0], row[1]) for row in rows]

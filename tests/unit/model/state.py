@@ -16,7 +16,7 @@ class Relay(NamedTuple):
     phase: str = "-"
     current: bool = False
     low: int = 0  # reads from this id on
-    handed: bool = False  # handed_to is set in the database, so far as it knows
+    handed: bool = False  # in_flight_max_id is set in the database, so far as it knows
     holds: str = "--"  # its idea of the holds, for A and B: - none, b backoff, d dead, r drain
     to: int = 0  # all it ever read below this id has left the queue
     mark: int = 0  # a low mark on its way up

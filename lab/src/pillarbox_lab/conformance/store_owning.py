@@ -95,7 +95,7 @@ class OwningConformance:
         first.acquire([0])
         first.store.release([Progress(first.lease(0), 2, 7, 0, 0)])
         (found,) = second.acquire([0])
-        assert (found.low_id, found.careful_to, found.crashes) == (2, 0, 0)
+        assert (found.low_watermark, found.recovery_max_id, found.crashes) == (2, 0, 0)
 
     def test_a_stale_lease_releases_nothing(self, world: StoreWorld) -> None:
         first, second = world.relay("a"), world.relay("b")
@@ -111,11 +111,11 @@ class OwningConformance:
         first = world.relay("a")
         first.acquire([0])
         for crashes in (1, 2):
-            first.store.settle(_moved(first, 0, handed_to=numbers[-1] + 500, crashes=crashes - 1))
+            first.store.settle(_moved(first, 0, in_flight_max_id=numbers[-1] + 500, crashes=crashes - 1))
             world.under_test.pass_time(61)
             first = world.relay(f"after-{crashes}")
             (found,) = first.acquire([0])
-            assert (found.careful_to, found.crashes) == (numbers[-1], crashes)
+            assert (found.recovery_max_id, found.crashes) == (numbers[-1], crashes)
 
     def test_a_crash_with_nothing_on_its_way_is_none(self, world: StoreWorld) -> None:
         world.add(3)
@@ -123,7 +123,7 @@ class OwningConformance:
         first.acquire([0])
         world.under_test.pass_time(61)
         (found,) = second.acquire([0])
-        assert (found.careful_to, found.crashes) == (0, 0)
+        assert (found.recovery_max_id, found.crashes) == (0, 0)
 
     def test_a_relay_that_dies_idle_clears_its_partitions_and_one_that_was_at_work_does_not(
         self, world: StoreWorld
@@ -133,22 +133,22 @@ class OwningConformance:
         relay = world.relay("a")
         relay.acquire([0, 1])
         for number in (0, 1):
-            relay.store.settle(_moved(relay, number, handed_to=last, crashes=4))
+            relay.store.settle(_moved(relay, number, in_flight_max_id=last, crashes=4))
         for name, at_work, crashes in (("b", True, [5, 5]), ("c", False, [6, 5]), ("d", False, [0, 0])):
             world.under_test.pass_time(61)
             relay = world.relay(name)
             assert [one.crashes for one in relay.acquire([0, 1])] == crashes
             if at_work:
-                relay.store.settle(_moved(relay, 0, handed_to=last, crashes=5))
+                relay.store.settle(_moved(relay, 0, in_flight_max_id=last, crashes=5))
 
     def test_ids_that_are_used_again_after_a_restore_are_read_from_the_start(self, world: StoreWorld) -> None:
         (number,) = world.add()
-        world.under_test.edit_partition(0, low_id=number + 1_000)
+        world.under_test.edit_partition(0, low_watermark=number + 1_000)
         relay = world.relay()
         (found,) = relay.acquire([0])
-        assert found.low_id == 0
-        world.under_test.edit_partition(1, low_id=number)
-        assert relay.acquire([1])[0].low_id == number
+        assert found.low_watermark == 0
+        world.under_test.edit_partition(1, low_watermark=number)
+        assert relay.acquire([1])[0].low_watermark == number
 
     def test_a_partition_table_that_was_emptied_fills_again(self, world: StoreWorld) -> None:
         relay = world.relay()
@@ -166,6 +166,6 @@ class OwningConformance:
         assert list(relay.store.stay(60.0, [Lease(0, 1, 1)])) == [Lease(0, 1, 1)]
 
 
-def _moved(owner: Owner, number: int, *, handed_to: int, crashes: int) -> Settlement:
+def _moved(owner: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:
     found = owner.owned[number]
-    return Settlement([Progress(found.lease, 0, handed_to, found.careful_to, crashes)])
+    return Settlement([Progress(found.lease, 0, in_flight_max_id, found.recovery_max_id, crashes)])

@@ -26,13 +26,13 @@ class ReadingConformance:
         found = relay.read()
         assert [one.key for one in found] == sorted(one.key for one in found)
         assert len(found) == 61 * 3
-        by_place = {(one.key.id, one.key.dest): one for one in found}
+        by_place = {(one.key.id, one.key.destination_no): one for one in found}
         for number, message in zip(numbers, messages, strict=True):
             key_hash = hash_of(message.event_id if message.key is None else message.key)
-            for dest, place in enumerate(
+            for destination_no, place in enumerate(
                 [(message.destination, message.routing_key), ("more", "there"), ("ünï", None)]
             ):
-                one = by_place[number, dest]
+                one = by_place[number, destination_no]
                 assert one.message == message._replace(destination=place[0], routing_key=place[1])
                 assert (one.key_hash, one.key.partition_no, one.attempts, one.claims) == (
                     key_hash,
@@ -186,7 +186,7 @@ class ReadingConformance:
         deliveries = relay.read()
         relay.settle(parked=[park(deliveries[0], "RETRY", 30.0), park(deliveries[1], "DEAD")])
         number = deliveries[0].key.partition_no
-        world.under_test.edit_partition(number, low_id=second)
+        world.under_test.edit_partition(number, low_watermark=second)
         assert dict(relay.store.move_due(relay.leases, 10)) == {}
         world.under_test.pass_time(31)
         assert dict(relay.store.move_due([], 10)) == {}
@@ -196,7 +196,7 @@ class ReadingConformance:
         relay.store.release(relay.progress([n for n in range(16) if n != number]))
         world.under_test.pass_time(61)
         other = world.relay("b")
-        assert other.acquire([number])[0].low_id == first - 1
+        assert other.acquire([number])[0].low_watermark == first - 1
 
     def test_scheduled_rows_move_when_their_time_has_come(self, world: StoreWorld) -> None:
         number = world.under_test.schedule(event(key="k"), 600.0)
@@ -252,8 +252,8 @@ class ReadingConformance:
         world.under_test.add([event(key="k") for _ in range(5)], [Destination("other")])
         relay = world.relay()
         relay.acquire()
-        found = [one for one in relay.read() if one.key.dest == 0]
-        others = [one for one in relay.read() if one.key.dest == 1]
+        found = [one for one in relay.read() if one.key.destination_no == 0]
+        others = [one for one in relay.read() if one.key.destination_no == 1]
         relay.settle(
             parked=[
                 park(found[0], "RETRY", 30.0),

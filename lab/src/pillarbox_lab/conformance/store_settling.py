@@ -65,21 +65,21 @@ class SettlingConformance:
         relay, other = world.relay("a"), world.relay("b")
         relay.acquire([0, 1])
         world.under_test.pass_time(50)
-        assert relay.store.settle(Settlement(relay.progress([0], low_id=3, handed_to=9))) == Settled(0, 0)
+        assert relay.store.settle(Settlement(relay.progress([0], low_watermark=3, in_flight_max_id=9))) == Settled(0, 0)
         world.under_test.pass_time(50)
         assert [one.lease.partition_no for one in other.acquire([0, 1])] == [1]
         world.under_test.pass_time(61)
         (found,) = other.acquire([0])
-        assert (found.low_id, found.careful_to, found.crashes) == (3, 9, 1)
+        assert (found.low_watermark, found.recovery_max_id, found.crashes) == (3, 9, 1)
 
     def test_marks_may_go_down_after_a_straggler(self, world: StoreWorld) -> None:
         world.add(20)
         relay = world.relay()
         relay.acquire([0])
-        relay.store.settle(Settlement(relay.progress([0], low_id=9)))
-        relay.store.settle(Settlement(relay.progress([0], low_id=4)))
-        relay.store.release(relay.progress([0], low_id=2))
-        assert relay.acquire([0])[0].low_id == 2
+        relay.store.settle(Settlement(relay.progress([0], low_watermark=9)))
+        relay.store.settle(Settlement(relay.progress([0], low_watermark=4)))
+        relay.store.release(relay.progress([0], low_watermark=2))
+        assert relay.acquire([0])[0].low_watermark == 2
 
     def test_an_empty_settlement_changes_nothing(self, world: StoreWorld) -> None:
         world.add()
@@ -261,7 +261,7 @@ class SettlingConformance:
         relay.acquire()
         (one,) = relay.read()
         lease = relay.lease(one.key.partition_no)
-        assert relay.store.charge(lease, one.key._replace(dest=5), parked=False) == 0
+        assert relay.store.charge(lease, one.key._replace(destination_no=5), parked=False) == 0
         assert relay.store.charge(lease, one.key, parked=True) == 0
         world.under_test.pass_time(61)
         other.acquire()

@@ -118,7 +118,7 @@ class StoreUnderTest(Protocol):
         ...
 
     def edit_partition(self, number: int, **columns: int) -> None:
-        """Write low_id, handed_to, careful_to or crashes of a partition by hand."""
+        """Write low_watermark, in_flight_max_id, recovery_max_id or crashes of a partition by hand."""
         ...
 
     def lease_for(self, number: int, seconds: float) -> None:
@@ -219,9 +219,9 @@ class Owner:
             more = reading.more and bool(reading.deliveries)
         return found
 
-    def progress(self, numbers: Collection[int], low_id: int = 0, handed_to: int = 0) -> list[Progress]:
+    def progress(self, numbers: Collection[int], low_watermark: int = 0, in_flight_max_id: int = 0) -> list[Progress]:
         """For these partitions."""
-        return [Progress(self.lease(number), low_id, handed_to, 0, 0) for number in sorted(set(numbers))]
+        return [Progress(self.lease(number), low_watermark, in_flight_max_id, 0, 0) for number in sorted(set(numbers))]
 
     def settle(
         self,

@@ -48,7 +48,7 @@ class ParkedRow:
 
 @dataclass(slots=True)
 class HoldRow:
-    """A row of outbox_lane."""
+    """A row of outbox_hold."""
 
     mode: Mode
     head_id: int
@@ -66,9 +66,9 @@ class PartitionRow:
     nonce: int = 0
     leased_until: datetime = NEVER
     lease: float = 0.0
-    low_id: int = 0
-    handed_to: int = 0
-    careful_to: int = 0
+    low_watermark: int = 0
+    in_flight_max_id: int = 0
+    recovery_max_id: int = 0
     crashes: int = 0
 
     def is_free(self, now: datetime) -> bool:
@@ -130,7 +130,7 @@ class Tables:
     def message(self, key: WorkKey) -> Message | None:
         """The message of a work row; None for an orphan."""
         messages = self.events.get(key.id, ())
-        return messages[key.dest] if key.dest < len(messages) else None
+        return messages[key.destination_no] if key.destination_no < len(messages) else None
 
 
 class MemoryTransaction:
@@ -179,8 +179,8 @@ class MemoryTransaction:
         key_hash = key_hash_of(first.key, first.event_id, ordered=ordered)
         partition_no = partition_of(key_hash, self._partitions)
         self._tables.events[number] = messages
-        for dest, message in enumerate(messages):
-            key = WorkKey(partition_no, number, dest)
+        for destination_no, message in enumerate(messages):
+            key = WorkKey(partition_no, number, destination_no)
             if available_in is None:
                 self._tables.ready[key] = ReadyRow(key_hash)
                 continue
@@ -244,17 +244,17 @@ class MemoryOutbox:
 
     # An operator's hand -------------------------------------------------------------------------------------------
 
-    def replay(self, number: int, dest: int = 0) -> None:
+    def replay(self, number: int, destination_no: int = 0) -> None:
         """Let a dead event go again, attempts from zero: due now, and if it is the head of a hold, that drains."""
         with self.tables.lock:
-            _, row = self._dead(number, dest)
+            _, row = self._dead(number, destination_no)
             row.state, row.due_at, row.attempts, row.claims = "RETRY", self.clock.now(), 0, 0
             self._go_on(row.ordering_key, number)
 
-    def bury(self, number: int, dest: int = 0) -> None:
+    def bury(self, number: int, destination_no: int = 0) -> None:
         """Give a dead event up for good; a hold on its key drains then."""
         with self.tables.lock:
-            _, row = self._dead(number, dest)
+            _, row = self._dead(number, destination_no)
             row.state = "BURIED"
             self._go_on(row.ordering_key, number)
 
@@ -268,11 +268,11 @@ class MemoryOutbox:
         if hold is not None and hold.head_id == head_id:
             hold.mode, hold.due_at = "drain", None
 
-    def _dead(self, number: int, dest: int) -> tuple[WorkKey, ParkedRow]:
+    def _dead(self, number: int, destination_no: int) -> tuple[WorkKey, ParkedRow]:
         return next(
             (key, row)
             for key, row in self.tables.parked.items()
-            if (key.id, key.dest, row.state) == (number, dest, "DEAD")
+            if (key.id, key.destination_no, row.state) == (number, destination_no, "DEAD")
         )
 
     # Looking ------------------------------------------------------------------------------------------------------
@@ -280,16 +280,18 @@ class MemoryOutbox:
     def states(self) -> dict[tuple[int, int], str]:
         """The state of each (event row id, destination): PENDING, SENT, or what it is parked as."""
         with self.tables.lock:
-            found = {(key.id, key.dest): "SENT" for key in self.tables.receipts}
-            found |= {(key.id, key.dest): row.state for key, row in self.tables.parked.items()}
-            return found | {(key.id, key.dest): "PENDING" for key in self.tables.ready}
+            found = {(key.id, key.destination_no): "SENT" for key in self.tables.receipts}
+            found |= {(key.id, key.destination_no): row.state for key, row in self.tables.parked.items()}
+            return found | {(key.id, key.destination_no): "PENDING" for key in self.tables.ready}
 
     def receipts(self) -> dict[tuple[int, int], MemoryReceipt]:
         """All receipts, by event row id and destination."""
         with self.tables.lock:
-            return {(key.id, key.dest): receipt for key, receipt in self.tables.receipts.items()}
+            return {(key.id, key.destination_no): receipt for key, receipt in self.tables.receipts.items()}
 
     def parked(self) -> dict[tuple[int, int], tuple[str, int, str]]:
         """State, attempts and error of all parked rows, by event row id and destination."""
         with self.tables.lock:
-            return {(k.id, k.dest): (row.state, row.attempts, row.error) for k, row in self.tables.parked.items()}
+            return {
+                (k.id, k.destination_no): (row.state, row.attempts, row.error) for k, row in self.tables.parked.items()
+            }

@@ -34,7 +34,7 @@ Fault = Callable[[str, Literal["before", "after"]], None]
 """Called with the name of each method before and after its transaction; what it raises, the method raises."""
 
 R = TypeVar("R")
-_Row = tuple[WorkKey, int, int, int]  # key, lane, attempts, claims
+_Row = tuple[WorkKey, int, int, int]  # key, key_hash, attempts, claims
 
 
 class MemoryStore:
@@ -45,7 +45,7 @@ class MemoryStore:
 
     >>> store = MemoryStore(MemoryOutbox(), relay_id="a")
     >>> store.enter(10.0)
-    >>> [partition.low_id for partition in store.acquire([0, 1])]
+    >>> [partition.low_watermark for partition in store.acquire([0, 1])]
     [0, 0]
     """
 
@@ -99,11 +99,11 @@ class MemoryStore:
         def take() -> list[Partition]:
             rows = self._tables.partitions
             free = [(n, rows[n]) for n in sorted(set(partition_nos)) if rows[n].is_free(now)]
-            at_work = {row.owner for row in rows.values() if row.handed_to}
+            at_work = {row.owner for row in rows.values() if row.in_flight_max_id}
             for _, row in free:
                 # Its owner died with nothing on its way: no event kills relays.
                 if row.crashes >= SUSPICIOUS and row.owner and row.owner not in at_work:
-                    row.crashes = row.careful_to = 0
+                    row.crashes = row.recovery_max_id = 0
             return [self._take(number, row) for number, row in free]
 
         return self._call("acquire", take)
@@ -160,7 +160,7 @@ class MemoryStore:
         )
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
-        """See ports.Deliveries.move_due. The partition's ``low_id`` falls below what is moved at once."""
+        """See ports.Deliveries.move_due. The partition's ``low_watermark`` falls below what is moved at once."""
         return self._call("move_due", lambda: self._move_due(leases, limit))
 
     def writers(self) -> frozenset[str] | None:
@@ -226,15 +226,17 @@ class MemoryStore:
 
     def _take(self, number: int, row: PartitionRow) -> Partition:
         last_event = max(self._tables.events, default=0)
-        if row.owner and row.handed_to:  # not released, with events on their way: its owner crashed, or lost it
+        if row.owner and row.in_flight_max_id:  # not released, with events on their way: its owner crashed, or lost it
             row.crashes += 1
-            row.careful_to = max(row.careful_to, min(row.handed_to, last_event))
-        row.handed_to = 0
-        row.low_id = row.low_id if row.low_id <= last_event else 0  # ids are used again after a restore
+            row.recovery_max_id = max(row.recovery_max_id, min(row.in_flight_max_id, last_event))
+        row.in_flight_max_id = 0
+        row.low_watermark = (
+            row.low_watermark if row.low_watermark <= last_event else 0
+        )  # ids are used again after a restore
         row.owner, row.token, row.nonce = self.relay_id, row.token + 1, next(self._tables.nonces)
         self._renew(row)
         lease = Lease(number, row.token, row.nonce)
-        return Partition(lease, row.low_id, row.careful_to, row.crashes, [*self._holds({number})])
+        return Partition(lease, row.low_watermark, row.recovery_max_id, row.crashes, [*self._holds({number})])
 
     def _let_go(self, progress: Progress) -> None:
         if self._is_ours(progress.lease):
@@ -255,8 +257,8 @@ class MemoryStore:
 
     def _advance(self, progress: Progress) -> None:
         row = self._tables.partitions[progress.lease.partition_no]
-        row.low_id, row.handed_to = progress.low_id, progress.handed_to
-        row.careful_to, row.crashes = progress.careful_to, progress.crashes
+        row.low_watermark, row.in_flight_max_id = progress.low_watermark, progress.in_flight_max_id
+        row.recovery_max_id, row.crashes = progress.recovery_max_id, progress.crashes
 
     # Under the lock: the queue ------------------------------------------------------------------------------------
 
@@ -294,7 +296,7 @@ class MemoryStore:
             lowest[key.partition_no] = min(key.id, lowest.get(key.partition_no, key.id))
         for number, first in lowest.items():
             partition = self._tables.partitions[number]
-            partition.low_id = min(partition.low_id, first - 1)
+            partition.low_watermark = min(partition.low_watermark, first - 1)
         return lowest
 
 

@@ -23,18 +23,18 @@ _MARKS: Final = "SELECT event_id, consumer, applied_at FROM inbox_event WHERE ev
 _STATUS: Final = (
     "SELECT event_id, status, event_type, event_key, destination, routing_key, retry_count, next_retry_at, locked_by,"
     " locked_until, sent_at, sent_by, broker_partition, broker_offset, last_error, last_error_at, occurred_at,"
-    " recorded_at, id, dest FROM outbox_status WHERE event_id IN :ids ORDER BY id, dest"
+    " recorded_at, id, destination_no FROM outbox_status WHERE event_id IN :ids ORDER BY id, destination_no"
 )
 _RECEIPTS: Final = (
-    "SELECT e.event_id, r.dest, r.sent_at, r.relay, r.token, r.broker_partition, r.broker_offset FROM outbox_receipt r"
+    "SELECT e.event_id, r.destination_no, r.sent_at, r.relay, r.token, r.broker_partition, r.broker_offset FROM outbox_receipt r"
     " JOIN outbox_event e ON e.id = r.id WHERE e.event_id IN :ids ORDER BY r.sent_at"
 )
 _FAILURES: Final = (
-    "SELECT e.event_id, p.dest, p.state, p.attempts, p.due_at, p.error, p.error_at FROM outbox_parked p"
+    "SELECT e.event_id, p.destination_no, p.state, p.attempts, p.due_at, p.error, p.error_at FROM outbox_parked p"
     " JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids AND p.error <> '' ORDER BY p.error_at"
 )
 _REPLAYS: Final = (
-    "SELECT e.event_id, p.dest, p.replayed_at, p.replayed_by, p.reason, p.attempts, p.error FROM outbox_replay p"
+    "SELECT e.event_id, p.destination_no, p.replayed_at, p.replayed_by, p.reason, p.attempts, p.error FROM outbox_replay p"
     " JOIN outbox_event e ON e.id = p.id WHERE e.event_id IN :ids ORDER BY p.seq"
 )
 

@@ -115,7 +115,7 @@ def needs_relay(connection: Connection) -> bool:
     """Whether there is work that Debezium will not do: parked events, second destinations, replays."""
     settled = found.first_id if (found := registered(connection)) else 0
     parked = "SELECT 1 FROM outbox_parked WHERE state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD') LIMIT 1"
-    ready = f"SELECT 1 FROM outbox_ready WHERE dest > 0 OR id <= {settled:d} LIMIT 1"
+    ready = f"SELECT 1 FROM outbox_ready WHERE destination_no > 0 OR id <= {settled:d} LIMIT 1"
     return bool(fetch(connection, parked) or fetch(connection, ready))
 
 
@@ -198,11 +198,11 @@ def store_receipts(connection: Connection, topic: str, records: Sequence[Stored]
         for row, record in sorted(matches.items())
     )
     connection.exec_driver_sql(  # ready rows of applications that had not yet followed the switch
-        "DELETE FROM outbox_ready WHERE partition_no IN (SELECT partition_no FROM outbox_partition) AND dest = 0"
+        "DELETE FROM outbox_ready WHERE partition_no IN (SELECT partition_no FROM outbox_partition) AND destination_no = 0"
         f" AND id IN ({', '.join(map(str, matches))})"
     )
     connection.exec_driver_sql(
-        f"INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset) VALUES {values}"
+        f"INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset) VALUES {values}"
     )
     return len(matches)
 

@@ -106,7 +106,7 @@ def _usual_rows(plan: tuple[Step, ...], nulls: bytes) -> ReadRows | None:
         while (found := match(text, at + 8)) and found[0].isascii():
             start = found.end() + 4
             end = start + _length(data, start - 4)[0]
-            second, fraction, lane = tail_at(data, end)
+            second, fraction, key_hash = tail_at(data, end)
             event_id, name, version, kind, of, key, to, routing, headers, content = found.groups()
             aggregate_id = of and of[in_of]
             message = (
@@ -123,7 +123,7 @@ def _usual_rows(plan: tuple[Step, ...], nulls: bytes) -> ReadRows | None:
                 destinations[to],
                 routing and routing[in_routing],
             )
-            events.append(_new(Logged, (_row_id(data, at)[0], lane, _new(Message, message), None, 0)))
+            events.append(_new(Logged, (_row_id(data, at)[0], key_hash, _new(Message, message), None, 0)))
             at = end + to_next
             if data[end + 24 : at] != nulls:
                 return at - len(nulls)
@@ -149,7 +149,7 @@ def _any_row(plan: Sequence[Step], data: bytes, _text: str, at: int, events: lis
 
 
 def _event(values: list[Any]) -> Logged:
-    row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, lane, _ = values
+    row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, key_hash, _ = values
     message = (
         event_id.decode(),
         name.decode(),
@@ -164,8 +164,8 @@ def _event(values: list[Any]) -> Logged:
         to.decode(),
         None if routing is None else routing.decode(),
     )
-    lane, more = None if lane is None else _int8(lane)[0], None if more is None else more.decode()
-    found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, 0))
+    key_hash, more = None if key_hash is None else _int8(key_hash)[0], None if more is None else more.decode()
+    found: Logged = _new(Logged, (_int8(row)[0], key_hash, _new(Message, message), more, 0))
     return found
 
 

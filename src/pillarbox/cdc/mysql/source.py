@@ -155,7 +155,7 @@ def _places(connection: Connection) -> list[int]:
     if names[: len(front)] != front or last not in names:
         raise LogMisconfiguredError(
             f"outbox_event has another layout: {', '.join(names)}.",
-            fix="Move columns of your own to the end: ALTER TABLE outbox_event MODIFY name type AFTER log_lane;",
+            fix="Move columns of your own to the end: ALTER TABLE outbox_event MODIFY name type AFTER log_key_hash;",
         )
     return [names.index(name) for name in COLUMNS]
 

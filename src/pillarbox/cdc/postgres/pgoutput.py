@@ -16,7 +16,7 @@ from pillarbox.events.message import Message
 _INSERT, _BEGIN, _COMMIT, _RELATION, _TRUNCATE = b"IBCRT"
 _NULL, _BINARY = b"nb"
 _TEXT: Final = (25, 1043)
-_TYPES: Final = {"id": (20,), "log_lane": (20,), "schema_version": (23,), "payload": (17,), "occurred_at": (1184,)}
+_TYPES: Final = {"id": (20,), "log_key_hash": (20,), "schema_version": (23,), "payload": (17,), "occurred_at": (1184,)}
 _BROKEN: Final = (IndexError, ValueError, TypeError, AttributeError, OverflowError, struct.error, RecursionError)
 _EPOCH: Final = datetime(2000, 1, 1, tzinfo=UTC)
 
@@ -75,8 +75,8 @@ class Decoder:
         end = start + _u32(data, start - 4)[0]
         if len(data) - end != 26:
             return None
-        before_at, at, before_lane, lane = _end(data, end)
-        if not before_at == before_lane == _EIGHT:
+        before_at, at, before_key_hash, key_hash = _end(data, end)
+        if not before_at == before_key_hash == _EIGHT:
             return None
         event_id, name, version, kind, of, key, to, routing, headers, content = head.groups()
         names, aggregate_id = self._names, of and of[1:]
@@ -94,14 +94,14 @@ class Decoder:
             names[to],
             routing and routing[1:],
         )
-        found: Logged = _new(Logged, (_row_id(data, 13)[0], lane, _new(Message, message), None, self.xid))
+        found: Logged = _new(Logged, (_row_id(data, 13)[0], key_hash, _new(Message, message), None, self.xid))
         return found
 
     def _insert(self, data: bytes) -> Logged:
         values = _values(data, self._count)
         if self._places is not None:
             values = [values[place] for place in self._places]
-        row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, lane = values
+        row, event_id, name, version, kind, of, key, to, routing, more, headers, content, payload, at, key_hash = values
         message = (
             event_id.decode(),
             name.decode(),
@@ -116,8 +116,8 @@ class Decoder:
             to.decode(),
             None if routing is None else routing.decode(),
         )
-        lane, more = None if lane is None else _int8(lane)[0], None if more is None else more.decode()
-        found: Logged = _new(Logged, (_int8(row)[0], lane, _new(Message, message), more, self.xid))
+        key_hash, more = None if key_hash is None else _int8(key_hash)[0], None if more is None else more.decode()
+        found: Logged = _new(Logged, (_int8(row)[0], key_hash, _new(Message, message), more, self.xid))
         return found
 
     def _relation(self, data: bytes) -> None:

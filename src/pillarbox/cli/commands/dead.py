@@ -290,11 +290,11 @@ def _details(letter: DeadLetterDetails, text: str | None, cut: bool) -> Group:
     left_out = ("payload", "destination", "routing_key")
     facts = [(k, str(v)) for k, v in letter.message._asdict().items() if k not in left_out and v is not None]
     parts: list[Table | str] = [table((), facts), "", _letters(letter.letters)]
-    if buried := [str(one.dest) for one in letter.letters if one.state == "BURIED"]:
+    if buried := [str(one.destination_no) for one in letter.letters if one.state == "BURIED"]:
         parts.append(f"buried: destination {', '.join(buried)}; it is never replayed")
     if letter.replays:
         heads = ("at", "by", "reason", "destination", "attempts", "error")
-        rows = [(r.replayed_at, r.replayed_by, r.reason, r.dest, r.attempts, r.error) for r in letter.replays]
+        rows = [(r.replayed_at, r.replayed_by, r.reason, r.destination_no, r.attempts, r.error) for r in letter.replays]
         parts += ["", table(heads, rows, title="replays and burials")]
     size = len(letter.message.payload)
     if text is None:

@@ -51,7 +51,7 @@ class TextKeys(NamedTuple):
 # In the order of locks that everybody keeps.
 OUTBOX: Final = (
     TextKeys("outbox_relay", {"relay_id": 64}, "relay_id", "seen_until DESC"),
-    TextKeys("outbox_lane", {"mode": 9}),
+    TextKeys("outbox_hold", {"mode": 9}),
     TextKeys("outbox_parked", {"state": 9}),
     TextKeys(
         "outbox_event",
@@ -62,7 +62,7 @@ OUTBOX: Final = (
         " AND NOT EXISTS (SELECT 1 FROM outbox_parked w WHERE w.id = t.id)",
     ),
     TextKeys("outbox_archive", {"event_id": 36}, "event_id", "archived_at"),
-    TextKeys("outbox_archive_delivery", {"event_id": 36}, "event_id, dest", "ended_at"),
+    TextKeys("outbox_archive_delivery", {"event_id": 36}, "event_id, destination_no", "ended_at"),
 )
 INBOX: Final = (
     TextKeys("inbox_event", {"consumer": 100, "event_id": 100}, "consumer, event_id", "applied_at"),

@@ -29,5 +29,5 @@ class Migration(migrations.Migration):
         migrations.RunPython(install, migrations.RunPython.noop),
         unmanaged("OutboxEvent", "outbox_event", verbose_name="event"),
         unmanaged("DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)),
-        unmanaged("HeldKey", "outbox_lane"),
+        unmanaged("HeldKey", "outbox_hold"),
     ]

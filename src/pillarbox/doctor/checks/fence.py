@@ -8,7 +8,7 @@ from pillarbox.doctor.check import NotVisible, Seen, built_in, check, passed, wa
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import definitions, grants
 
-_FENCED: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_lane", "outbox_receipt")
+_FENCED: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_hold", "outbox_receipt")
 
 
 @check(

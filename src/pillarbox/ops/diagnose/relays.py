@@ -133,7 +133,7 @@ def crash_loop(facts: Facts) -> Iterator[Finding]:
     """The partitions, and the rows among which the culprit is. The newest crash is not yet in the table."""
     gone = set() if facts.locks else {"", *(one.relay_id for one in facts.relays if is_silent(one, facts))}
     by_now = [one._replace(crashes=one.crashes + (one.under_way and one.owner in gone)) for one in facts.partitions]
-    hit = [one for one in by_now if one.crashes >= CRASHES and (one.first_id or 0) <= one.careful_to]
+    hit = [one for one in by_now if one.crashes >= CRASHES and (one.first_id or 0) <= one.recovery_max_id]
     if not hit:
         return
     hit.sort(key=lambda one: -one.crashes)
@@ -145,7 +145,7 @@ def crash_loop(facts: Facts) -> Iterator[Finding]:
         ["pillarbox relay", "pillarbox dead list --error crash-loop"],
         [
             f"partition {one.number}: {one.crashes} crashes with rows {one.first_id or 1:,} to"
-            f" {one.careful_to:,} under way"
+            f" {one.recovery_max_id:,} under way"
             for one in hit[:4]
         ],
         hit[0].oldest,

@@ -160,7 +160,7 @@ def _expired_before(browser: Browser, topic: str, kept: Mapping[int, range]) -> 
 def _of_delivery(one: DeliveryState, topic: str) -> Sighting:
     route = " ".join(filter(None, (one.event.event_type, one.destination.routing_key)))
     where = (topic, (one.at or one.event.recorded_at).timestamp(), one.partition or 0, one.offset)
-    return Sighting(one.event.event_id, "outbox", *where, one.state, one.dest, route, one.error or "")
+    return Sighting(one.event.event_id, "outbox", *where, one.state, one.destination_no, route, one.error or "")
 
 
 def _of_effect(one: marks.EffectRow) -> Sighting:

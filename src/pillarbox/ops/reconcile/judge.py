@@ -99,7 +99,7 @@ def judge_stranger(seen: Sequence[Sighting], known: Known) -> Judged:
 
 def _not_sent(one: Sighting) -> Discrepancy | Excuse:
     if one.state in ("ORPHAN", "DEAD"):
-        return Discrepancy(Kind(one.state.lower()), one.event_id, one.name, one.words, one.dest)
+        return Discrepancy(Kind(one.state.lower()), one.event_id, one.name, one.words, one.destination_no)
     return Excuse.BURIED if one.state == "BURIED" else Excuse.IN_FLIGHT
 
 
@@ -149,7 +149,9 @@ def _twice(seen: Sequence[Sighting]) -> Iterator[Discrepancy]:
 
 
 def _of_receipt(kind: Kind, sent: Sighting, where: str, evidence: str) -> Discrepancy:
-    return Discrepancy(kind, sent.event_id, where, evidence, sent.dest, datetime.fromtimestamp(sent.at or 0.0, UTC))
+    return Discrepancy(
+        kind, sent.event_id, where, evidence, sent.destination_no, datetime.fromtimestamp(sent.at or 0.0, UTC)
+    )
 
 
 def _described(one: Sighting) -> str:

@@ -11,7 +11,7 @@ from sqlalchemy.exc import IntegrityError
 from pillarbox.db import clock
 from pillarbox.db.catalog import has_table
 from pillarbox.db.limits import storable
-from pillarbox.db.schema import inbox_resolution, outbox_note, outbox_replay
+from pillarbox.db.schema import inbox_resolution, outbox_incident, outbox_replay
 from pillarbox.ops.facts import Note
 
 ACTION: Final = "action"
@@ -36,7 +36,7 @@ def claim(connection: Connection, note_id: str, *, by: str, subject: str, body: 
     row = {"note_id": note_id, "kind": ACTION, "noted_at": clock.read(connection), "first_id": 0, "last_id": 0}
     try:
         with connection.begin_nested():
-            connection.execute(outbox_note.insert().values(**row, **texts))
+            connection.execute(outbox_incident.insert().values(**row, **texts))
     except IntegrityError:
         if last_note(connection, note_id) is None:
             raise
@@ -44,8 +44,8 @@ def claim(connection: Connection, note_id: str, *, by: str, subject: str, body: 
 
 def last_note(connection: Connection, prefix: str) -> Note | None:
     """Of the actions whose ids begin so, that with the highest."""
-    c = outbox_note.c
-    found = select(outbox_note).where(c.note_id.between(prefix, f"{prefix}~")).order_by(c.note_id.desc()).limit(1)
+    c = outbox_incident.c
+    found = select(outbox_incident).where(c.note_id.between(prefix, f"{prefix}~")).order_by(c.note_id.desc()).limit(1)
     row = connection.execute(found).first()
     return Note(*row)._replace(noted_at=clock.aware(row.noted_at)) if row and row.kind == ACTION else None
 

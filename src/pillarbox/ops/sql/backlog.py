@@ -122,18 +122,19 @@ def _destinations(connection: Connection, sizes: dict[Range, int]) -> list[Desti
     if not late:
         return []
     heads = union(
-        f"SELECT {n} AS n, id, dest, lane FROM {one.rows} ORDER BY id LIMIT {_SAMPLE}" for n, one in enumerate(late)
+        f"SELECT {n} AS n, id, destination_no, key_hash FROM {one.rows} ORDER BY id LIMIT {_SAMPLE}"
+        for n, one in enumerate(late)
     )
     sql = (
-        f"SELECT w.n, w.dest, w.lane, e.destination, e.more_destinations, {clock.age(connection, 'e.recorded_at')}"
+        f"SELECT w.n, w.destination_no, w.key_hash, e.destination, e.more_destinations, {clock.age(connection, 'e.recorded_at')}"
         f" FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id"
     )
     rows = sorted((row for row in connection.execute(text(sql)) if row[5] is not None), key=lambda row: -row[5])
     oldest: dict[str, float] = {}
     waiting: dict[str, float] = defaultdict(float)
     keys: dict[str, set[int]] = defaultdict(set)
-    for n, dest, key, first, more, age in rows:
-        name = destination_of(dest, first, None, more).name
+    for n, destination_no, key, first, more, age in rows:
+        name = destination_of(destination_no, first, None, more).name
         name = name if name in oldest or len(oldest) < MOST_DESTINATIONS else OTHER
         oldest.setdefault(name, max(0.0, float(age)))
         waiting[name] += max(1.0, sizes[late[n]] / _SAMPLE)

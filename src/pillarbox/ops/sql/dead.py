@@ -44,7 +44,7 @@ class DeadRow(NamedTuple):
     partition_no: int
     key_hash: int
     id: int
-    dest: int
+    destination_no: int
     attempts: int
     error: str
     error_at: datetime
@@ -55,7 +55,7 @@ class DeadRow(NamedTuple):
     routing_key: str | None
     more_destinations: str | None
     state: str
-    target: int
+    destination_hash: int
 
     @property
     def name(self) -> str:
@@ -65,15 +65,15 @@ class DeadRow(NamedTuple):
     @property
     def goes_to(self) -> Destination:
         """Where this delivery was to go."""
-        return destination_of(self.dest, self.destination, self.routing_key, self.more_destinations)
+        return destination_of(self.destination_no, self.destination, self.routing_key, self.more_destinations)
 
 
-def destination_of(dest: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
+def destination_of(destination_no: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
     """An event's destination by its number; one without a name where there is none."""
-    if dest == 0:
+    if destination_no == 0:
         return Destination(first or "", routing_key)
     try:
-        return Destination(*json.loads(more or "[]")[dest - 1])
+        return Destination(*json.loads(more or "[]")[destination_no - 1])
     except (ValueError, IndexError, TypeError):
         return Destination("")
 
@@ -107,13 +107,13 @@ def numbered_rows(connection: Connection, numbers: Iterable[int]) -> list[DeadRo
 def may_have_arrived(connection: Connection, rows: Sequence[DeadRow]) -> int:
     """How many of them had a send without an answer, the last or an earlier one."""
     ids, r = sorted({row.id for row in rows}), outbox_replay.c
-    replayed = select(r.id, r.dest).where(r.id.in_(ids), or_(*map(r.error.startswith, _UNANSWERED)))
+    replayed = select(r.id, r.destination_no).where(r.id.in_(ids), or_(*map(r.error.startswith, _UNANSWERED)))
     earlier = {tuple(one) for one in connection.execute(replayed)}
     if has_table(connection, outbox_attempt.name):
         a = outbox_attempt.c
-        unanswered = select(a.id, a.dest).where(a.id.in_(ids), a.outcome == "unknown").distinct()
+        unanswered = select(a.id, a.destination_no).where(a.id.in_(ids), a.outcome == "unknown").distinct()
         earlier |= {tuple(one) for one in connection.execute(unanswered)}
-    return sum(row.error.startswith(_UNANSWERED) or (row.id, row.dest) in earlier for row in rows)
+    return sum(row.error.startswith(_UNANSWERED) or (row.id, row.destination_no) in earlier for row in rows)
 
 
 def _named(connection: Connection, names: Sequence[str], wanted: ColumnElement[bool]) -> list[DeadRow]:
@@ -128,21 +128,21 @@ def _numbered(connection: Connection, numbers: Iterable[int], wanted: ColumnElem
 
 
 def _rows(connection: Connection, *wanted: ColumnElement[bool]) -> list[DeadRow]:
-    """By the index (state, id). Sorted here: it has no ``dest``, for which a server would sort all dead letters."""
+    """By the index (state, id). Sorted here: it has no ``destination_no``, for which a server would sort all dead letters."""
     rows = connection.execute(using(_SELECT, outbox_parked, _INDEX).where(*wanted)).all()
-    return sorted(map(DeadRow._make, rows), key=lambda row: (row.id, row.dest))
+    return sorted(map(DeadRow._make, rows), key=lambda row: (row.id, row.destination_no))
 
 
 _replays = (
     select(func.count())
-    .where(outbox_replay.c.id == outbox_parked.c.id, outbox_replay.c.dest == outbox_parked.c.dest)
+    .where(outbox_replay.c.id == outbox_parked.c.id, outbox_replay.c.destination_no == outbox_parked.c.destination_no)
     .scalar_subquery()
 )
 _SELECT = select(
     outbox_parked.c.partition_no,
-    outbox_parked.c.lane,
+    outbox_parked.c.key_hash,
     outbox_parked.c.id,
-    outbox_parked.c.dest,
+    outbox_parked.c.destination_no,
     outbox_parked.c.attempts,
     outbox_parked.c.error,
     outbox_parked.c.error_at,
@@ -153,7 +153,7 @@ _SELECT = select(
     outbox_event.c.routing_key,
     outbox_event.c.more_destinations,
     outbox_parked.c.state,
-    outbox_parked.c.target,
+    outbox_parked.c.destination_hash,
 ).select_from(outbox_parked.outerjoin(outbox_event, outbox_event.c.id == outbox_parked.c.id))
 _DEAD = outbox_parked.c.state == "DEAD"
 _INDEX: Final = "outbox_parked_state"
@@ -164,8 +164,8 @@ def _filtered(connection: Connection, which: DeadFilter, after: int, with_orphan
     if which.without_event:
         wanted = [outbox_event.c.event_id.is_(None)]
     if which.key is not None:
-        lane = outbox_parked.c.lane  # saves the look at most events
-        wanted += [or_(lane == hash_of(which.key), lane >= UNORDERED), outbox_event.c.event_key == which.key]
+        key_hash = outbox_parked.c.key_hash  # saves the look at most events
+        wanted += [or_(key_hash == hash_of(which.key), key_hash >= UNORDERED), outbox_event.c.event_key == which.key]
     if which.event_type is not None:
         wanted.append(outbox_event.c.event_type == which.event_type)
     if which.destination is not None:
@@ -187,5 +187,6 @@ def _may_go_to(name: str) -> ColumnElement[bool]:
     # Further destinations stand in a JSON text: the text narrows the search, goes_to decides.
     within = outbox_event.c.more_destinations.contains(json.dumps(name, ensure_ascii=False), autoescape=True)
     return or_(
-        and_(outbox_parked.c.dest == 0, outbox_event.c.destination == name), and_(outbox_parked.c.dest > 0, within)
+        and_(outbox_parked.c.destination_no == 0, outbox_event.c.destination == name),
+        and_(outbox_parked.c.destination_no > 0, within),
     )

@@ -37,7 +37,7 @@ class DeliveryState(NamedTuple):
     """
 
     event: EventRow
-    dest: int
+    destination_no: int
     state: str
     at: datetime | None = None
     due_at: datetime | None = None
@@ -49,22 +49,26 @@ class DeliveryState(NamedTuple):
     @property
     def destination(self) -> Destination:
         """Where it goes."""
-        return self.event.destinations[self.dest]
+        return self.event.destinations[self.destination_no]
 
 
 def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
     """In the order of ``events``. One that was pruned since it was read is left out."""
     rows = _with_rows(connection, [one.id for one in events])
-    bare = [one.id for one in events if any((one.id, dest) not in rows for dest in range(len(one.destinations)))]
+    bare = [
+        one.id
+        for one in events
+        if any((one.id, destination_no) not in rows for destination_no in range(len(one.destinations)))
+    ]
     others = _without_rows(connection, bare) if bare else {}
     # Once more: a range may have become receipts between the two.
     rows |= _with_rows(connection, [number for number, fields in others.items() if fields == _ORPHAN])
     others |= {number: _ORPHAN for number, _ in rows if number in others}  # the log speaks for whole events only
     return [
-        DeliveryState(event, dest, *fields)
+        DeliveryState(event, destination_no, *fields)
         for event in events
-        for dest in range(len(event.destinations))
-        if (fields := rows.get((event.id, dest)) or others.get(event.id))
+        for destination_no in range(len(event.destinations))
+        if (fields := rows.get((event.id, destination_no)) or others.get(event.id))
     ]
 
 
@@ -83,9 +87,9 @@ def oldest_sent(connection: Connection) -> tuple[int, datetime] | None:
 
 def _with_rows(connection: Connection, ids: Sequence[int]) -> dict[tuple[int, int], _Fields]:
     rows: dict[tuple[int, int], _Fields] = {}
-    for number, dest, state, at, due_at, *rest in rows_of(connection, ids):
-        if state == "SENT" or (number, dest) not in rows:
-            rows[number, dest] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
+    for number, destination_no, state, at, due_at, *rest in rows_of(connection, ids):
+        if state == "SENT" or (number, destination_no) not in rows:
+            rows[number, destination_no] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
     return rows
 
 
@@ -105,7 +109,7 @@ def _without_rows(connection: Connection, ids: Sequence[int]) -> dict[int, _Fiel
 
 
 def rows_of(connection: Connection, ids: Sequence[int]) -> Iterator[Sequence[Any]]:
-    """Row id, and the fields of a DeliveryState from ``dest`` on, of these events and perhaps some between them."""
+    """Row id, and the fields of a DeliveryState from ``destination_no`` on, of these events and perhaps some between them."""
     if not ids:
         return
     partitions = max(PARTITIONS, connection.execute(select(outbox_meta.c.partitions)).scalar_one())
@@ -121,9 +125,9 @@ def _statement(ids: Sequence[int], partitions: int) -> Any:
     p, s, r = outbox_parked.c, outbox_receipt.c, outbox_ready.c
     receipt = (s.relay, s.broker_partition, s.broker_offset)
     no_receipt = (type_coerce(null(), one.type).label(one.name) for one in receipt)
-    parked = select(p.id, p.dest, p.state, p.error_at, p.due_at, p.error, *no_receipt)
-    sent = select(s.id, s.dest, literal_column("'SENT'"), s.sent_at, null(), null(), *receipt)
-    ready = select(r.id, r.dest, literal_column("'PENDING'"), *[null()] * 6)
+    parked = select(p.id, p.destination_no, p.state, p.error_at, p.due_at, p.error, *no_receipt)
+    sent = select(s.id, s.destination_no, literal_column("'SENT'"), s.sent_at, null(), null(), *receipt)
+    ready = select(r.id, r.destination_no, literal_column("'PENDING'"), *[null()] * 6)
     return union_all(
         using(parked, outbox_parked, "outbox_parked_state").where(p.state.in_(PARKED), among(p.id)),
         using(sent, outbox_receipt).where(among(s.id)),

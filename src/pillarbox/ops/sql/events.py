@@ -31,7 +31,7 @@ _e: Final = outbox_event.c
 
 
 class EventRow(NamedTuple):
-    """An event in the outbox. ``id`` is its row id; a delivery's ``dest`` is an index of ``destinations``."""
+    """An event in the outbox. ``id`` is its row id; a delivery's ``destination_no`` is an index of ``destinations``."""
 
     id: int
     event_id: str

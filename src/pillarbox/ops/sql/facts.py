@@ -59,7 +59,7 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     return [
         PartitionFacts(
             row.partition_no, row.owner if aware(row.leased_until) > now else "", aware(row.leased_until), row.crashes,
-            row.careful_to, *first.get(row.partition_no, (None, None)), row.handed_to > 0,
+            row.recovery_max_id, *first.get(row.partition_no, (None, None)), row.in_flight_max_id > 0,
         )
         for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
     ]  # fmt: skip
@@ -68,10 +68,10 @@ def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
 def _overdue(connection: Connection) -> dict[int, datetime]:
     """Scheduled events whose time has come. Only a relay makes them ready, so without one they would never be late."""
     sql = text(
-        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT partition_no, lane, target, due_at FROM outbox_parked"
+        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT partition_no, key_hash, destination_hash, due_at FROM outbox_parked"
         f" WHERE state = 'SCHEDULED' ORDER BY due_at LIMIT {SAMPLE}) p WHERE due_at <= {clock.now(connection)}"
-        " AND NOT EXISTS (SELECT 1 FROM outbox_lane h WHERE h.partition_no = p.partition_no"
-        " AND h.lane IN (p.lane, -1) AND h.target = p.target) GROUP BY partition_no"
+        " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = p.partition_no"
+        " AND h.key_hash IN (p.key_hash, -1) AND h.destination_hash = p.destination_hash) GROUP BY partition_no"
     )
     return {number: aware(due) for number, due in connection.execute(sql.columns(due_at=DateTime))}
 
@@ -79,8 +79,8 @@ def _overdue(connection: Connection) -> dict[int, datetime]:
 def holds(connection: Connection) -> list[HoldFacts]:
     """By mode and destination, the oldest first. Those of whole destinations come first in the key."""
     some = union(
-        "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_lane"
-        f" WHERE partition_no = {n} ORDER BY lane LIMIT {SAMPLE // 2}"
+        "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
+        f" WHERE partition_no = {n} ORDER BY key_hash LIMIT {SAMPLE // 2}"
         for n in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
     )
     sql = text(
@@ -95,7 +95,7 @@ def holds(connection: Connection) -> list[HoldFacts]:
 def failures(connection: Connection) -> list[Failures]:
     """Dead letters and retries, the largest group first. Errors that differ in numbers only are one reason."""
     some = union(
-        f"SELECT state, id, dest, lane, attempts, SUBSTR(error, 1, 500) AS error, error_at FROM {one.rows}"
+        f"SELECT state, id, destination_no, key_hash, attempts, SUBSTR(error, 1, 500) AS error, error_at FROM {one.rows}"
         f" ORDER BY id DESC LIMIT {SAMPLE}"
         for one in ranges(connection)
         if one.state in ("DEAD", "RETRY")
@@ -106,14 +106,14 @@ def failures(connection: Connection) -> list[Failures]:
     )
     groups: dict[tuple[str, ...], list[Any]] = defaultdict(list)
     for row in connection.execute(sql.columns(error_at=DateTime, recorded_at=DateTime)):
-        to = destination_of(row.dest, row.destination, None, row.more_destinations).name
+        to = destination_of(row.destination_no, row.destination, None, row.more_destinations).name
         outage = row.state == "RETRY" and row.error.startswith(("destination-outage", "every event is refused"))
         if outage or row.attempts or row.state == "DEAD":
             groups["OUTAGE" if outage else row.state, to, row.event_type or "", _NUMBERS.sub("", row.error)].append(row)
     found = []
     for (state, to, event_type, _), rows in groups.items():
         since = min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows)
-        one, keys = rows[0], len({row.lane for row in rows})
+        one, keys = rows[0], len({row.key_hash for row in rows})
         found.append(Failures(state, to, event_type, one.error, len(rows), keys, aware(since), one.event_id))
     return sorted(found, key=lambda one: -one.events)
 

@@ -1,4 +1,4 @@
-"""``outbox_minute``: what was sent, given up and waiting, minute by minute. All by ranges of its primary key."""
+"""``outbox_stats``: what was sent, given up and waiting, minute by minute. All by ranges of its primary key."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from sqlalchemy import Connection, delete, func, select
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from pillarbox.db import clock
-from pillarbox.db.schema import outbox_minute
+from pillarbox.db.schema import outbox_stats
 from pillarbox.ops.facts import DestinationFacts, Minute
 
 KEPT: Final = timedelta(days=14)
 _MOST: Final = 10_000
-_C: Final = outbox_minute.c
+_C: Final = outbox_stats.c
 
 
 def minutes(connection: Connection, since: datetime) -> list[Minute]:
     """The oldest first; of more than 10,000 rows the newest. A minute without a row was quiet, or had no relay."""
-    query = select(outbox_minute).where(_C.minute_at >= since).order_by(_C.minute_at.desc()).limit(_MOST)
+    query = select(outbox_stats).where(_C.minute_at >= since).order_by(_C.minute_at.desc()).limit(_MOST)
     rows = reversed(connection.execute(query).all())
     return [Minute(clock.aware(at), name, waiting, ms / 1000, sent, dead) for at, name, waiting, ms, sent, dead in rows]
 
@@ -44,7 +44,7 @@ def remove_old(connection: Connection) -> None:
     first = connection.scalar(select(func.min(_C.minute_at)))
     if first is not None:
         before = min(clock.read(connection) - KEPT, clock.aware(first) + timedelta(hours=3))
-        connection.execute(delete(outbox_minute).where(_C.minute_at < before))
+        connection.execute(delete(outbox_stats).where(_C.minute_at < before))
 
 
 def _merge(connection: Connection, figures: Mapping[str, Mapping[str, int]]) -> None:
@@ -54,7 +54,7 @@ def _merge(connection: Connection, figures: Mapping[str, Mapping[str, int]]) -> 
     empty = {"minute_at": minute, "waiting": 0, "oldest_ms": 0, "sent": 0, "dead": 0}
     rows = [{**empty, "destination": name, **figures[name]} for name in sorted(figures)]  # all lock in one order
     dialect: Any = {"postgresql": postgresql, "sqlite": sqlite}.get(connection.dialect.name, mysql)
-    insert = dialect.insert(outbox_minute).values(rows)
+    insert = dialect.insert(outbox_stats).values(rows)
     new, higher = (
         insert.inserted if dialect is mysql else insert.excluded,
         func.max if dialect is sqlite else func.greatest,
@@ -64,4 +64,4 @@ def _merge(connection: Connection, figures: Mapping[str, Mapping[str, int]]) -> 
     if dialect is mysql:
         connection.execute(insert.on_duplicate_key_update(merged))
     else:
-        connection.execute(insert.on_conflict_do_update(index_elements=outbox_minute.primary_key, set_=merged))
+        connection.execute(insert.on_conflict_do_update(index_elements=outbox_stats.primary_key, set_=merged))

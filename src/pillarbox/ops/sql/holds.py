@@ -14,14 +14,14 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text, update
 
 from pillarbox.db import clock
-from pillarbox.db.schema import outbox_event, outbox_lane, outbox_meta, outbox_parked
+from pillarbox.db.schema import outbox_event, outbox_hold, outbox_meta, outbox_parked
 from pillarbox.events.partitions import UNORDERED, hash_of, is_ordered, partition_of
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
 
 Heads = Mapping[OrderingKey, int]
 """Holds, and the row id of the event at the head of each."""
 
-_KEY: Final = (outbox_lane.c.partition_no, outbox_lane.c.lane, outbox_lane.c.target)
+_KEY: Final = (outbox_hold.c.partition_no, outbox_hold.c.key_hash, outbox_hold.c.destination_hash)
 _PAGE: Final = 500
 
 
@@ -43,13 +43,13 @@ def held_keys(connection: Connection, destination: str | None, limit: int, key: 
     """The holds, the oldest first, perhaps of one destination only, or those that one key waits for."""
     event = outbox_event.c
     found = (
-        select(*outbox_lane.c, event.event_id, event.event_key)
-        .select_from(outbox_lane.outerjoin(outbox_event, event.id == outbox_lane.c.head_id))
-        .order_by(outbox_lane.c.since, *_KEY)
+        select(*outbox_hold.c, event.event_id, event.event_key)
+        .select_from(outbox_hold.outerjoin(outbox_event, event.id == outbox_hold.c.head_id))
+        .order_by(outbox_hold.c.since, *_KEY)
         .limit(limit)
     )
     if destination is not None:
-        found = found.where(outbox_lane.c.destination == destination)
+        found = found.where(outbox_hold.c.destination == destination)
     if key is not None:
         found = found.where(_over_key(connection, key, EVERY_KEY))
     return [_shown(row, _waiting(connection, row)) for row in connection.execute(found).all()]
@@ -60,20 +60,20 @@ def _waiting(connection: Connection, row: Any) -> int:
     parked = outbox_parked.c
     behind = select(func.count()).where(
         parked.partition_no == row.partition_no,
-        parked.target == row.target,
+        parked.destination_hash == row.destination_hash,
         parked.state.in_(("HELD", "RETRY")),
         parked.id != row.head_id,
     )
-    if row.lane != EVERY_KEY:
-        behind = behind.where(parked.lane == row.lane)
+    if row.key_hash != EVERY_KEY:
+        behind = behind.where(parked.key_hash == row.key_hash)
     return int(connection.execute(behind).scalar_one())
 
 
 def _shown(row: Any, waiting: int) -> HeldKey:
-    key = row.event_key if is_ordered(row.event_key, row.lane) else row.event_id
+    key = row.event_key if is_ordered(row.event_key, row.key_hash) else row.event_id
     return HeldKey(
         row.partition_no,
-        None if row.lane == EVERY_KEY else key,
+        None if row.key_hash == EVERY_KEY else key,
         row.destination,
         row.mode,
         row.event_id,
@@ -86,9 +86,9 @@ def _shown(row: Any, waiting: int) -> HeldKey:
 
 def count_held(connection: Connection, destination: str | None, key: str | None = None) -> int:
     """How many holds there are."""
-    found = select(func.count()).select_from(outbox_lane)
+    found = select(func.count()).select_from(outbox_hold)
     if destination is not None:
-        found = found.where(outbox_lane.c.destination == destination)
+        found = found.where(outbox_hold.c.destination == destination)
     if key is not None:
         found = found.where(_over_key(connection, key, EVERY_KEY))
     return int(connection.execute(found).scalar_one())
@@ -98,19 +98,21 @@ def streams_of_key(connection: Connection, key: str, destination: str | None) ->
     """The holds of a key (of an event without order, its id), perhaps for one destination only."""
     found = select(*_KEY).where(_over_key(connection, key))
     if destination is not None:
-        found = found.where(outbox_lane.c.target == hash_of(destination))
+        found = found.where(outbox_hold.c.destination_hash == hash_of(destination))
     return [OrderingKey._make(row) for row in connection.execute(found.order_by(*_KEY))]
 
 
 def _over_key(connection: Connection, key: str, *also: int) -> ColumnElement[bool]:
     partitions = connection.execute(select(outbox_meta.c.partitions).where(outbox_meta.c.one == 1)).scalar_one()
-    column, hashes = outbox_lane.c, (hash_of(key), hash_of(key) | UNORDERED)
-    return or_(*(and_(column.partition_no == partition_of(h, partitions), column.lane.in_((h, *also))) for h in hashes))
+    column, hashes = outbox_hold.c, (hash_of(key), hash_of(key) | UNORDERED)
+    return or_(
+        *(and_(column.partition_no == partition_of(h, partitions), column.key_hash.in_((h, *also))) for h in hashes)
+    )
 
 
 def streams_of_destination(connection: Connection, destination: str) -> list[OrderingKey]:
     """The holds of a destination: of its keys, and on all of it."""
-    found = select(*_KEY).where(outbox_lane.c.target == hash_of(destination)).order_by(*_KEY)
+    found = select(*_KEY).where(outbox_hold.c.destination_hash == hash_of(destination)).order_by(*_KEY)
     return [OrderingKey._make(row) for row in connection.execute(found)]
 
 
@@ -123,12 +125,12 @@ def lock(connection: Connection, ordering_keys: Iterable[OrderingKey]) -> Heads:
     for partition_no, group in groupby(sorted(wanted), key=lambda ordering_key: ordering_key.partition_no):
         key_hashes = sorted({ordering_key.key_hash for ordering_key in group})
         for start in range(0, len(key_hashes), _PAGE):
-            # A range of the primary key (partition_no, lane, target) for each key.
+            # A range of the primary key (partition_no, key_hash, destination_hash) for each key.
             rows = connection.execute(
-                select(*_KEY, outbox_lane.c.head_id)
+                select(*_KEY, outbox_hold.c.head_id)
                 .where(
-                    outbox_lane.c.partition_no == partition_no,
-                    outbox_lane.c.lane.in_(key_hashes[start : start + _PAGE]),
+                    outbox_hold.c.partition_no == partition_no,
+                    outbox_hold.c.key_hash.in_(key_hashes[start : start + _PAGE]),
                 )
                 .order_by(*_KEY)
                 .with_for_update()
@@ -143,11 +145,11 @@ def drain(connection: Connection, ordering_keys: Iterable[OrderingKey]) -> int:
     for (partition_no, destination_hash), group in groupby(wanted, key=_place):
         key_hashes = [ordering_key.key_hash for ordering_key in group]
         for start in range(0, len(key_hashes), _PAGE):
-            # Primary keys (partition_no, lane, target), one for each key.
+            # Primary keys (partition_no, key_hash, destination_hash), one for each key.
             connection.execute(
-                update(outbox_lane)
-                .where(outbox_lane.c.partition_no == partition_no, outbox_lane.c.target == destination_hash)
-                .where(outbox_lane.c.lane.in_(key_hashes[start : start + _PAGE]))
+                update(outbox_hold)
+                .where(outbox_hold.c.partition_no == partition_no, outbox_hold.c.destination_hash == destination_hash)
+                .where(outbox_hold.c.key_hash.in_(key_hashes[start : start + _PAGE]))
                 .values(mode="drain", due_at=text(clock.now(connection)))
             )
     return len(wanted)

@@ -34,8 +34,8 @@ class InLog(NamedTuple):
 
     def first(self, count: int) -> str:
         """What stands behind FROM for the first of them, with the columns of ready rows. There must be some."""
-        number = "MOD(log_lane, (SELECT partitions FROM outbox_meta WHERE one = 1))"
-        columns = f"{number} AS partition_no, id, 0 AS dest, log_lane AS lane"
+        number = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE one = 1))"
+        columns = f"{number} AS partition_no, id, 0 AS destination_no, log_key_hash AS key_hash"
         return f"(SELECT {columns} FROM outbox_event WHERE id IN ({','.join(map(str, self.ids[:count]))})) l"
 
 

@@ -32,7 +32,7 @@ _ESTIMATE: Final = {
 class ReplayRecord(NamedTuple):
     """One replay of a dead letter: who, when, why, and what had failed."""
 
-    dest: int
+    destination_no: int
     replayed_at: datetime
     replayed_by: str
     reason: str
@@ -57,11 +57,11 @@ def overview(connection: Connection, most: int = COUNTED) -> Overview:
     """
     counts = dict.fromkeys(("PENDING", "PROCESSING", "RETRY", "DEAD"), 0)
     partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE one = 1")).scalar_one()
-    handed_out = f"r.id <= p.handed_to AND p.leased_until > {clock.now(connection)}"
+    handed_out = f"r.id <= p.in_flight_max_id AND p.leased_until > {clock.now(connection)}"
     for state, count in connection.execute(
         text(
             "SELECT state, COUNT(*) FROM outbox_parked GROUP BY state UNION ALL SELECT s.state, COUNT(*) FROM"
-            f" (SELECT CASE WHEN r.lane % {partitions:d} <> r.partition_no THEN 'MISPLACED'"
+            f" (SELECT CASE WHEN r.key_hash % {partitions:d} <> r.partition_no THEN 'MISPLACED'"
             f" WHEN {handed_out} THEN 'PROCESSING' ELSE 'PENDING' END AS state"
             " FROM outbox_ready r LEFT JOIN outbox_partition p ON p.partition_no = r.partition_no) s GROUP BY s.state"
         )
@@ -107,7 +107,8 @@ def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
         select(outbox_replay).where(outbox_replay.c.id == event.id).order_by(outbox_replay.c.seq)
     )
     history = [
-        ReplayRecord(r.dest, clock.aware(r.replayed_at), r.replayed_by, r.reason, r.attempts, r.error) for r in replays
+        ReplayRecord(r.destination_no, clock.aware(r.replayed_at), r.replayed_by, r.reason, r.attempts, r.error)
+        for r in replays
     ]
     return DeadLetterDetails(_message(event), [_letter(row) for row in rows], history)
 
@@ -154,7 +155,7 @@ def _letter(row: DeadRow) -> DeadLetter:
         row.name,
         row.event_type or "",
         row.goes_to.name,
-        row.dest,
+        row.destination_no,
         row.attempts,
         row.error,
         clock.aware(row.error_at),

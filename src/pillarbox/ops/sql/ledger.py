@@ -19,7 +19,7 @@ from pillarbox.errors import InvalidFileError
 _SET_UP: Final = """
 PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA cache_size = -16000;
 BEGIN EXCLUSIVE;
-CREATE TABLE IF NOT EXISTS sighting (event_id, place, name, at, partition_no, position, state, dest, route, words);
+CREATE TABLE IF NOT EXISTS sighting (event_id, place, name, at, partition_no, position, state, destination_no, route, words);
 CREATE TABLE IF NOT EXISTS note (name PRIMARY KEY, value);
 COMMIT;
 """
@@ -36,7 +36,7 @@ class Sighting(NamedTuple):
     partition: int = 0
     offset: int | None = None
     state: str = ""
-    dest: int = 0
+    destination_no: int = 0
     route: str = ""
     words: str = ""
 

@@ -16,7 +16,7 @@ LONG: Final = 2
 """Seconds from which a lock counts."""
 
 _TABLES: Final = ", ".join(
-    f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "lane", "relay", "receipt", "meta")
+    f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "key_hash", "relay", "receipt", "meta")
 )
 
 # Who shuts writers out of a table, and whom a session waits for that works on one. Of other users' sessions the server

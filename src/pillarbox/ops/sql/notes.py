@@ -9,7 +9,7 @@ from sqlalchemy import Connection, delete, insert, select, text, update
 
 from pillarbox.db import clock
 from pillarbox.db.limits import storable
-from pillarbox.db.schema import outbox_note
+from pillarbox.db.schema import outbox_incident
 from pillarbox.ops.facts import Note
 
 WENT_BACK: Final = "went-back"
@@ -33,7 +33,7 @@ ACK: Final = "ack"
 SETTLED: Final = "settled"
 """Somebody has dealt with all that there was of the cause that the subject names."""
 
-_C: Final = outbox_note.c
+_C: Final = outbox_incident.c
 
 
 def write(
@@ -48,18 +48,18 @@ def write(
 ) -> None:
     """Add a note; with the ``note_id`` of one that is there, correct that, which keeps its time."""
     values = {"subject": storable(subject)[:255], "body": storable(body), "first_id": ids[0], "last_id": ids[1]}
-    if note_id and connection.execute(update(outbox_note).where(_C.note_id == note_id).values(values)).rowcount:
+    if note_id and connection.execute(update(outbox_incident).where(_C.note_id == note_id).values(values)).rowcount:
         return
     new = {"note_id": note_id or str(uuid4()), "kind": kind, "noted_by": storable(by)[:255]}
-    connection.execute(insert(outbox_note).values(noted_at=text(clock.now(connection)), **values, **new))
+    connection.execute(insert(outbox_incident).values(noted_at=text(clock.now(connection)), **values, **new))
 
 
 def newest(connection: Connection, kind: str, limit: int = 50) -> list[Note]:
     """The newest first."""
-    rows = connection.execute(select(outbox_note).where(_C.kind == kind).order_by(_C.noted_at.desc()).limit(limit))
+    rows = connection.execute(select(outbox_incident).where(_C.kind == kind).order_by(_C.noted_at.desc()).limit(limit))
     return [Note(*row)._replace(noted_at=clock.aware(row.noted_at)) for row in rows]
 
 
 def remove(connection: Connection, note_id: str) -> None:
     """It does not hold any more."""
-    connection.execute(delete(outbox_note).where(_C.note_id == note_id))
+    connection.execute(delete(outbox_incident).where(_C.note_id == note_id))

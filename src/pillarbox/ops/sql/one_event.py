@@ -20,7 +20,7 @@ MOST: Final = 100
 class Attempt(NamedTuple):
     """A send that was ``rejected``, or whose outcome is ``unknown``."""
 
-    dest: int
+    destination_no: int
     tried_at: datetime
     relay: str
     outcome: str
@@ -42,14 +42,16 @@ def attempts(connection: Connection, number: int) -> list[Attempt] | None:
         return None
     a = outbox_attempt.c
     rows = connection.execute(select(*a[Attempt._fields]).where(a.id == number).order_by(a.tried_at.desc()).limit(MOST))
-    return [Attempt(dest, aware(at), *rest) for dest, at, *rest in rows][::-1]
+    return [Attempt(destination_no, aware(at), *rest) for destination_no, at, *rest in rows][::-1]
 
 
 def replays(connection: Connection, number: int) -> list[ReplayRecord]:
     """Replays, burials and requeues."""
     r = outbox_replay.c
     found = select(*r[ReplayRecord._fields]).where(r.id == number).order_by(r.replayed_at.desc()).limit(MOST)
-    return [ReplayRecord(dest, aware(at), *rest) for dest, at, *rest in connection.execute(found)][::-1]
+    return [ReplayRecord(destination_no, aware(at), *rest) for destination_no, at, *rest in connection.execute(found)][
+        ::-1
+    ]
 
 
 def content(connection: Connection, number: int, most: int = 2_048) -> Content | None:

@@ -34,9 +34,9 @@ def take_in(connection: Connection, event_ids: Sequence[str]) -> None:
     rows = []
     for event in connection.execute(select(outbox_event).where(outbox_event.c.id.in_(numbers))):
         key_hash = key_hash_of(event.event_key, event.event_id)
-        place = {"partition_no": partition_of(key_hash, partitions), "lane": key_hash, "id": event.id}
-        for dest, destination in enumerate(_destinations(event.destination, event.more_destinations)):
-            rows.append({**place, "dest": dest, "target": hash_of(destination.name)})
+        place = {"partition_no": partition_of(key_hash, partitions), "key_hash": key_hash, "id": event.id}
+        for destination_no, destination in enumerate(_destinations(event.destination, event.more_destinations)):
+            rows.append({**place, "destination_no": destination_no, "destination_hash": hash_of(destination.name)})
     dead = insert(outbox_parked).values(state="DEAD", attempts=0, error=ERROR, error_at=text(clock.now(connection)))
     connection.execute(dead, rows)
 

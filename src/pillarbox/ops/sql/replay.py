@@ -29,11 +29,11 @@ BURIED: Final = "buried: "
 REQUEUED: Final = "requeued: "
 """The same when it was no dead letter, but an orphan or lost."""
 
-_KEY: Final = ("partition_no", "lane", "id", "dest")
+_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
 
 
 def _key(row: DeadRow) -> tuple[int, int, int, int]:
-    return row.partition_no, row.key_hash, row.id, row.dest
+    return row.partition_no, row.key_hash, row.id, row.destination_no
 
 
 def replay(
@@ -104,7 +104,7 @@ def bury_rows(connection: Connection, found: Sequence[DeadRow], *, by: str, reas
 
 def ordering_key_of(row: DeadRow) -> OrderingKey:
     """Whose order a dead letter is part of."""
-    destination_hash = row.target if row.event_id is None else hash_of(row.goes_to.name)
+    destination_hash = row.destination_hash if row.event_id is None else hash_of(row.goes_to.name)
     return OrderingKey(row.partition_no, row.key_hash, destination_hash)
 
 
@@ -120,7 +120,10 @@ def record(connection: Connection, rows: Sequence[DeadRow], by: str, reason: str
         who = {"replayed_by": storable(by), "reason": storable(reason)}
         connection.execute(
             insert(outbox_replay).values(replayed_at=text(clock.now(connection)), **who),
-            [{"id": row.id, "dest": row.dest, "attempts": row.attempts, "error": row.error} for row in rows],
+            [
+                {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts, "error": row.error}
+                for row in rows
+            ],
         )
 
 
@@ -139,7 +142,7 @@ def _lock(connection: Connection, rows: Sequence[DeadRow]) -> list[DeadRow]:
 
 def _change(connection: Connection, rows: Sequence[DeadRow], **values: Any) -> None:
     if rows:
-        change = update(outbox_parked).where(_THIS).values(target=bindparam("its_target"), **values)
+        change = update(outbox_parked).where(_THIS).values(destination_hash=bindparam("its_target"), **values)
         keys = [{f"key_{name}": value for name, value in zip(_KEY, _key(row), strict=True)} for row in rows]
         each = zip(keys, rows, strict=True)
         connection.execute(change, [{**key, "its_target": ordering_key_of(row).destination_hash} for key, row in each])

@@ -28,7 +28,7 @@ def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:
     """The deliveries without work or receipt in a window of row ids. The server leaves out what is plainly sent."""
     e, s = outbox_event.c, outbox_receipt.c
     several = e.more_destinations.is_not(None)
-    unsent = select(e.id, several).outerjoin(outbox_receipt, (s.id == e.id) & (s.dest == 0))
+    unsent = select(e.id, several).outerjoin(outbox_receipt, (s.id == e.id) & (s.destination_no == 0))
     rows = connection.execute(
         using(unsent, outbox_event).where(within(e.id, window), or_(s.id.is_(None), several))
     ).all()
@@ -70,17 +70,21 @@ def _ordering_keys(connection: Connection) -> Callable[[DeliveryState], Ordering
 
 def _park(connection: Connection, found: Sequence[DeliveryState], key: Callable[[DeliveryState], OrderingKey]) -> None:
     now = text(clock.now(connection))
-    rows = [_row(one) | dict(zip(("partition_no", "lane", "target"), key(one), strict=True)) for one in found]
+    rows = [
+        _row(one) | dict(zip(("partition_no", "key_hash", "destination_hash"), key(one), strict=True)) for one in found
+    ]
     connection.execute(insert(outbox_parked).values(state="RETRY", due_at=now, error_at=now), rows)
 
 
 def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> None:
-    if keys := [{"i": one.event.id, "d": one.dest} for one in found if one.state == "SENT"]:
+    if keys := [{"i": one.event.id, "d": one.destination_no} for one in found if one.state == "SENT"]:
         if has_ranges(connection):  # a range cannot have a hole: it becomes receipts
             for first, last in stretches(sorted(key["i"] for key in keys), gap=LONGEST_RANGE):
                 _expand(connection, first, last)
         s = outbox_receipt.c
-        connection.execute(delete(outbox_receipt).where(s.id == bindparam("i"), s.dest == bindparam("d")), keys)
+        connection.execute(
+            delete(outbox_receipt).where(s.id == bindparam("i"), s.destination_no == bindparam("d")), keys
+        )
 
 
 def _expand(connection: Connection, first: int, last: int) -> None:
@@ -99,4 +103,4 @@ def _record(connection: Connection, found: Sequence[DeliveryState], by: str, rea
 def _row(one: DeliveryState) -> dict[str, object]:
     position = "" if one.offset is None else f" to {one.partition or 0}/{one.offset}"
     error = ERROR if one.state == "ORPHAN" else f"lost: {one.relay} had sent it{position} at {one.at}"
-    return {"id": one.event.id, "dest": one.dest, "attempts": 0, "error": error}
+    return {"id": one.event.id, "destination_no": one.destination_no, "attempts": 0, "error": error}

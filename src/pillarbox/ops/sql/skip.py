@@ -32,15 +32,15 @@ def _bury_head(connection: Connection, ordering_key: OrderingKey, head: int, by:
     parked = outbox_parked.c
     this = (
         parked.partition_no == ordering_key.partition_no,
-        parked.lane == ordering_key.key_hash,
+        parked.key_hash == ordering_key.key_hash,
         parked.id == head,
         or_(
-            parked.target == ordering_key.destination_hash, parked.target == 0
+            parked.destination_hash == ordering_key.destination_hash, parked.destination_hash == 0
         ),  # 0: parked by a relay that did not need to know
         parked.state.in_(("DEAD", "RETRY", "HELD")),
     )
     found = connection.execute(
-        select(parked.id, parked.dest, parked.attempts, parked.error).where(*this).with_for_update()
+        select(parked.id, parked.destination_no, parked.attempts, parked.error).where(*this).with_for_update()
     ).all()
     if not found:
         return
@@ -48,5 +48,7 @@ def _bury_head(connection: Connection, ordering_key: OrderingKey, head: int, by:
     who = {"replayed_by": storable(by), "reason": storable(reason)}
     connection.execute(outbox_replay.insert().values(replayed_at=now, **who), [dict(row._mapping) for row in found])
     connection.execute(
-        update(outbox_parked).where(*this).values(state="BURIED", due_at=None, target=ordering_key.destination_hash)
+        update(outbox_parked)
+        .where(*this)
+        .values(state="BURIED", due_at=None, destination_hash=ordering_key.destination_hash)
     )

@@ -25,11 +25,14 @@ def held_behind(connection: Connection, keys: Iterable[OrderingKey], limit: int)
     wanted, found = set(keys), list[tuple[OrderingKey, int]]()
     for partition, its in groupby(sorted(wanted), lambda one: one.partition_no):
         query = (
-            using(select(_p.lane, _p.target, _p.id), outbox_parked)
-            .where(_p.partition_no == partition, _p.lane.in_([one.key_hash for one in its]), _p.state == "HELD")
-            .order_by(_p.lane, _p.id)
+            using(select(_p.key_hash, _p.destination_hash, _p.id), outbox_parked)
+            .where(_p.partition_no == partition, _p.key_hash.in_([one.key_hash for one in its]), _p.state == "HELD")
+            .order_by(_p.key_hash, _p.id)
             .limit(limit - len(found))
         )
-        rows = ((OrderingKey(partition, lane, target), number) for lane, target, number in connection.execute(query))
+        rows = (
+            (OrderingKey(partition, key_hash, destination_hash), number)
+            for key_hash, destination_hash, number in connection.execute(query)
+        )
         found += [one for one in rows if one[0] in wanted]
     return found

@@ -135,11 +135,13 @@ def _in_outbox(found: InOutbox) -> list[Step]:
     for tried in found.attempts or ():
         how = "no answer from" if tried.outcome == "unknown" else "refused by"
         past.append(
-            Step(tried.tried_at, place, f"{how} {to.get(tried.dest)} (relay {tried.relay})", tried.error, "bad")
+            Step(
+                tried.tried_at, place, f"{how} {to.get(tried.destination_no)} (relay {tried.relay})", tried.error, "bad"
+            )
         )
     for done in found.replays:
         verb = next((one for one in (BURIED, REQUEUED) if done.reason.startswith(one)), "replayed: ")
-        what = f"{verb.rstrip(': ')} for {to.get(done.dest)} by {done.replayed_by}"
+        what = f"{verb.rstrip(': ')} for {to.get(done.destination_no)} by {done.replayed_by}"
         past.append(
             Step(done.replayed_at, place, what, f"{done.reason.removeprefix(verb)} (was: {done.error})", "person")
         )

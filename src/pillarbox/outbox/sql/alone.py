@@ -1,4 +1,4 @@
-"""Events that the log carries away: one row with its key's hash in ``log_lane``."""
+"""Events that the log carries away: one row with its key's hash in ``log_key_hash``."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from pillarbox.outbox.sql.mysql import insert_events, statements
 from pillarbox.outbox.sql.postgres import EVENT_TYPES
 from pillarbox.outbox.sql.rows import COLUMNS, Executor, Row, deliveries_of, read_ids
 
-_INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_lane, recorded_at)"
+_INSERT: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_key_hash, recorded_at)"
 _ONE: Final = (
     f"{_INSERT} SELECT {', '.join(f'CAST(? AS {kind})' for kind in (*EVENT_TYPES, 'bigint'))}, clock_timestamp()"
     " WHERE {}"
 )
 _MANY: Final = (
-    f"{_INSERT} SELECT {COLUMNS}, log_lane, clock_timestamp()"
+    f"{_INSERT} SELECT {COLUMNS}, log_key_hash, clock_timestamp()"
     f" FROM unnest({', '.join(f'CAST(? AS {kind}[])' for kind in (*EVENT_TYPES, 'bigint'))})"
-    f" WITH ORDINALITY AS g({COLUMNS}, log_lane, place)"
+    f" WITH ORDINALITY AS g({COLUMNS}, log_key_hash, place)"
     " WHERE {} ORDER BY place"
 )
 
@@ -36,6 +36,6 @@ def write_alone(execute: Executor, dialect_name: str, rows: Sequence[Row], only_
 
 def make_ready(execute: Executor, rows: Sequence[Row]) -> None:
     """Give events that were written alone their ready rows after all."""
-    sql = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES (?, ?, ?, ?)"
+    sql = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES (?, ?, ?, ?)"
     for part in statements(rows):
         execute.insert_each(sql, deliveries_of(part, read_ids(execute, part)))

@@ -24,10 +24,10 @@ _STATEMENT_BYTES: Final = 1_048_576  # below every server's default max_allowed_
 _STATEMENT_ROWS: Final = 1_000  # beyond range_optimizer_max_mem_size an IN list makes MySQL scan
 
 _MY_EVENT = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES "
-_MY_EVENT_ALONE = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at, log_lane) VALUES "
+_MY_EVENT_ALONE = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at, log_key_hash) VALUES "
 _MY_EVENT_ROW = f"({MARKS}, UTC_TIMESTAMP(6))"
 _MY_EVENT_ROW_HEX = "(" + ", ".join(["?"] * 9 + ["UNHEX(?)"] + ["?"] * 3) + ", UTC_TIMESTAMP(6))"
-_MY_READY = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES "
+_MY_READY = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES "
 _MY_PARKED = scheduled.PARKED + "VALUES "
 _MY_PARKED_ROW = scheduled.PARKED_ROW.format(now="UTC_TIMESTAMP(6)")
 
@@ -48,7 +48,7 @@ def _write_mysql_one(execute: Executor, row: Row) -> int:
 
 
 def insert_events(execute: Executor, rows: Sequence[Row], *, alone: bool = False) -> int:
-    """One statement; returns the first row id. ``alone``: they get no work rows, and say so in ``log_lane``."""
+    """One statement; returns the first row id. ``alone``: they get no work rows, and say so in ``log_key_hash``."""
     each = [event_parameters(row, naive) for row in rows]
     if execute.bytes_as_hex:
         for parameters, row in zip(each, rows, strict=True):

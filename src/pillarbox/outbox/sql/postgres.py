@@ -10,13 +10,13 @@ from pillarbox.outbox.sql.rows import COLUMNS, MARKS, Executor, Row, pairs
 _PG_INSERT = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, clock_timestamp()) RETURNING id"
 _PG_EVENT = (
     f"WITH e AS ({_PG_INSERT}) "
-    "INSERT INTO outbox_ready (partition_no, id, dest, lane) SELECT CAST(? AS smallint), e.id, "
+    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT CAST(? AS smallint), e.id, "
 )
 # A third of the server's time less than through generate_series.
 _PG_ONE = _PG_EVENT + "0, CAST(? AS bigint) FROM e RETURNING id"
 _PG_SEVERAL = (
     _PG_EVENT
-    + "d.dest, CAST(? AS bigint) FROM e CROSS JOIN generate_series(0, CAST(? AS integer) - 1) AS d(dest) RETURNING id"
+    + "d.destination_no, CAST(? AS bigint) FROM e CROSS JOIN generate_series(0, CAST(? AS integer) - 1) AS d(destination_no) RETURNING id"
 )
 EVENT_TYPES = (
     *("text", "text", "integer", "text", "text", "text", "timestamptz", "text"),
@@ -38,13 +38,13 @@ def _pg_many(place: str, types: Sequence[str], work: str) -> str:
 
 
 _PG_MANY = _pg_many(
-    "partition_no, lane, deliveries",
+    "partition_no, key_hash, deliveries",
     _PG_TYPES,
-    "INSERT INTO outbox_ready (partition_no, id, dest, lane) SELECT g.partition_no, e.id, d.dest, g.lane "
-    "FROM e JOIN g ON g.event_id = e.event_id CROSS JOIN LATERAL generate_series(0, g.deliveries - 1) AS d(dest)",
+    "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) SELECT g.partition_no, e.id, d.destination_no, g.key_hash "
+    "FROM e JOIN g ON g.event_id = e.event_id CROSS JOIN LATERAL generate_series(0, g.deliveries - 1) AS d(destination_no)",
 )
 _PG_MANY_LATER = _pg_many(
-    "partition_no, lane, due, targets", (*_PG_TYPES[:-1], "timestamptz", "text"), scheduled.PG_OF_MANY
+    "partition_no, key_hash, due, targets", (*_PG_TYPES[:-1], "timestamptz", "text"), scheduled.PG_OF_MANY
 )
 
 

@@ -120,16 +120,20 @@ def pairs(found: Sequence[Sequence[Any]]) -> Iterator[tuple[str, int]]:
 def later_deliveries(
     rows: Sequence[Row], ids: Sequence[int], moment: Callable[[Any], object]
 ) -> list[tuple[object, ...]]:
-    """Work rows of events that go later: partition_no, lane, id, dest, due_at, target."""
+    """Work rows of events that go later: partition_no, key_hash, id, destination_no, due_at, destination_hash."""
     return [
-        (row.partition_no, row.key_hash, row_id, dest, moment(row.later.due), destination_hash)
+        (row.partition_no, row.key_hash, row_id, destination_no, moment(row.later.due), destination_hash)
         for row, row_id in zip(rows, ids, strict=True)
         if row.later is not None
-        for dest, destination_hash in enumerate(row.later.destination_hashes)
+        for destination_no, destination_hash in enumerate(row.later.destination_hashes)
     ]
 
 
 def deliveries_of(rows: Sequence[Row], ids: Sequence[int]) -> list[tuple[object, ...]]:
-    """Work rows of events that go now: partition_no, id, dest, key."""
+    """Work rows of events that go now: partition_no, id, destination_no, key."""
     both = zip(rows, ids, strict=True)
-    return [(row.partition_no, row_id, dest, row.key_hash) for row, row_id in both for dest in range(row.deliveries)]
+    return [
+        (row.partition_no, row_id, destination_no, row.key_hash)
+        for row, row_id in both
+        for destination_no in range(row.deliveries)
+    ]

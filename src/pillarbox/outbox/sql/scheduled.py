@@ -9,22 +9,21 @@ from collections.abc import Sequence
 from typing import Final
 
 PARKED_ROW: Final = "(?, ?, ?, ?, 'SCHEDULED', ?, 0, ?, '', {now})"
-PARKED: Final = (
-    "INSERT INTO outbox_parked (partition_no, lane, id, dest, state, due_at, attempts, target, error, error_at) "
-)
+PARKED: Final = "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, state, due_at, attempts, destination_hash, error, error_at) "
 
 # PostgreSQL, one statement: {event} inserts the events and returns their ids.
 PG_ONE: Final = (
     "WITH e AS ({event}) "
     + PARKED
     + "SELECT CAST(? AS smallint), CAST(? AS bigint), e.id, d.place - 1, 'SCHEDULED', CAST(? AS timestamptz), 0, "
-    "d.target, '', clock_timestamp() "
-    "FROM e CROSS JOIN unnest(CAST(? AS bigint[])) WITH ORDINALITY AS d(target, place) RETURNING id"
+    "d.destination_hash, '', clock_timestamp() "
+    "FROM e CROSS JOIN unnest(CAST(? AS bigint[])) WITH ORDINALITY AS d(destination_hash, place) RETURNING id"
 )
 PG_OF_MANY: Final = (
-    PARKED + "SELECT g.partition_no, g.lane, e.id, d.place - 1, 'SCHEDULED', g.due, 0, d.target, '', clock_timestamp() "
+    PARKED
+    + "SELECT g.partition_no, g.key_hash, e.id, d.place - 1, 'SCHEDULED', g.due, 0, d.destination_hash, '', clock_timestamp() "
     "FROM e JOIN g ON g.event_id = e.event_id CROSS JOIN LATERAL "
-    "unnest(CAST(string_to_array(g.targets, ',') AS bigint[])) WITH ORDINALITY AS d(target, place)"
+    "unnest(CAST(string_to_array(g.targets, ',') AS bigint[])) WITH ORDINALITY AS d(destination_hash, place)"
 )
 
 PAST: Final = {

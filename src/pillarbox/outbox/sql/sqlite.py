@@ -20,7 +20,7 @@ from pillarbox.outbox.sql.rows import (
 _LITE_NOW = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
 _LITE_EVENT = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, {_LITE_NOW})"
 _LITE_PARKED = scheduled.PARKED + "VALUES " + scheduled.PARKED_ROW.format(now=_LITE_NOW)
-_LITE_READY = "INSERT INTO outbox_ready (partition_no, id, dest, lane) VALUES (?, ?, ?, ?)"
+_LITE_READY = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES (?, ?, ?, ?)"
 
 
 def write_sqlite(execute: Executor, rows: Sequence[Row]) -> list[int]:

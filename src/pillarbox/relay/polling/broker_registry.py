@@ -1,4 +1,4 @@
-"""Stores which broker an outbox publishes to, as one row of ``outbox_note``."""
+"""Stores which broker an outbox publishes to, as one row of ``outbox_incident``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sqlalchemy import Connection, select, text
 
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.db import clock
-from pillarbox.db.schema import NEVER, outbox_note, outbox_partition
+from pillarbox.db.schema import NEVER, outbox_incident, outbox_partition
 from pillarbox.errors import BrokerMismatchError
 from pillarbox.logs import get_logger
 from pillarbox.ops.sql import audit, notes
@@ -20,7 +20,7 @@ from pillarbox.relay.polling.ownership import Registration
 
 log = get_logger("pillarbox.db")
 
-_BODY: Final = select(outbox_note.c.body).where(outbox_note.c.note_id == notes.BROKER)
+_BODY: Final = select(outbox_incident.c.body).where(outbox_incident.c.note_id == notes.BROKER)
 
 
 class DatabaseBrokerRegistry:
@@ -66,7 +66,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     """
     partitions = outbox_partition.c.partition_no
     connection.execute(select(partitions).order_by(partitions).with_for_update()).all()
-    connection.execute(text(f"UPDATE outbox_partition SET owner = '', leased_until = '{NEVER}', handed_to = 0"))
+    connection.execute(text(f"UPDATE outbox_partition SET owner = '', leased_until = '{NEVER}', in_flight_max_id = 0"))
     old = _lock_record(connection, by)
     _write_record(connection, BrokerRecord(broker), by)
     entry = {"action": "switch-broker", "reason": reason, "count": 1, "detail": f"was {old.broker}" if old else ""}
@@ -77,7 +77,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
 def _lock_record(connection: Connection, by: str) -> BrokerRecord | None:
     """Lock the row until the transaction ends. An empty row is inserted first, because a missing row has no lock."""
     insert = (
-        "INSERT INTO outbox_note (note_id, kind, noted_at, noted_by, subject, body, first_id, last_id)"
+        "INSERT INTO outbox_incident (note_id, kind, noted_at, noted_by, subject, body, first_id, last_id)"
         f" VALUES (:name, :name, {clock.now(connection)}, :by, '', '', 0, 0)"
     )
     is_mysql = connection.dialect.name in ("mysql", "mariadb")
@@ -100,4 +100,4 @@ def _decode(body: str | None) -> BrokerRecord | None:
         return BrokerRecord(broker._replace(addresses=tuple(broker.addresses)), tuple(fields["previous_ids"]))
     except (ValueError, KeyError, TypeError):
         # No broker matches this record, so relays refuse to publish until `switch-broker` replaces it.
-        return BrokerRecord(BrokerIdentity("a broker whose record in outbox_note is damaged"))
+        return BrokerRecord(BrokerIdentity("a broker whose record in outbox_incident is damaged"))

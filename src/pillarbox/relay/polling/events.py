@@ -50,14 +50,14 @@ def event_columns(table: str, payload: str) -> str:
     return ", ".join(f"{table}.{name}" if name else payload for name in names)
 
 
-def message_of(event: Sequence[Any], dest: int) -> Message | None:
+def message_of(event: Sequence[Any], destination_no: int) -> Message | None:
     """The message for the event's n-th destination, or None when the event names no such destination."""
     event_id, name, version, kind, aggregate, key, moment, headers, content, payload, destination, routing, more = event
     if type(payload) is memoryview:  # psycopg2
         payload = payload.tobytes()
-    if dest > 0:
+    if destination_no > 0:
         try:
-            destination, routing = json.loads(more or "[]")[dest - 1]
+            destination, routing = json.loads(more or "[]")[destination_no - 1]
         except (ValueError, IndexError, TypeError):
             return None
     return tuple.__new__(
@@ -72,7 +72,7 @@ def one(connection: Connection, key: WorkKey) -> tuple[int, Message | None]:
     mysql = connection.dialect.name in {"mysql", "mariadb"}
     columns = _COLUMNS.format(moment="CONCAT(occurred_at, '')" if mysql else "occurred_at", payload="NULL")
     found = fetch(connection, f"SELECT {size}, {columns} FROM outbox_event WHERE id = {key.id:d}")
-    return (found[0][0], message_of(found[0][1:], key.dest)) if found else (0, None)
+    return (found[0][0], message_of(found[0][1:], key.destination_no)) if found else (0, None)
 
 
 def payload_of(connection: Connection, number: int) -> bytes | None:
@@ -121,7 +121,7 @@ def part_count(first: int) -> int:
     return first + len(_PACKED) + 2
 
 
-def unpacked_message(parts: list[bytes], dest: int) -> tuple[int, Message | None]:
+def unpacked_message(parts: list[bytes], destination_no: int) -> tuple[int, Message | None]:
     """Size of the payload, and the message, of the parts behind the caller's; the payload is None when it was left out.
 
     No message when the event has no such destination.
@@ -132,9 +132,9 @@ def unpacked_message(parts: list[bytes], dest: int) -> tuple[int, Message | None
     payload = None if size else body
     length = int(size) if size else len(body)
     destination, routing_key = place.decode(), None if routing == NULL else routing.decode()
-    if dest:
+    if destination_no:
         try:
-            destination, routing_key = json.loads(more)[dest - 1]
+            destination, routing_key = json.loads(more)[destination_no - 1]
         except (ValueError, IndexError, TypeError):
             return length, None
     message: Message = tuple.__new__(

@@ -54,11 +54,11 @@ def due_rows(connection: Connection, state: str, partition_nos: Sequence[int]) -
     moment = "(SELECT clock_timestamp())" if connection.dialect.name == "postgresql" else now(connection)
     return (
         f"outbox_parked p{index}"
-        f" LEFT JOIN outbox_lane h{primary} ON h.partition_no = p.partition_no AND h.lane = p.lane"
-        " AND h.target = p.target"
-        f" LEFT JOIN outbox_lane d{primary} ON d.partition_no = p.partition_no AND d.lane = -1 AND d.target = p.target"
+        f" LEFT JOIN outbox_hold h{primary} ON h.partition_no = p.partition_no AND h.key_hash = p.key_hash"
+        " AND h.destination_hash = p.destination_hash"
+        f" LEFT JOIN outbox_hold d{primary} ON d.partition_no = p.partition_no AND d.key_hash = -1 AND d.destination_hash = p.destination_hash"
         f" WHERE p.state = '{state}' AND p.due_at <= {moment} AND p.partition_no IN ({numbers})"
-        " AND h.lane IS NULL AND d.lane IS NULL"
+        " AND h.key_hash IS NULL AND d.key_hash IS NULL"
     )
 
 
@@ -69,6 +69,6 @@ def _ready(connection: Connection, number: int, after: int, to: int, column: str
 
 
 def _draining(connection: Connection, partition_nos: Sequence[int]) -> str:
-    hint = " FORCE INDEX (outbox_lane_mode)" if connection.dialect.name in {"mysql", "mariadb"} else ""
+    hint = " FORCE INDEX (outbox_hold_mode)" if connection.dialect.name in {"mysql", "mariadb"} else ""
     numbers = ", ".join(str(int(number)) for number in partition_nos) or "-1"
-    return f"SELECT 1 FROM outbox_lane{hint} WHERE mode = 'drain' AND partition_no IN ({numbers})"
+    return f"SELECT 1 FROM outbox_hold{hint} WHERE mode = 'drain' AND partition_no IN ({numbers})"

@@ -17,18 +17,18 @@ from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 
 def of_partitions(connection: Connection, partition_nos: Sequence[int], *, drain_only: bool = False) -> list[Hold]:
-    """A range of the primary key (partition_no, lane, target) for each partition; of (mode, partition_no) to drain."""
+    """A range of the primary key (partition_no, key_hash, destination_hash) for each partition; of (mode, partition_no) to drain."""
     if not partition_nos:
         return []
     numbers = ", ".join(str(int(number)) for number in partition_nos)
-    hint = " FORCE INDEX (outbox_lane_mode)" if drain_only and connection.dialect.name in {"mysql", "mariadb"} else ""
+    hint = " FORCE INDEX (outbox_hold_mode)" if drain_only and connection.dialect.name in {"mysql", "mariadb"} else ""
     drain = " AND mode = 'drain'" if drain_only else ""
     rows = connection.execute(
         text(
-            "SELECT partition_no, lane, target, mode, head_id,"
+            "SELECT partition_no, key_hash, destination_hash, mode, head_id,"
             f" CASE WHEN due_at IS NOT NULL THEN -{age(connection, 'due_at')} END, destination, reason"
-            f" FROM outbox_lane{hint} WHERE partition_no IN ({numbers}){drain}"
-            " ORDER BY partition_no, lane, target"
+            f" FROM outbox_hold{hint} WHERE partition_no IN ({numbers}){drain}"
+            " ORDER BY partition_no, key_hash, destination_hash"
         )
     )
     return [
@@ -71,14 +71,14 @@ def _look(connection: Connection, ordering_keys: Sequence[OrderingKey]) -> list[
 
 
 def _waiting(ordering_key: OrderingKey, hint: str) -> str:
-    """Ranges of the primary key (partition_no, lane, id, dest); a whole destination is a range of its partition."""
+    """Ranges of the primary key (partition_no, key_hash, id, destination_no); a whole destination is a range of its partition."""
     number, key_hash, destination_hash = ordering_key
-    where = f"p.partition_no = {number:d} AND p.target = {destination_hash:d} AND {_WAITING}"
+    where = f"p.partition_no = {number:d} AND p.destination_hash = {destination_hash:d} AND {_WAITING}"
     if key_hash != EVERY_KEY:
-        return f"SELECT 1 FROM outbox_parked p{hint} WHERE {where} AND p.lane = {key_hash:d}"
+        return f"SELECT 1 FROM outbox_parked p{hint} WHERE {where} AND p.key_hash = {key_hash:d}"
     return (
-        f"SELECT 1 FROM outbox_parked p{hint} LEFT JOIN outbox_lane h{hint} ON h.partition_no = p.partition_no"
-        f" AND h.lane = p.lane AND h.target = p.target WHERE {where} AND h.lane IS NULL"
+        f"SELECT 1 FROM outbox_parked p{hint} LEFT JOIN outbox_hold h{hint} ON h.partition_no = p.partition_no"
+        f" AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash WHERE {where} AND h.key_hash IS NULL"
     )
 
 
@@ -113,22 +113,22 @@ class Unheld:
 
     def _pages(self, connection: Connection, partition_nos: Sequence[int]) -> str:
         hint = " FORCE INDEX (PRIMARY)" if connection.dialect.name in {"mysql", "mariadb"} else ""
-        columns, order = "partition_no, lane, target, state", "partition_no, lane, id, dest"
+        columns, order = "partition_no, key_hash, destination_hash, state", "partition_no, key_hash, id, destination_no"
         pages = []
         for number in partition_nos:
             after = self._after.get(number)
-            behind = "" if after is None else f" AND lane > {after:d}"
+            behind = "" if after is None else f" AND key_hash > {after:d}"
             pages.append(
                 f"SELECT * FROM (SELECT {columns} FROM outbox_parked{hint}"
                 f" WHERE partition_no = {number:d}{behind} ORDER BY {order} LIMIT {PAGE}) s{number}"
             )
         return (
-            "SELECT p.partition_no, p.lane,"
-            " CASE WHEN p.state = 'HELD' AND h.lane IS NULL AND d.lane IS NULL THEN 1 ELSE 0 END"
+            "SELECT p.partition_no, p.key_hash,"
+            " CASE WHEN p.state = 'HELD' AND h.key_hash IS NULL AND d.key_hash IS NULL THEN 1 ELSE 0 END"
             f" FROM ({' UNION ALL '.join(pages)}) p"
-            f" LEFT JOIN outbox_lane h{hint}"
-            " ON h.partition_no = p.partition_no AND h.lane = p.lane AND h.target = p.target"
-            f" LEFT JOIN outbox_lane d{hint} ON d.partition_no = p.partition_no AND d.lane = -1 AND d.target = p.target"
+            f" LEFT JOIN outbox_hold h{hint}"
+            " ON h.partition_no = p.partition_no AND h.key_hash = p.key_hash AND h.destination_hash = p.destination_hash"
+            f" LEFT JOIN outbox_hold d{hint} ON d.partition_no = p.partition_no AND d.key_hash = -1 AND d.destination_hash = p.destination_hash"
         )
 
 
@@ -138,9 +138,9 @@ def release(connection: Connection, places: Sequence[Place]) -> int:
     for number, key_hash in places:
         sql = (
             f"UPDATE outbox_parked SET state = 'RETRY', due_at = {now(connection)}"
-            f" WHERE partition_no = {number:d} AND lane = {key_hash:d} AND state = 'HELD'"
-            " AND NOT EXISTS (SELECT 1 FROM outbox_lane h WHERE h.partition_no = outbox_parked.partition_no"
-            " AND h.target = outbox_parked.target AND h.lane IN (outbox_parked.lane, -1))"
+            f" WHERE partition_no = {number:d} AND key_hash = {key_hash:d} AND state = 'HELD'"
+            " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = outbox_parked.partition_no"
+            " AND h.destination_hash = outbox_parked.destination_hash AND h.key_hash IN (outbox_parked.key_hash, -1))"
         )
         freed += connection.execute(text(sql)).rowcount
     return freed

@@ -84,7 +84,7 @@ class DatabaseJournal:
             rows = [
                 (
                     key.id,
-                    key.dest,
+                    key.destination_no,
                     now - timedelta(seconds=age),
                     self._relay_id,
                     outcome,

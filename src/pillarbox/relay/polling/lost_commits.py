@@ -123,8 +123,8 @@ class NewestRead:
     def _receipt_is_lost(self, connection: Connection) -> bool:
         if self.receipt is None:
             return False
-        number, row, dest = self.receipt
-        it = f"id = {row:d} AND dest = {dest:d}"
+        number, row, destination_no = self.receipt
+        it = f"id = {row:d} AND destination_no = {destination_no:d}"
         sql = (
             f"SELECT 1 FROM outbox_ready WHERE partition_no = {number:d} AND {it}"
             f" AND NOT EXISTS (SELECT 1 FROM outbox_receipt WHERE {it})"

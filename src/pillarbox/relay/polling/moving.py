@@ -16,7 +16,7 @@ _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 _LOCK: Final = {"postgresql": " FOR UPDATE", "sqlite": ""}
 _LOCK_PARKED: Final = {"postgresql": " FOR UPDATE OF p", "sqlite": ""}
 _ANYWAY: Final = {"postgresql": " ON CONFLICT DO NOTHING", "sqlite": " ON CONFLICT DO NOTHING"}
-_MYSQL_ANYWAY: Final = " ON DUPLICATE KEY UPDATE lane = VALUES(lane)"
+_MYSQL_ANYWAY: Final = " ON DUPLICATE KEY UPDATE key_hash = VALUES(key_hash)"
 
 
 def any_due(connection: Connection, partition_nos: Sequence[int]) -> bool:
@@ -37,17 +37,21 @@ def move_due(
     for number, _, event, *_ in rows:
         lowest[number] = min(event, lowest.get(number, event))
     _make_ready(connection, rows)
-    statements.delete(connection, PARKED, sorted((n, key_hash, event, dest) for n, key_hash, event, dest, *_ in rows))
-    sql = text("UPDATE outbox_partition SET low_id = :low WHERE partition_no = :number AND low_id > :low")
+    statements.delete(
+        connection,
+        PARKED,
+        sorted((n, key_hash, event, destination_no) for n, key_hash, event, destination_no, *_ in rows),
+    )
+    sql = text("UPDATE outbox_partition SET low_watermark = :low WHERE partition_no = :number AND low_watermark > :low")
     for number, event in sorted(lowest.items()):
         connection.execute(sql, {"low": event - 1, "number": number})
     return lowest
 
 
-def low_ids(connection: Connection, partition_nos: Sequence[int]) -> dict[int, int]:
+def low_watermarks(connection: Connection, partition_nos: Sequence[int]) -> dict[int, int]:
     """Where the partitions are to be read from, as stored."""
     numbers = ", ".join(str(int(number)) for number in partition_nos) or "-1"
-    sql = f"SELECT partition_no, low_id FROM outbox_partition WHERE partition_no IN ({numbers})"
+    sql = f"SELECT partition_no, low_watermark FROM outbox_partition WHERE partition_no IN ({numbers})"
     return {row[0]: row[1] for row in connection.execute(text(sql))}
 
 
@@ -55,11 +59,11 @@ def charge(connection: Connection, owner: str, lease: Lease, key: WorkKey, *, pa
     """Add one to ``claims``; 0 when the partition is lost or the row is gone."""
     if not is_ours(connection, owner, lease):
         return 0
-    table, row = "outbox_ready", "partition_no = :n AND id = :i AND dest = :d"
-    parameters: dict[str, Any] = {"n": key.partition_no, "i": key.id, "d": key.dest}
+    table, row = "outbox_ready", "partition_no = :n AND id = :i AND destination_no = :d"
+    parameters: dict[str, Any] = {"n": key.partition_no, "i": key.id, "d": key.destination_no}
     if parked:
-        table, row = "outbox_parked", f"{row} AND lane = :lane"
-        parameters["lane"] = _lane_of_parked(connection, key)
+        table, row = "outbox_parked", f"{row} AND key_hash = :key_hash"
+        parameters["key_hash"] = _key_hash_of_parked(connection, key)
     more = f"UPDATE {table} SET claims = claims + 1 WHERE {row} AND claims < {MAX_ATTEMPTS}"
     connection.execute(text(more), parameters)
     return connection.execute(text(f"SELECT claims FROM {table} WHERE {row}"), parameters).scalar() or 0
@@ -84,7 +88,7 @@ def _due(connection: Connection, partition_nos: Sequence[int], limit: int) -> li
         if len(rows) < limit:
             found = connection.execute(
                 text(
-                    f"SELECT{straight} p.partition_no, p.lane, p.id, p.dest, p.attempts, p.claims"
+                    f"SELECT{straight} p.partition_no, p.key_hash, p.id, p.destination_no, p.attempts, p.claims"
                     f" FROM {due_rows(connection, state, partition_nos)}"
                     f" ORDER BY p.state, p.due_at, p.partition_no, p.id LIMIT {limit - len(rows):d}{lock}"
                 )
@@ -97,19 +101,19 @@ def _make_ready(connection: Connection, rows: Sequence[tuple[int, ...]]) -> None
     names = ("n", "l", "i", "d", "a", "c")
     anyway = _ANYWAY.get(connection.dialect.name, _MYSQL_ANYWAY)
     sql = (
-        "INSERT INTO outbox_ready (partition_no, lane, id, dest, attempts, claims) VALUES (:n, :l, :i, :d, :a, :c)"
+        "INSERT INTO outbox_ready (partition_no, key_hash, id, destination_no, attempts, claims) VALUES (:n, :l, :i, :d, :a, :c)"
         f"{anyway}"
     )
     if rows:
         connection.execute(text(sql), [dict(zip(names, row, strict=True)) for row in sorted(rows)])
 
 
-def _lane_of_parked(connection: Connection, key: WorkKey) -> int:
-    """By the index (state, id): a key does not tell the lane, which is part of the primary key."""
+def _key_hash_of_parked(connection: Connection, key: WorkKey) -> int:
+    """By the index (state, id): a key does not tell the key_hash, which is part of the primary key."""
     hint = " FORCE INDEX (outbox_parked_state)" if connection.dialect.name in {"mysql", "mariadb"} else ""
     sql = (
-        f"SELECT lane FROM outbox_parked{hint} WHERE state IN ('HELD', 'RETRY') AND id = :i AND dest = :d"
+        f"SELECT key_hash FROM outbox_parked{hint} WHERE state IN ('HELD', 'RETRY') AND id = :i AND destination_no = :d"
         " AND partition_no = :n"
     )
-    found = connection.execute(text(sql), {"n": key.partition_no, "i": key.id, "d": key.dest}).scalar()
+    found = connection.execute(text(sql), {"n": key.partition_no, "i": key.id, "d": key.destination_no}).scalar()
     return -1 if found is None else int(found)

@@ -47,7 +47,7 @@ class MysqlStatements:
             "outbox_ready r FORCE INDEX (PRIMARY) LEFT JOIN outbox_event e ON e.id = r.id"
             f" WHERE ({ranges}) AND FIND_IN_SET(r.partition_no,"
             " (SELECT GROUP_CONCAT(p.partition_no) FROM outbox_partition p WHERE p.owner = %s))"
-            f" ORDER BY r.partition_no, r.id, r.dest LIMIT {limit:d}",
+            f" ORDER BY r.partition_no, r.id, r.destination_no LIMIT {limit:d}",
             (owner,),
         )
 
@@ -59,9 +59,9 @@ class MysqlStatements:
         )
         return connection.exec_driver_sql(
             f"UPDATE outbox_partition FORCE INDEX (PRIMARY) SET leased_until = {_LATER}, lease_ms = %s,"
-            f" low_id = {_case(progress, lambda one: one.low_id)},"
-            f" handed_to = {_case(progress, lambda one: one.handed_to)},"
-            f" careful_to = {_case(progress, lambda one: one.careful_to)},"
+            f" low_watermark = {_case(progress, lambda one: one.low_watermark)},"
+            f" in_flight_max_id = {_case(progress, lambda one: one.in_flight_max_id)},"
+            f" recovery_max_id = {_case(progress, lambda one: one.recovery_max_id)},"
             f" crashes = {_case(progress, lambda one: one.crashes)}"
             f" WHERE owner = %s AND ({fences})",
             (_microseconds(renewal.lease), lease_ms(renewal.lease), renewal.owner),
@@ -96,7 +96,7 @@ class MysqlStatements:
             # Numbers only, so that no word but None can stand there.
             values = ",".join([f"({i},{d},@sent,@relay,{t},{p},{o})" for i, d, t, p, o in part]).replace("None", "NULL")
             connection.exec_driver_sql(
-                "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset)"
+                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
                 f" VALUES {values}{_RECEIPT_AGAIN if again else ''}"
             )
 
@@ -105,12 +105,12 @@ class MysqlStatements:
         one = f"(%s,%s,%s,%s,%s,{_LATER},%s,0,%s,%s,UTC_TIMESTAMP(6))"
         for part in in_light_parts(rows, KEYS_PER_STATEMENT, _weight_of_aside, _STATEMENT_BYTES):
             values: list[Any] = []
-            for (n, number, dest), ordering_key, state, due_in, attempts, error in part:
+            for (n, number, destination_no), ordering_key, state, due_in, attempts, error in part:
                 values += (
                     n,
                     ordering_key.key_hash,
                     number,
-                    dest,
+                    destination_no,
                     state,
                     _microseconds(due_in),
                     attempts,
@@ -119,9 +119,9 @@ class MysqlStatements:
                 )
             connection.exec_driver_sql(
                 "INSERT INTO outbox_parked"
-                " (partition_no, lane, id, dest, state, due_at, attempts, claims, target, error, error_at)"
+                " (partition_no, key_hash, id, destination_no, state, due_at, attempts, claims, destination_hash, error, error_at)"
                 f" VALUES {','.join([one] * len(part))} ON DUPLICATE KEY UPDATE state = VALUES(state),"
-                " due_at = VALUES(due_at), attempts = VALUES(attempts), claims = 0, target = VALUES(target),"
+                " due_at = VALUES(due_at), attempts = VALUES(attempts), claims = 0, destination_hash = VALUES(destination_hash),"
                 " error = VALUES(error), error_at = VALUES(error_at)",
                 tuple(values),
             )
@@ -134,8 +134,8 @@ class MysqlStatements:
             for ordering_key, mode, head_id, due_in, destination, reason in part:
                 values += (*ordering_key, mode, head_id, _microseconds(due_in), destination, reason)
             connection.exec_driver_sql(
-                "INSERT INTO outbox_lane"
-                " (partition_no, lane, target, mode, head_id, due_at, since, destination, reason)"
+                "INSERT INTO outbox_hold"
+                " (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
                 f" VALUES {','.join([one] * len(part))} ON DUPLICATE KEY UPDATE mode = VALUES(mode),"
                 " head_id = VALUES(head_id), due_at = VALUES(due_at), destination = VALUES(destination),"
                 " reason = VALUES(reason)",

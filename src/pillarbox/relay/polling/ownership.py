@@ -142,7 +142,7 @@ def acquire(connection: Connection, wanted: Wanted, locked: set[int], *, skip_lo
     last_event = connection.execute(text("SELECT MAX(id) FROM outbox_event")).scalar() or 0
     rows = _free_ones(connection, wanted, " FOR UPDATE SKIP LOCKED" if skip_locked else "")
     if any(row.crashes >= SUSPICIOUS for row in rows):
-        at_work = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE handed_to > 0")))
+        at_work = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE in_flight_max_id > 0")))
         rows = [row if row.owner in at_work else _cleared(row) for row in rows]
     if skip_locked or connection.dialect.name == "sqlite":
         taken = [found for row in rows if (found := _take(connection, wanted, row, last_event))]
@@ -229,17 +229,22 @@ def extend_all(connection: Connection, owner: str, lease: float, leases: Sequenc
 def release(connection: Connection, owner: str, progress: Sequence[Progress]) -> None:
     """Give partitions up; stale leases change nothing."""
     sql = text(
-        "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_id = :low,"
-        f" handed_to = :handed, careful_to = :careful, crashes = :crashes WHERE {_FENCE}"
+        "UPDATE outbox_partition SET owner = '', leased_until = '1970-01-01 00:00:00', low_watermark = :low,"
+        f" in_flight_max_id = :handed, recovery_max_id = :careful, crashes = :crashes WHERE {_FENCE}"
     )
     for one in sorted(progress):
-        state = {"low": one.low_id, "handed": one.handed_to, "careful": one.careful_to, "crashes": one.crashes}
+        state = {
+            "low": one.low_watermark,
+            "handed": one.in_flight_max_id,
+            "careful": one.recovery_max_id,
+            "crashes": one.crashes,
+        }
         connection.execute(sql, {**_fence(one.lease, owner), **state})
 
 
 def end_leases(connection: Connection, owner: str) -> None:
     """Free all partitions of an owner, with the marks that the database has: its own are not to be trusted."""
-    free = "owner = '', leased_until = '1970-01-01 00:00:00', handed_to = 0"
+    free = "owner = '', leased_until = '1970-01-01 00:00:00', in_flight_max_id = 0"
     connection.execute(text(f"UPDATE outbox_partition SET {free} WHERE owner = :owner"), {"owner": owner})
 
 
@@ -262,7 +267,7 @@ def _free_ones(connection: Connection, wanted: Wanted, lock: str) -> Sequence[An
     numbers = ", ".join(map(str, wanted.nonces)) or "-1"
     return connection.execute(
         text(
-            "SELECT partition_no, owner, token, nonce, low_id, handed_to, careful_to, crashes FROM outbox_partition"
+            "SELECT partition_no, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes FROM outbox_partition"
             f" WHERE partition_no IN ({numbers}) AND ({_free(connection)} OR owner = :me) ORDER BY partition_no{lock}"
         ),
         {"me": wanted.owner},
@@ -275,20 +280,20 @@ def _cleared(row: Any) -> Any:
 
 
 def _take(connection: Connection, wanted: Wanted, row: Any, last_event: int) -> Partition | None:
-    number, owner, token, nonce, low_id, handed_to, careful_to, crashes = row
+    number, owner, token, nonce, low_watermark, in_flight_max_id, recovery_max_id, crashes = row
     if owner == wanted.owner and nonce == wanted.nonces[number]:
-        return Partition(Lease(number, token, nonce), low_id, careful_to, crashes, ())
-    if owner and handed_to:  # not released, with events on their way: the owner crashed
-        crashes, careful_to = crashes + 1, max(careful_to, min(handed_to, last_event))
-    low_id = low_id if low_id <= last_event else 0  # ids are used again after a restore
+        return Partition(Lease(number, token, nonce), low_watermark, recovery_max_id, crashes, ())
+    if owner and in_flight_max_id:  # not released, with events on their way: the owner crashed
+        crashes, recovery_max_id = crashes + 1, max(recovery_max_id, min(in_flight_max_id, last_event))
+    low_watermark = low_watermark if low_watermark <= last_event else 0  # ids are used again after a restore
     lease = Lease(number, token + 1, wanted.nonces[number])
     sql = (
         f"UPDATE outbox_partition SET owner = :me, token = token + 1, nonce = :fresh, lease_ms = :lease_ms,"
-        f" leased_until = {after(connection, f'{wanted.lease:f}')}, low_id = :low, handed_to = 0,"
-        f" careful_to = :careful, crashes = :crashes WHERE {_FENCE} AND {_free(connection)}"
+        f" leased_until = {after(connection, f'{wanted.lease:f}')}, low_watermark = :low, in_flight_max_id = 0,"
+        f" recovery_max_id = :careful, crashes = :crashes WHERE {_FENCE} AND {_free(connection)}"
     )
-    state = {"low": low_id, "careful": careful_to, "crashes": min(crashes, 32_767), "fresh": lease.nonce}
+    state = {"low": low_watermark, "careful": recovery_max_id, "crashes": min(crashes, 32_767), "fresh": lease.nonce}
     found = {**_fence(Lease(number, token, nonce), owner), "me": wanted.owner, "lease_ms": lease_ms(wanted.lease)}
     if not connection.execute(text(sql), {**state, **found}).rowcount:
         return None  # another relay was quicker
-    return Partition(lease, low_id, careful_to, crashes, ())
+    return Partition(lease, low_watermark, recovery_max_id, crashes, ())

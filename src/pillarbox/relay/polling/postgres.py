@@ -19,13 +19,13 @@ from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
 _DUE: Final = "clock_timestamp() + k.due * interval '1 second'"
 _ADVANCE: Final = (
     "UPDATE outbox_partition p SET leased_until = clock_timestamp() + %s::float8 * interval '1 second', lease_ms = %s,"
-    " low_id = k.low, handed_to = k.handed, careful_to = k.careful, crashes = k.crashes"
+    " low_watermark = k.low, in_flight_max_id = k.handed, recovery_max_id = k.careful, crashes = k.crashes"
     " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::bigint[], %s::smallint[])"
     " AS k(n, token, nonce, low, handed, careful, crashes)"
     " WHERE p.partition_no = k.n AND p.token = k.token AND p.nonce = k.nonce AND p.owner = %s"
 )
 _RECEIPTS: Final = (
-    "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset)"
+    "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
     " SELECT k.i, k.d, clock_timestamp(), %s, k.t, k.p, k.o"
     " FROM unnest(%s::bigint[], %s::smallint[], %s::bigint[], %s::int[], %s::bigint[]) AS k(i, d, t, p, o)"
 )
@@ -33,7 +33,7 @@ _RECEIPTS: Final = (
 
 def _at(keyed: Keyed) -> str:
     """A condition for the rows whose keys come as arrays, one for each column."""
-    types = {"partition_no": "smallint", "dest": "smallint"}
+    types = {"partition_no": "smallint", "destination_no": "smallint"}
     arrays = ", ".join(f"%s::{types.get(name, 'bigint')}[]" for name in keyed.columns)
     match = " AND ".join(f"r.{name} = k.{name}" for name in keyed.columns)
     return (
@@ -46,12 +46,12 @@ def _at(keyed: Keyed) -> str:
 _SETTLE_SENT: Final = (
     "WITH k AS MATERIALIZED (SELECT *"
     " FROM unnest(%s::smallint[], %s::bigint[], %s::smallint[], %s::int[], %s::bigint[])"
-    f" AS k(partition_no, id, dest, p, o)), mine AS ({_ADVANCE} RETURNING 1),"
+    f" AS k(partition_no, id, destination_no, p, o)), mine AS ({_ADVANCE} RETURNING 1),"
     " gone AS (DELETE FROM outbox_ready WHERE ctid = ANY(ARRAY(SELECT found.ctid FROM k CROSS JOIN LATERAL"
-    " (SELECT r.ctid FROM outbox_ready r WHERE r.partition_no = k.partition_no AND r.id = k.id AND r.dest = k.dest"
+    " (SELECT r.ctid FROM outbox_ready r WHERE r.partition_no = k.partition_no AND r.id = k.id AND r.destination_no = k.destination_no"
     " OFFSET 0) AS found)) RETURNING 1)"
-    " INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset)"
-    " SELECT k.id, k.dest, clock_timestamp(), %s, (%s::bigint[])[k.partition_no + 1], k.p, k.o FROM k"
+    " INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
+    " SELECT k.id, k.destination_no, clock_timestamp(), %s, (%s::bigint[])[k.partition_no + 1], k.p, k.o FROM k"
     " WHERE 1 / ((SELECT count(*) FROM mine) = %s AND (SELECT count(*) FROM gone) = %s)::int = 1"
 )
 
@@ -69,7 +69,7 @@ class PostgresStatements:
         return (
             "unnest(%s::smallint[], %s::bigint[], %s::bigint[]) AS s(n, after, last) CROSS JOIN LATERAL"
             " (SELECT * FROM outbox_ready o WHERE o.partition_no = s.n AND o.id > s.after AND o.id <= s.last"
-            " ORDER BY o.partition_no, o.id, o.dest LIMIT %s::int) r"
+            " ORDER BY o.partition_no, o.id, o.destination_no LIMIT %s::int) r"
             " LEFT JOIN outbox_event e ON e.id = r.id"
             " WHERE s.n = ANY(ARRAY(SELECT p.partition_no FROM outbox_partition p WHERE p.owner = %s)) LIMIT %s::int",
             (list(numbers), list(after), list(to), limit, owner, limit),
@@ -103,18 +103,18 @@ class PostgresStatements:
             return
         connection.exec_driver_sql(
             "INSERT INTO outbox_parked"
-            " (partition_no, lane, id, dest, state, due_at, attempts, claims, target, error, error_at)"
+            " (partition_no, key_hash, id, destination_no, state, due_at, attempts, claims, destination_hash, error, error_at)"
             f" SELECT k.n, k.l, k.i, k.d, k.s, {_DUE}, k.a, 0, k.t, k.e, clock_timestamp()"
             " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::smallint[], %s::text[], %s::float8[],"
             " %s::smallint[], %s::bigint[], %s::text[]) AS k(n, l, i, d, s, due, a, t, e)"
-            " ON CONFLICT (partition_no, lane, id, dest) DO UPDATE SET state = excluded.state,"
-            " due_at = excluded.due_at, attempts = excluded.attempts, claims = 0, target = excluded.target,"
+            " ON CONFLICT (partition_no, key_hash, id, destination_no) DO UPDATE SET state = excluded.state,"
+            " due_at = excluded.due_at, attempts = excluded.attempts, claims = 0, destination_hash = excluded.destination_hash,"
             " error = excluded.error, error_at = excluded.error_at",
             (
                 numbers(one.key.partition_no for one in rows),
                 numbers(one.ordering_key.key_hash for one in rows),
                 numbers(one.key.id for one in rows),
-                numbers(one.key.dest for one in rows),
+                numbers(one.key.destination_no for one in rows),
                 [one.state for one in rows],
                 [one.due_in for one in rows],
                 numbers(one.attempts for one in rows),
@@ -128,11 +128,11 @@ class PostgresStatements:
         if not holds:
             return
         connection.exec_driver_sql(
-            "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, due_at, since, destination, reason)"
+            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
             f" SELECT k.n, k.l, k.t, k.m, k.h, {_DUE}, clock_timestamp(), k.w, k.r"
             " FROM unnest(%s::smallint[], %s::bigint[], %s::bigint[], %s::text[], %s::bigint[], %s::float8[],"
             " %s::text[], %s::text[]) AS k(n, l, t, m, h, due, w, r)"
-            " ON CONFLICT (partition_no, lane, target) DO UPDATE SET mode = excluded.mode, head_id = excluded.head_id,"
+            " ON CONFLICT (partition_no, key_hash, destination_hash) DO UPDATE SET mode = excluded.mode, head_id = excluded.head_id,"
             " due_at = excluded.due_at, destination = excluded.destination, reason = excluded.reason",
             (
                 *_arrays([one.ordering_key for one in holds]),
@@ -167,7 +167,7 @@ class PostgresStatements:
 
 
 def _advance(renewal: Renewal, progress: Sequence[Progress]) -> tuple[object, ...]:
-    rows = [(*one.lease, one.low_id, one.handed_to, one.careful_to, one.crashes) for one in progress]
+    rows = [(*one.lease, one.low_watermark, one.in_flight_max_id, one.recovery_max_id, one.crashes) for one in progress]
     return (renewal.lease, lease_ms(renewal.lease), *_arrays(rows), renewal.owner)
 
 

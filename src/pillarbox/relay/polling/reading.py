@@ -19,7 +19,7 @@ class Spans(Protocol):
     """How a kind of server reads several ordered ranges of the ready table in one statement."""
 
     def source(self, spans: Sequence[Span], limit: int, owner: str) -> tuple[str, tuple[Any, ...]]:
-        """What stands behind FROM, with its parameters: ``r`` ordered by (partition_no, id, dest), LEFT JOIN ``e``.
+        """What stands behind FROM, with its parameters: ``r`` ordered by (partition_no, id, destination_no), LEFT JOIN ``e``.
 
         Without partitions that ``owner`` does not own in the statement's own snapshot.
         """
@@ -65,7 +65,7 @@ class RowReader:
         if at_most < 1:
             return Reading((), (), False)
         source = (self._of_destination if ordering_key.key_hash == EVERY_KEY else self._of_key)(ordering_key)
-        order = f"ORDER BY r.partition_no, r.lane, r.id, r.dest LIMIT {at_most:d}"
+        order = f"ORDER BY r.partition_no, r.key_hash, r.id, r.destination_no LIMIT {at_most:d}"
         fenced = f"{source} AND {self._mine.format(number=ordering_key.partition_no)} {order}"
         found = self._rows.read(connection, fenced, (self._owner,), ())
         return self._reading(connection, found, at_most, budget)
@@ -80,19 +80,19 @@ class RowReader:
         return Reading(fitting.deliveries, fitting.orphans, bool(fitting.left) or len(found.rows) >= at_most)
 
     def _of_key(self, ordering_key: OrderingKey) -> str:
-        """A range of the primary key (partition_no, lane, id, dest)."""
+        """A range of the primary key (partition_no, key_hash, id, destination_no)."""
         return (
             f"outbox_parked r{self._hint} LEFT JOIN outbox_event e ON e.id = r.id"
-            f" WHERE r.partition_no = {ordering_key.partition_no:d} AND r.lane = {ordering_key.key_hash:d}"
-            f" AND r.target = {ordering_key.destination_hash:d} AND r.state IN {_WAITING}"
+            f" WHERE r.partition_no = {ordering_key.partition_no:d} AND r.key_hash = {ordering_key.key_hash:d}"
+            f" AND r.destination_hash = {ordering_key.destination_hash:d} AND r.state IN {_WAITING}"
         )
 
     def _of_destination(self, ordering_key: OrderingKey) -> str:
         """The partition's other parked rows, by key; those of keys with a hold of their own are passed over."""
         return (
-            f"outbox_parked r{self._hint} LEFT JOIN outbox_lane h{self._hint}"
-            " ON h.partition_no = r.partition_no AND h.lane = r.lane AND h.target = r.target"
+            f"outbox_parked r{self._hint} LEFT JOIN outbox_hold h{self._hint}"
+            " ON h.partition_no = r.partition_no AND h.key_hash = r.key_hash AND h.destination_hash = r.destination_hash"
             " LEFT JOIN outbox_event e ON e.id = r.id"
             f" WHERE r.partition_no = {ordering_key.partition_no:d}"
-            f" AND r.target = {ordering_key.destination_hash:d} AND r.state IN {_WAITING} AND h.lane IS NULL"
+            f" AND r.destination_hash = {ordering_key.destination_hash:d} AND r.state IN {_WAITING} AND h.key_hash IS NULL"
         )

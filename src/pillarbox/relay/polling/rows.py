@@ -89,7 +89,7 @@ def _one_by_one(found: Found, budget: int, fetch: Fetch) -> Fitting:
 
 # Reading them -----------------------------------------------------------------------------------------------------
 
-_WORK = "r.partition_no, r.id, r.dest, r.lane, r.attempts, r.claims"
+_WORK = "r.partition_no, r.id, r.destination_no, r.key_hash, r.attempts, r.claims"
 _WORK_COLUMNS = 6
 
 
@@ -121,7 +121,7 @@ class PlainRows:
         size = f"CASE WHEN {length} > {INLINE} THEN {length} END"  # of what is left out
         payload = f"CASE WHEN {length} <= {INLINE} THEN e.payload END"
         if held_hashes:
-            held = f"r.lane IN ({','.join(str(int(key_hash)) for key_hash in held_hashes)})"
+            held = f"r.key_hash IN ({','.join(str(int(key_hash)) for key_hash in held_hashes)})"
             size = f"CASE WHEN NOT {held} THEN {size} END"
             payload = f"CASE WHEN {held} THEN {self._nothing} ELSE {payload} END"
         sql = f"SELECT {_WORK}, {size}, {events.event_columns('e', payload)} FROM {source}"
@@ -131,12 +131,12 @@ class PlainRows:
 
 
 def _plain(row: Sequence[Any]) -> tuple[Row, int]:
-    partition_no, number, dest, key_hash, attempts, claims, size, *event = row
-    message = None if event[0] is None else events.message_of(event, dest)
+    partition_no, number, destination_no, key_hash, attempts, claims, size, *event = row
+    message = None if event[0] is None else events.message_of(event, destination_no)
     kind = Incomplete if message is None or size is not None else Delivery
     if size is None:
         size = 0 if message is None else len(message.payload)
-    key = _new(WorkKey, (partition_no, number, dest))
+    key = _new(WorkKey, (partition_no, number, destination_no))
     return _new(kind, (key, key_hash, attempts, claims, message)), size
 
 
@@ -147,7 +147,7 @@ class PackedRows:
         self, connection: Connection, source: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
     ) -> Found:
         """See Rows.read."""
-        held = f"r.lane IN ({','.join(str(int(key_hash)) for key_hash in held_hashes)})" if held_hashes else ""
+        held = f"r.key_hash IN ({','.join(str(int(key_hash)) for key_hash in held_hashes)})" if held_hashes else ""
         column = packed(_WORK, INLINE, held)
         rows = fetch(connection, f"SELECT STRAIGHT_JOIN {column} FROM {source}", parameters)
         try:
@@ -168,8 +168,8 @@ class PackedRows:
 
 def _unpacked(row: bytes) -> tuple[Row, int]:
     parts = row.split(SEPARATOR, _PARTS - 1)
-    number, event, dest, key_hash, attempts, claims = parts[:_WORK_COLUMNS]
-    place = 0 if dest == _ZERO else int(dest)
+    number, event, destination_no, key_hash, attempts, claims = parts[:_WORK_COLUMNS]
+    place = 0 if destination_no == _ZERO else int(destination_no)
     size, message = unpacked_message(parts[_WORK_COLUMNS:], place) if len(parts) == _PARTS else (0, None)
     key = _new(WorkKey, (int(number), int(event), place))
     # Nearly always 0, and comparing is quicker than int().

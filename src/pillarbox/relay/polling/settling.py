@@ -2,7 +2,7 @@
 
 The fast way assumes that every partition is still ours and every row still there. Only when the number of rows shows
 that this is not so, or a receipt is there already, all is undone and done again the slow way, which finds out row by
-row. Lock order: partition, lane, ready and parked, receipt.
+row. Lock order: partition, key_hash, ready and parked, receipt.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class Settling:
             return set()
         self.statements.find(connection, PARKED, sorted(keys))  # locked, so that nobody buries them from here on
         hint = " FORCE INDEX (outbox_parked_state)" if self.dialect in {"mysql", "mariadb"} else ""
-        sql = f"SELECT partition_no, lane, id, dest FROM outbox_parked{hint} WHERE state = 'BURIED'"
+        sql = f"SELECT partition_no, key_hash, id, destination_no FROM outbox_parked{hint} WHERE state = 'BURIED'"
         return _by_ids(connection, sql, [one.key for one in batch.parked_again]) & keys
 
     def _lost(self, connection: Connection, progress: Sequence[Progress]) -> list[Lease]:
@@ -131,19 +131,19 @@ class Settling:
         return [one.lease for one in progress if self.statements.advance(connection, self._renewal, [one]) == 0]
 
     def _settled_before(self, connection: Connection, batch: _Batch, there: _There) -> set[tuple[int, int]]:
-        """(id, dest) of rows that are gone but carry our own trace: settled by an attempt whose answer was lost."""
+        """(id, destination_no) of rows that are gone but carry our own trace: settled by an attempt whose answer was lost."""
         tokens = {one.lease.partition_no: one.lease.token for one in batch.progress}
         gone = [one.key for one in batch.sent if not there.ready_row(one)]
         gone += [one.key for one in batch.sent_parked if not there.parked_sent(one)]
         moved = [one for one in batch.parked if not there.ready_row(one)]
         mysql = self.dialect in {"mysql", "mariadb"}
         hint = " FORCE INDEX (PRIMARY)" if mysql else ""
-        receipts = _by_ids(connection, f"SELECT id, dest, relay, token FROM outbox_receipt{hint} WHERE 1 = 1", gone)
+        receipts = _by_ids(
+            connection, f"SELECT id, destination_no, relay, token FROM outbox_receipt{hint} WHERE 1 = 1", gone
+        )
         before = {key[1:] for key in gone if (*key[1:], self.owner, tokens[key.partition_no]) in receipts}
         hint = " FORCE INDEX (outbox_parked_state)" if mysql else ""
-        sql = (
-            f"SELECT id, dest, state, attempts, error FROM outbox_parked{hint} WHERE state IN ('RETRY', 'HELD', 'DEAD')"
-        )
+        sql = f"SELECT id, destination_no, state, attempts, error FROM outbox_parked{hint} WHERE state IN ('RETRY', 'HELD', 'DEAD')"
         parked = _by_ids(connection, sql, [one.key for one in moved])
         return before | {one.key[1:] for one in moved if (*one.key[1:], one.state, one.attempts, one.error) in parked}
 
@@ -248,9 +248,9 @@ def _report(
     parked += [(one.key, there.again(one)) for one in batch.parked_again]
 
     def done(rows: list[tuple[WorkKey, bool]]) -> int:
-        return sum(found or (key.id, key.dest) in before for key, found in rows)
+        return sum(found or (key.id, key.destination_no) in before for key, found in rows)
 
-    vanished = [key for key, found in [*sent, *parked] if not found and (key.id, key.dest) not in before]
+    vanished = [key for key, found in [*sent, *parked] if not found and (key.id, key.destination_no) not in before]
     return Settled(done(sent), done(parked), tuple(lost), tuple(sorted(vanished)), tuple(kept))
 
 
@@ -263,7 +263,7 @@ def _by_ids(connection: Connection, sql: str, keys: Sequence[WorkKey]) -> set[tu
 
 
 def _parked_key(key: WorkKey, key_hash: int) -> Key:
-    return (key.partition_no, key_hash, key.id, key.dest)
+    return (key.partition_no, key_hash, key.id, key.destination_no)
 
 
 def _storable(rows: Sequence[Parked]) -> list[Parked]:

@@ -25,15 +25,15 @@ class SqliteStatements:
             "outbox_ready r LEFT JOIN outbox_event e ON e.id = r.id"
             " WHERE r.partition_no = ? AND r.id > ? AND r.id <= ?"
             " AND (SELECT p.owner FROM outbox_partition p WHERE p.partition_no = ?) = ?"
-            " ORDER BY r.partition_no, r.id, r.dest LIMIT ?",
+            " ORDER BY r.partition_no, r.id, r.destination_no LIMIT ?",
             (number, after, to, number, owner, limit),
         )
 
     def advance(self, connection: Connection, renewal: Renewal, progress: Sequence[Progress]) -> int:
         """A statement for each partition."""
         sql = (
-            f"UPDATE outbox_partition SET leased_until = {_LATER}, lease_ms = ?, low_id = ?, handed_to = ?,"
-            " careful_to = ?, crashes = ? WHERE partition_no = ? AND token = ? AND nonce = ? AND owner = ?"
+            f"UPDATE outbox_partition SET leased_until = {_LATER}, lease_ms = ?, low_watermark = ?, in_flight_max_id = ?,"
+            " recovery_max_id = ?, crashes = ? WHERE partition_no = ? AND token = ? AND nonce = ? AND owner = ?"
         )
         until = (_later(renewal.lease), lease_ms(renewal.lease))
         rows: list[tuple[Any, ...]] = [
@@ -54,7 +54,7 @@ class SqliteStatements:
     def add_receipts(self, connection: Connection, relay: str, receipts: Sequence[Receipt], *, again: bool) -> None:
         """A row each."""
         sql = (
-            "INSERT INTO outbox_receipt (id, dest, sent_at, relay, token, broker_partition, broker_offset)"
+            "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token, broker_partition, broker_offset)"
             f" VALUES (?, ?, {_NOW}, ?, ?, ?, ?){RECEIPT_AGAIN if again else ''}"
         )
         _each(connection, sql, [(i, d, relay, t, p, o) for i, d, t, p, o in receipts])
@@ -63,33 +63,33 @@ class SqliteStatements:
         """strftime gives NULL for a NULL modifier."""
         sql = (
             "INSERT INTO outbox_parked"
-            " (partition_no, lane, id, dest, state, due_at, attempts, claims, target, error, error_at)"
+            " (partition_no, key_hash, id, destination_no, state, due_at, attempts, claims, destination_hash, error, error_at)"
             f" VALUES (?, ?, ?, ?, ?, {_LATER}, ?, 0, ?, ?, {_NOW})"
-            " ON CONFLICT (partition_no, lane, id, dest) DO UPDATE SET"
+            " ON CONFLICT (partition_no, key_hash, id, destination_no) DO UPDATE SET"
             " state = excluded.state, due_at = excluded.due_at, attempts = excluded.attempts, claims = 0,"
-            " target = excluded.target, error = excluded.error, error_at = excluded.error_at"
+            " destination_hash = excluded.destination_hash, error = excluded.error, error_at = excluded.error_at"
         )
         values: list[tuple[Any, ...]] = [
             (
                 n,
                 ordering_key.key_hash,
                 number,
-                dest,
+                destination_no,
                 state,
                 _later(due_in),
                 attempts,
                 ordering_key.destination_hash,
                 error,
             )
-            for (n, number, dest), ordering_key, state, due_in, attempts, error in rows
+            for (n, number, destination_no), ordering_key, state, due_in, attempts, error in rows
         ]
         _each(connection, sql, values)
 
     def hold(self, connection: Connection, holds: Sequence[Hold]) -> None:
         """A row each."""
         sql = (
-            "INSERT INTO outbox_lane (partition_no, lane, target, mode, head_id, due_at, since, destination, reason)"
-            f" VALUES (?, ?, ?, ?, ?, {_LATER}, {_NOW}, ?, ?) ON CONFLICT (partition_no, lane, target) DO UPDATE"
+            "INSERT INTO outbox_hold (partition_no, key_hash, destination_hash, mode, head_id, due_at, since, destination, reason)"
+            f" VALUES (?, ?, ?, ?, ?, {_LATER}, {_NOW}, ?, ?) ON CONFLICT (partition_no, key_hash, destination_hash) DO UPDATE"
             " SET mode = excluded.mode, head_id = excluded.head_id, due_at = excluded.due_at,"
             " destination = excluded.destination, reason = excluded.reason"
         )

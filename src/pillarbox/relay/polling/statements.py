@@ -21,19 +21,19 @@ class Keyed(NamedTuple):
     columns: tuple[str, ...]
 
 
-READY: Final = Keyed("outbox_ready", ("partition_no", "id", "dest"))
-PARKED: Final = Keyed("outbox_parked", ("partition_no", "lane", "id", "dest"))
-HOLDS: Final = Keyed("outbox_lane", ("partition_no", "lane", "target"))
+READY: Final = Keyed("outbox_ready", ("partition_no", "id", "destination_no"))
+PARKED: Final = Keyed("outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+HOLDS: Final = Keyed("outbox_hold", ("partition_no", "key_hash", "destination_hash"))
 
 Key = tuple[int, ...]
 
 
 Receipt = tuple[int, int, int, int | None, int | None]
-"""A row of outbox_receipt, as far as rows differ: id, dest, token, broker partition and offset."""
+"""A row of outbox_receipt, as far as rows differ: id, destination_no, token, broker partition and offset."""
 
 
 RECEIPT_AGAIN: Final = (
-    " ON CONFLICT (id, dest) DO UPDATE SET sent_at = excluded.sent_at, relay = excluded.relay, token = excluded.token,"
+    " ON CONFLICT (id, destination_no) DO UPDATE SET sent_at = excluded.sent_at, relay = excluded.relay, token = excluded.token,"
     " broker_partition = excluded.broker_partition, broker_offset = excluded.broker_offset"
 )
 """PostgreSQL and SQLite."""

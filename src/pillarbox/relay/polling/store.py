@@ -223,7 +223,7 @@ class DatabaseStore:
             if attempts == 1:
                 return moved
             # An earlier attempt may have been committed unheard: from where they are stored, nothing is missed.
-            return {number: low + 1 for number, low in moving.low_ids(connection, numbers).items()} | moved
+            return {number: low + 1 for number, low in moving.low_watermarks(connection, numbers).items()} | moved
 
         return self._database.write(move)
 

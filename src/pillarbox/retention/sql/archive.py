@@ -23,14 +23,16 @@ from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
 from pillarbox.retention.sql.unsent import ENDED, quoted
 
 _EVENT_COLUMNS: Final = ", ".join(column.name for column in outbox_event.c if column.name in outbox_archive.c)
-_DELIVERY_COLUMNS: Final = "event_id, dest, state, ended_at, relay, token, broker_partition, broker_offset, error"
+_DELIVERY_COLUMNS: Final = (
+    "event_id, destination_no, state, ended_at, relay, token, broker_partition, broker_offset, error"
+)
 _ENDED: Final = quoted(ENDED)
 
 
 class ArchivedDelivery(NamedTuple):
     """How one delivery ended: SENT by a relay at a time, or DEAD or BURIED with an error."""
 
-    dest: int
+    destination_no: int
     state: str
     ended_at: datetime
     relay: str | None
@@ -68,17 +70,17 @@ def copy_to_archive(connection: Connection, dialect: PruneDialect, ids: Sequence
             f" FROM outbox_event e WHERE {listed}{keep.format(key='event_id')}"
         )
         delivered = (
-            "SELECT e.event_id, w.dest, 'SENT', w.sent_at, w.relay, w.token, w.broker_partition, w.broker_offset, NULL"
+            "SELECT e.event_id, w.destination_no, 'SENT', w.sent_at, w.relay, w.token, w.broker_partition, w.broker_offset, NULL"
             f" FROM outbox_event e JOIN outbox_receipt w ON w.id = e.id WHERE {listed}"
         )
         ended = (
-            "SELECT e.event_id, w.dest, w.state, w.error_at, NULL, NULL, NULL, NULL, w.error"
+            "SELECT e.event_id, w.destination_no, w.state, w.error_at, NULL, NULL, NULL, NULL, w.error"
             f" FROM outbox_event e JOIN outbox_parked w ON w.id = e.id AND w.state IN ({_ENDED}) WHERE {listed}"
         )
         for source in (delivered, ended):
             connection.exec_driver_sql(
                 f"INSERT INTO outbox_archive_delivery ({_DELIVERY_COLUMNS}) {source}"
-                + keep.format(key="event_id, dest")
+                + keep.format(key="event_id, destination_no")
             )
 
 
@@ -102,11 +104,11 @@ def _deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, list[Ar
     receipt, parked = outbox_receipt.c, outbox_parked.c
     for part in in_parts(ids, IDS_PER_STATEMENT):
         for row in connection.execute(
-            select(outbox_receipt).where(receipt.id.in_(part)).order_by(receipt.id, receipt.dest)
+            select(outbox_receipt).where(receipt.id.in_(part)).order_by(receipt.id, receipt.destination_no)
         ):
             found.setdefault(row.id, []).append(
                 ArchivedDelivery(
-                    row.dest,
+                    row.destination_no,
                     "SENT",
                     clock.aware(row.sent_at),
                     row.relay,
@@ -115,12 +117,12 @@ def _deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, list[Ar
                     None,
                 )
             )
-        ended = select(parked.id, parked.dest, parked.state, parked.error_at, parked.error)
-        for number, dest, state, moment, error in connection.execute(
-            ended.where(parked.state.in_(ENDED), parked.id.in_(part)).order_by(parked.id, parked.dest)
+        ended = select(parked.id, parked.destination_no, parked.state, parked.error_at, parked.error)
+        for number, destination_no, state, moment, error in connection.execute(
+            ended.where(parked.state.in_(ENDED), parked.id.in_(part)).order_by(parked.id, parked.destination_no)
         ):
             found.setdefault(number, []).append(
-                ArchivedDelivery(dest, state, clock.aware(moment), None, None, None, error)
+                ArchivedDelivery(destination_no, state, clock.aware(moment), None, None, None, error)
             )
     return {number: sorted(rows) for number, rows in found.items()}
 

@@ -17,8 +17,8 @@ from pillarbox.retention.sql.lookups import LookUp, alone
 from pillarbox.retention.sql.unsent import ENDED, UNFINISHED, quoted, with_work
 
 _KEYS_PER_STATEMENT: Final = 250
-_KEY: Final = "partition_no, lane, id, dest"
-_BY_KEY: Final = LookUp(_KEY, "outbox_parked", ("partition_no", "lane", "id", "dest"))
+_KEY: Final = "partition_no, key_hash, id, destination_no"
+_BY_KEY: Final = LookUp(_KEY, "outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
 
 
 class ParkedKey(NamedTuple):
@@ -27,7 +27,7 @@ class ParkedKey(NamedTuple):
     partition_no: int
     key_hash: int
     id: int
-    dest: int
+    destination_no: int
 
 
 class Ended(NamedTuple):
@@ -78,7 +78,7 @@ def removable_ended(
         for number in numbers
         if number not in busy
         and number in found
-        and {key.dest for key in parked[number]} | receipts[number] == set(range(found[number].destinations))
+        and {key.destination_no for key in parked[number]} | receipts[number] == set(range(found[number].destinations))
     ]
     missing = [number for number in numbers if number not in found and number not in busy]
     there = existing(connection, dialect, missing) if missing else set()  # locked by somebody
@@ -137,10 +137,10 @@ def _old_receipts(
     """The destinations of each id that have a receipt which is old enough."""
     found: dict[int, set[int]] = defaultdict(set)
     for part in in_parts(ids, IDS_PER_STATEMENT):
-        for number, dest in fetch(
+        for number, destination_no in fetch(
             connection,
-            f"SELECT id, dest FROM outbox_receipt{dialect.by_key}"
+            f"SELECT id, destination_no FROM outbox_receipt{dialect.by_key}"
             f" WHERE {dialect.among(part)} AND sent_at <= '{bounds.sent_until}'",
         ):
-            found[number].add(dest)
+            found[number].add(destination_no)
     return found

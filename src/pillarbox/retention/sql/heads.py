@@ -10,7 +10,7 @@ from sqlalchemy import Connection, bindparam, text, update
 
 from pillarbox.db import clock
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.db.schema import outbox_lane
+from pillarbox.db.schema import outbox_hold
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.retention.sql.dialect import PruneDialect
 from pillarbox.retention.sql.lookups import LookUp
@@ -20,14 +20,14 @@ _KEYS_PER_STATEMENT: Final = 250
 _BACKLOG: Final = 500
 """Ready rows of a partition that are looked at."""
 _PARKED: Final = (
-    "EXISTS (SELECT 1 FROM outbox_parked p WHERE p.partition_no = t.partition_no AND p.lane = t.lane"
-    f" AND p.target = t.target AND p.id <> t.head_id AND p.state IN ({quoted(UNFINISHED)}))"
+    "EXISTS (SELECT 1 FROM outbox_parked p WHERE p.partition_no = t.partition_no AND p.key_hash = t.key_hash"
+    f" AND p.destination_hash = t.destination_hash AND p.id <> t.head_id AND p.state IN ({quoted(UNFINISHED)}))"
 )
-_KEY: Final = ("partition_no", "lane", "target")
+_KEY: Final = ("partition_no", "key_hash", "destination_hash")
 _HOLDS: Final = LookUp(
-    f"{', '.join(_KEY)}, head_id, CASE WHEN {_PARKED} THEN 1 ELSE 0 END", "outbox_lane", ("partition_no", "lane")
+    f"{', '.join(_KEY)}, head_id, CASE WHEN {_PARKED} THEN 1 ELSE 0 END", "outbox_hold", ("partition_no", "key_hash")
 )
-_BY_KEY: Final = LookUp(", ".join(_KEY), "outbox_lane", _KEY)
+_BY_KEY: Final = LookUp(", ".join(_KEY), "outbox_hold", _KEY)
 
 
 class HoldKey(NamedTuple):
@@ -35,7 +35,7 @@ class HoldKey(NamedTuple):
 
     partition_no: int
     key_hash: int
-    target: int
+    destination_hash: int
 
 
 class Heads(NamedTuple):
@@ -77,8 +77,8 @@ def heads(
 def let_go(connection: Connection, holds: Sequence[HoldKey]) -> None:
     """End these locked holds: the relay that owns the partition sends what came meanwhile, and removes them."""
     if holds:
-        change = update(outbox_lane).values(mode="drain", due_at=text(clock.now(connection)))
-        this = [outbox_lane.c[name] == bindparam(f"key_{name}") for name in _KEY]
+        change = update(outbox_hold).values(mode="drain", due_at=text(clock.now(connection)))
+        this = [outbox_hold.c[name] == bindparam(f"key_{name}") for name in _KEY]
         keys = [{f"key_{name}": value for name, value in zip(_KEY, hold, strict=True)} for hold in holds]
         connection.execute(change.where(*this), keys)
 
@@ -89,7 +89,7 @@ def _behind_fresh(connection: Connection, dialect: PruneDialect, holds: Collecti
         return set()
     numbers = sorted({hold.partition_no for hold in holds})
     looks = [
-        f"SELECT * FROM (SELECT partition_no, lane FROM outbox_ready{dialect.by_key} WHERE partition_no = {number:d}"
+        f"SELECT * FROM (SELECT partition_no, key_hash FROM outbox_ready{dialect.by_key} WHERE partition_no = {number:d}"
         f" LIMIT {_BACKLOG:d}) AS r{number:d}"
         for number in numbers
     ]

@@ -13,7 +13,7 @@ from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
 from pillarbox.retention.sql.lookups import Key, LookUp, alone
 
 _EVENT: Final = LookUp("id", "outbox_event", ("id",))
-_RECEIPT: Final = LookUp("id", "outbox_receipt", ("id", "dest"))
+_RECEIPT: Final = LookUp("id", "outbox_receipt", ("id", "destination_no"))
 _REPLAYS_OF: Final = LookUp("seq", "outbox_replay", ("id",), "outbox_replay_event")
 _ATTEMPTS: Final = LookUp("id", "outbox_attempt", ("id",))
 _REPLAY: Final = LookUp("seq", "outbox_replay", ("seq",))
@@ -51,7 +51,7 @@ def small_row_image(connection: Connection, dialect: PruneDialect, *, wanted: bo
 
 def remove_receipts(connection: Connection, dialect: PruneDialect, counts: Mapping[int, int]) -> int:
     """Delete the receipts for destinations 0 to count - 1 of each id; returns how many there were."""
-    keys = [(number, dest) for number in sorted(counts) for dest in range(counts[number])]
+    keys = [(number, destination_no) for number in sorted(counts) for destination_no in range(counts[number])]
     return _remove(connection, dialect, _RECEIPT, keys)
 
 

@@ -33,10 +33,10 @@ class Removable(NamedTuple):
 def receipts_after(
     connection: Connection, dialect: PruneDialect, after: int, bounds: Bounds, limit: int
 ) -> list[Receipts]:
-    """The receipts of the next ``limit`` events that have any, in order: one range of the primary key (id, dest)."""
+    """The receipts of the next ``limit`` events that have any, in order: one range of the primary key (id, destination_no)."""
     rows = fetch(
         connection,
-        "SELECT id, COUNT(*), CASE WHEN MIN(dest) = 0 AND MAX(dest) = COUNT(*) - 1 THEN 1 ELSE 0 END,"
+        "SELECT id, COUNT(*), CASE WHEN MIN(destination_no) = 0 AND MAX(destination_no) = COUNT(*) - 1 THEN 1 ELSE 0 END,"
         f" CASE WHEN MAX(sent_at) <= '{bounds.sent_until}' THEN 1 ELSE 0 END FROM outbox_receipt{dialect.by_key}"
         f" WHERE id > {after:d} AND id < {bounds.end:d} GROUP BY id ORDER BY id LIMIT {limit:d}",
     )

@@ -22,7 +22,7 @@ from pillarbox.retention.sql.unsent import with_work
 def remove_sent(
     connection: Connection, dialect: PruneDialect, sent: Iterable[tuple[int, int]], partitions: int
 ) -> set[int]:
-    """Remove the events of which these deliveries, (id, dest), were the last: returns their ids.
+    """Remove the events of which these deliveries, (id, destination_no), were the last: returns their ids.
 
     To be called in the settlement's transaction, after the ready rows of ``sent`` were deleted under its fence and
     before receipts are written: those of the returned ids need none, all others do. What stays: the highest id (until a
@@ -36,8 +36,8 @@ def remove_sent(
     fence intact, that is its own trace.
     """
     settled: dict[int, set[int]] = defaultdict(set)
-    for number, dest in sent:
-        settled[number].add(dest)
+    for number, destination_no in sent:
+        settled[number].add(destination_no)
     highest = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
     ids = sorted(number for number in settled if number < highest)
     if not ids:
@@ -63,10 +63,10 @@ def _complete(
     ids = sorted(several)
     busy = with_work(connection, dialect, ids, partitions)
     receipts: dict[int, set[int]] = defaultdict(set)
-    for number, dest in fetch(
-        connection, f"SELECT id, dest FROM outbox_receipt{dialect.by_key} WHERE {dialect.among(ids)}"
+    for number, destination_no in fetch(
+        connection, f"SELECT id, destination_no FROM outbox_receipt{dialect.by_key} WHERE {dialect.among(ids)}"
     ):
-        receipts[number].add(dest)
+        receipts[number].add(destination_no)
     return {
         number: count
         for number, count in several.items()
@@ -93,7 +93,9 @@ class AtOnce:
         if not receipts:
             return []
         dialect, partitions = self._server = self._server or _look_at(connection)
-        gone = remove_sent(connection, dialect, [(number, dest) for number, dest, *_ in receipts], partitions)
+        gone = remove_sent(
+            connection, dialect, [(number, destination_no) for number, destination_no, *_ in receipts], partitions
+        )
         left = [one for one in receipts if one[0] not in gone]
         if not left:
             return []

@@ -67,11 +67,11 @@ def _ascii(length: int) -> String:
 
 def upgrade(op: Operations) -> None:
     _partition(op)
-    _lane(op)
-    _lane_index(op)
+    _key_hash(op)
+    _key_hash_index(op)
     _relay(op)
     _add_column(op, "outbox_parked", Column("claims", SmallInteger, nullable=False, server_default="0"))
-    _add_column(op, "outbox_parked", Column("target", BigInteger, nullable=False, server_default="0"))
+    _add_column(op, "outbox_parked", Column("destination_hash", BigInteger, nullable=False, server_default="0"))
     _add_column(op, "outbox_meta", Column("lease", _ascii(9), nullable=False, server_default="row"))
     if op.get_context().dialect.name == "postgresql":
         for statement in _SETTINGS:
@@ -96,10 +96,10 @@ def downgrade(op: Operations) -> None:
     op.execute("UPDATE outbox_parked SET state = 'RETRY', due_at = error_at WHERE state = 'HELD'")
     op.execute("UPDATE outbox_parked SET state = 'RETRY' WHERE state = 'SCHEDULED'")
     op.execute("UPDATE outbox_parked SET state = 'DEAD' WHERE state = 'BURIED'")
-    for table in ("outbox_relay", "outbox_lane", "outbox_partition"):
+    for table in ("outbox_relay", "outbox_hold", "outbox_partition"):
         op.drop_table(table, if_exists=True)
     _drop_column(op, "outbox_parked", "claims")
-    _drop_column(op, "outbox_parked", "target")
+    _drop_column(op, "outbox_parked", "destination_hash")
     _drop_column(op, "outbox_meta", "lease")
 
 
@@ -112,9 +112,9 @@ def _partition(op: Operations) -> None:
         Column("nonce", BigInteger, nullable=False, server_default="0"),
         Column("leased_until", _moment, nullable=False, server_default="1970-01-01 00:00:00"),
         Column("lease_ms", Integer, nullable=False, server_default="0"),
-        Column("low_id", BigInteger, nullable=False, server_default="0"),
-        Column("handed_to", BigInteger, nullable=False, server_default="0"),
-        Column("careful_to", BigInteger, nullable=False, server_default="0"),
+        Column("low_watermark", BigInteger, nullable=False, server_default="0"),
+        Column("in_flight_max_id", BigInteger, nullable=False, server_default="0"),
+        Column("recovery_max_id", BigInteger, nullable=False, server_default="0"),
         Column("crashes", SmallInteger, nullable=False, server_default="0"),
         PrimaryKeyConstraint("partition_no"),
         if_not_exists=True,
@@ -122,19 +122,19 @@ def _partition(op: Operations) -> None:
     )
 
 
-def _lane(op: Operations) -> None:
+def _key_hash(op: Operations) -> None:
     op.create_table(
-        "outbox_lane",
+        "outbox_hold",
         Column("partition_no", SmallInteger, nullable=False, autoincrement=False),
-        Column("lane", BigInteger, nullable=False, autoincrement=False),
-        Column("target", BigInteger, nullable=False, autoincrement=False),
+        Column("key_hash", BigInteger, nullable=False, autoincrement=False),
+        Column("destination_hash", BigInteger, nullable=False, autoincrement=False),
         Column("mode", _ascii(9), nullable=False),
         Column("head_id", BigInteger, nullable=False),
         Column("due_at", _moment, nullable=True),
         Column("since", _moment, nullable=False),
         Column("destination", _text(255), nullable=False),
         Column("reason", _long_text, nullable=False),
-        PrimaryKeyConstraint("partition_no", "lane", "target"),
+        PrimaryKeyConstraint("partition_no", "key_hash", "destination_hash"),
         sqlite_with_rowid=False,
         if_not_exists=True,
         **_INNODB,
@@ -167,9 +167,9 @@ def _check_partition(op: Operations) -> None:
     if dialect == "sqlite" or _has_check(op):
         return
     partitions = 16 if op.get_context().as_sql else op.get_bind().execute(text(_PARTITIONS)).scalar_one()
-    wrong = f"lane >= 0 AND partition_no <> MOD(lane, {partitions})"
-    op.execute(f"UPDATE outbox_ready SET partition_no = MOD(lane, {partitions}) WHERE {wrong}")
-    right = f"lane >= 0 AND partition_no = MOD(lane, {partitions})"
+    wrong = f"key_hash >= 0 AND partition_no <> MOD(key_hash, {partitions})"
+    op.execute(f"UPDATE outbox_ready SET partition_no = MOD(key_hash, {partitions}) WHERE {wrong}")
+    right = f"key_hash >= 0 AND partition_no = MOD(key_hash, {partitions})"
     op.execute(f"ALTER TABLE outbox_ready ADD CONSTRAINT {_CHECK} CHECK ({right})")
 
 
@@ -198,8 +198,8 @@ def _columns(op: Operations, table: str) -> set[str]:
     return columns(op.get_bind(), table)
 
 
-def _lane_index(op: Operations) -> None:
+def _key_hash_index(op: Operations) -> None:
     """MySQL has no CREATE INDEX IF NOT EXISTS."""
-    name, table = "outbox_lane_mode", "outbox_lane"
+    name, table = "outbox_hold_mode", "outbox_hold"
     if op.get_context().as_sql or name not in indexes(op.get_bind(), table):
         op.create_index(name, table, ["mode", "partition_no"], postgresql_where=text("mode = 'drain'"))

@@ -22,7 +22,7 @@ _LEASE = {
     "owner": "VARCHAR(64){ascii} DEFAULT '' NOT NULL",
     "token": "BIGINT DEFAULT 0 NOT NULL",
 }
-_KEPT = "partition_no, id, dest, lane, claims, attempts"
+_KEPT = "partition_no, id, destination_no, key_hash, claims, attempts"
 _HOT = (
     "ALTER TABLE outbox_ready SET (fillfactor = 70, autovacuum_vacuum_threshold = 5000, "
     "autovacuum_vacuum_scale_factor = 0, autovacuum_analyze_threshold = 5000, autovacuum_analyze_scale_factor = 0, "
@@ -33,10 +33,10 @@ _HOT = (
 def upgrade(op: Operations) -> None:
     # What a lease of rows made ready again may have any id, so nothing may be passed over.
     op.execute(
-        "UPDATE outbox_partition SET low_id = 0, careful_to = 0, crashes = 0"
+        "UPDATE outbox_partition SET low_watermark = 0, recovery_max_id = 0, crashes = 0"
         " WHERE EXISTS (SELECT 1 FROM outbox_meta WHERE lease = 'row')"
     )
-    op.execute("UPDATE outbox_lane SET mode = 'outage' WHERE mode = 'away'")
+    op.execute("UPDATE outbox_hold SET mode = 'outage' WHERE mode = 'away'")
     dialect = op.get_context().dialect.name
     if dialect == "sqlite":  # below 3.35 it cannot drop a column
         op.execute(f"CREATE TEMPORARY TABLE ready_before AS SELECT {_KEPT} FROM outbox_ready")
@@ -45,7 +45,9 @@ def upgrade(op: Operations) -> None:
         op.execute("DROP TABLE ready_before")
     elif dialect == "postgresql" and op.get_context().opts.get("from_nothing"):
         # A column that was dropped stays in each later row as a NULL, which costs 8 bytes. Here is no row yet.
-        _make_anew(op, CheckConstraint("lane >= 0 AND partition_no = MOD(lane, 16)", name="outbox_ready_partition"))
+        _make_anew(
+            op, CheckConstraint("key_hash >= 0 AND partition_no = MOD(key_hash, 16)", name="outbox_ready_partition")
+        )
         op.execute(_HOT)
     else:
         _alter(op, [f"DROP COLUMN {name}" for name in _LEASE if _has(op, name, unseen=True)])
@@ -55,7 +57,7 @@ def upgrade(op: Operations) -> None:
 def downgrade(op: Operations) -> None:
     """For relays of the second schema, which own partitions unless they are told otherwise."""
     op.execute("UPDATE outbox_meta SET schema_version = 2 WHERE one = 1")
-    op.execute("UPDATE outbox_lane SET mode = 'away' WHERE mode = 'outage'")
+    op.execute("UPDATE outbox_hold SET mode = 'away' WHERE mode = 'outage'")
     dialect = "mysql" if op.get_context().dialect.name == "mariadb" else op.get_context().dialect.name
     kinds = {"moment": _MOMENT[dialect], "ascii": _ASCII.get(dialect, "")}
     _alter(
@@ -74,11 +76,11 @@ def _make_anew(op: Operations, *more: CheckConstraint) -> None:
         "outbox_ready",
         Column("partition_no", SmallInteger, nullable=False, autoincrement=False),
         Column("id", BigInteger().with_variant(sqlite.INTEGER(), "sqlite"), nullable=False, autoincrement=False),
-        Column("dest", SmallInteger, nullable=False, autoincrement=False),
-        Column("lane", BigInteger, nullable=False),
+        Column("destination_no", SmallInteger, nullable=False, autoincrement=False),
+        Column("key_hash", BigInteger, nullable=False),
         Column("claims", SmallInteger, nullable=False, server_default="0"),
         Column("attempts", SmallInteger, nullable=False, server_default="0"),
-        PrimaryKeyConstraint("partition_no", "id", "dest"),
+        PrimaryKeyConstraint("partition_no", "id", "destination_no"),
         *more,
         sqlite_with_rowid=False,
     )

@@ -47,7 +47,7 @@ def upgrade(op: Operations) -> None:
         if script or name not in columns(op.get_bind(), "outbox_relay"):
             op.add_column("outbox_relay", Column(name, kind, nullable=True))
     op.create_table(
-        "outbox_minute",
+        "outbox_stats",
         Column("minute_at", _moment, primary_key=True),
         Column("destination", _bytewise(_text(255)), primary_key=True),
         Column("waiting", BigInteger, nullable=False),
@@ -59,7 +59,7 @@ def upgrade(op: Operations) -> None:
     op.create_table(
         "outbox_attempt",
         Column("id", _id, primary_key=True, autoincrement=False),
-        Column("dest", SmallInteger, primary_key=True, autoincrement=False),
+        Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
         Column("tried_at", _moment, primary_key=True),
         Column("relay", _text(64, "ascii"), nullable=False),
         Column("outcome", _text(9, "ascii"), nullable=False),
@@ -67,7 +67,7 @@ def upgrade(op: Operations) -> None:
         **_TABLE,
     )
     op.create_table(
-        "outbox_note",
+        "outbox_incident",
         Column("note_id", _bytewise(_text(64, "ascii")), primary_key=True),
         Column("kind", _bytewise(_text(16, "ascii")), nullable=False),
         Column("noted_at", _moment, nullable=False),
@@ -78,12 +78,12 @@ def upgrade(op: Operations) -> None:
         Column("last_id", BigInteger, nullable=False),
         **_TABLE,
     )
-    if script or "outbox_note_kind" not in indexes(op.get_bind(), "outbox_note"):
-        op.create_index("outbox_note_kind", "outbox_note", ["kind", "noted_at"])
+    if script or "outbox_incident_kind" not in indexes(op.get_bind(), "outbox_incident"):
+        op.create_index("outbox_incident_kind", "outbox_incident", ["kind", "noted_at"])
 
 
 def downgrade(op: Operations) -> None:
-    for table in ("outbox_note", "outbox_attempt", "outbox_minute"):
+    for table in ("outbox_incident", "outbox_attempt", "outbox_stats"):
         op.drop_table(table, if_exists=True)
     if not has_table(op.get_bind(), "outbox_relay"):  # a longer way back that was killed
         return

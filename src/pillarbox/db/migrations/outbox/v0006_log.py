@@ -35,8 +35,8 @@ def _ascii(length: int) -> String:
 
 def upgrade(op: Operations) -> None:
     """A killed `init` may have done a part of it; a script cannot look."""
-    if op.get_context().as_sql or "log_lane" not in columns(op.get_bind(), "outbox_event"):
-        op.add_column("outbox_event", Column("log_lane", BigInteger, nullable=True))
+    if op.get_context().as_sql or "log_key_hash" not in columns(op.get_bind(), "outbox_event"):
+        op.add_column("outbox_event", Column("log_key_hash", BigInteger, nullable=True))
     op.create_table(
         "outbox_log",
         Column("one", SmallInteger, primary_key=True, autoincrement=False),
@@ -67,5 +67,5 @@ def downgrade(op: Operations) -> None:
     dialect = op.get_bind().dialect
     if dialect.name == "sqlite" and (dialect.server_version_info or ()) < (3, 35):
         return  # it cannot drop a column, and this one disturbs nobody
-    if "log_lane" in columns(op.get_bind(), "outbox_event"):
-        op.drop_column("outbox_event", "log_lane")
+    if "log_key_hash" in columns(op.get_bind(), "outbox_event"):
+        op.drop_column("outbox_event", "log_key_hash")
