@@ -44,10 +44,10 @@ long: $(VENV)/.dev  ## the tests that take minutes; long measurements: make benc
 	@$(PY) -m services run -- $(PY) -m pytest --durations=10 --corners-are-long -m long $(ARGS)
 
 browser: $(VENV)/.browser  ## the page in Chromium: each screen by axe, and the ten incidents cured on it
-	@$(PY) -m services run -- $(PY) -m pytest -m long tests/web $(ARGS)
+	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/dashboard $(ARGS)
 
 picture: $(VENV)/.browser  ## the README's picture of the page, from five minutes of the demo
-	@$(PY) -m tests.web.picture
+	@$(PY) -m tests.integration.dashboard.picture
 
 venv: $(VENV)/.dev  ## .venv with every package of requirements/dev.txt
 

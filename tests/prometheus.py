@@ -7,8 +7,9 @@ from pathlib import Path
 
 from services.apt import unpack
 from services.place import Place
+from tests.paths import ROOT
 
-DEPLOY = Path(__file__).parents[1] / "deploy"
+DEPLOY = ROOT / "deploy"
 
 
 def promtool(*arguments: str | Path) -> None:

@@ -9,7 +9,18 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent
-QUICK_PATHS = [TESTS / path for path in ("unit", "conformance", "docs/test_docstrings.py", "integration/outbox")]
+QUICK_PATHS = [
+    TESTS / path
+    for path in (
+        "unit",
+        "conformance",
+        "docs/test_docstrings.py",
+        "integration/outbox",
+        "integration/inbox",
+        "integration/db/migrations",
+    )
+]
+QUICK_PATHS += (TESTS / "docs").glob("test_*_reference.py")
 
 
 @pytest.hookimpl(trylast=True)  # after tests.services_fixtures has added its markers

@@ -12,7 +12,8 @@ from pillarbox.doctor.checks import CHECKS
 from pillarbox.doctor.prometheus import DEAD, LATE
 from pillarbox.telemetry.metrics import names
 from pillarbox_lab.results import save_run
-from tests.unit.lab_samples import ghosts, sample_run, surprise
+from tests.paths import ROOT
+from tests.unit.lab.samples import ghosts, sample_run, surprise
 
 from .events import Shop
 from .processes import Inline
@@ -23,7 +24,7 @@ def verdicts(report: dict) -> dict[str, str]:
 
 
 def test_each_point_has_one_check_and_each_check_its_file_and_its_section() -> None:
-    root = Path(__file__).parents[2]
+    root = ROOT
     points = [f"{name}-{n + 1}" for name, count in (("S0", 22), ("S4", 8), ("X", 6)) for n in range(count)]
     assert sorted(point for one in CHECKS for point in one.points) == sorted(points)
     files = (root / "src/pillarbox/doctor/checks").glob("[a-z]*.py")
@@ -114,5 +115,5 @@ def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, 
 
 
 def test_the_shipped_alerts_are_what_the_doctor_looks_for() -> None:
-    shipped = (Path(__file__).parents[2] / "deploy" / "alerts.yaml").read_text()
+    shipped = (ROOT / "deploy" / "alerts.yaml").read_text()
     assert all(re.search(one.query, shipped) and one.metric in names() for one in (LATE, DEAD))

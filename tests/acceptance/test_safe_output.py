@@ -16,7 +16,7 @@ from pillarbox.consumer.engine import consumer_engine
 from pillarbox.dashboard import PageOptions
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
-from tests.frameworks.serving import until
+from tests.integration.frameworks.serving import until
 
 from .events import Shop
 from .processes import Inline

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, text
@@ -27,11 +26,11 @@ from pillarbox.db.migrations.install import install
 from pillarbox.inbox.effects import idempotency_key
 from pillarbox.ops.effects import Decision, in_doubt, resolve
 from tests.crash.paying import SET_ASIDE, Delivery
+from tests.paths import ROOT
 from tests.payment_server import Bank, payment_server
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 
-ROOT = Path(__file__).resolve().parents[2]
 IN_FLIGHT = "in flight"  # charged, the answer has not arrived
 BEFORE = ["effect.before-start", "effect.started"]
 CHARGED = [IN_FLIGHT, "effect.called"]

@@ -9,8 +9,7 @@ import pytest
 
 from services import conda
 from services.place import Place
-
-ROOT = Path(__file__).parents[2]
+from tests.paths import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

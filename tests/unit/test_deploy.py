@@ -17,8 +17,9 @@ from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.relays.supervisor import _GRACE
 from pillarbox.config import RelayConfig
 from pillarbox.telemetry.server import ListenAddress, _pages
+from tests.paths import ROOT
 
-FOLDER = Path(__file__).parents[2] / "deploy"
+FOLDER = ROOT / "deploy"
 UNIT = (FOLDER / "pillarbox-relay.service").read_text()
 DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all((FOLDER / "kubernetes.yaml").read_text()))
 DEPLOYMENT = next(one for one in DOCUMENTS if one["kind"] == "Deployment")

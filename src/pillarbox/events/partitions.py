@@ -1,6 +1,6 @@
 """Ordering key to hash, hash to partition.
 
-Computable in SQL and in any language (unlike Python's ``hash``); test vectors are in ``tests/unit/test_partitions.py``
+Computable in SQL and in any language (unlike Python's ``hash``); test vectors are in ``tests/unit/events/test_partitions.py``
 and ``docs/tables.md``. An event without a key is its own key: its event id. SHA-256, because MySQL 9.7 has no MD5() any
 more, while every server that Pillarbox runs on can compute this one in SQL.
 """

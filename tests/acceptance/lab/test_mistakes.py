@@ -1,11 +1,11 @@
 """`pillarbox lab mistakes`: each does its harm, and its correction none."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from pillarbox_lab.mistakes import MISTAKES
+from tests.paths import ROOT
 
 from ..processes import Inline
 
@@ -38,5 +38,5 @@ def test_an_unknown_mistake_is_refused_with_the_names_there_are(inline: Inline) 
 
 
 def test_the_page_has_the_command_of_each() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "what-not-to-do.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "what-not-to-do.md").read_text(encoding="utf-8")
     assert set(re.findall(r"\$ pillarbox lab mistakes (\S+)", page)) == {one.name for one in MISTAKES}

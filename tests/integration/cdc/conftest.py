@@ -1,29 +1,64 @@
-"""Kafka Connect, and an outbox that is driven by `pillarbox cdc`."""
+"""PostgreSQL and MySQL are servers of these tests' own: a log is the whole server's, and so is what harms it."""
 
 from collections.abc import Iterator
 
 import pytest
 
-from tests.acceptance.conftest import inline as inline
-from tests.acceptance.processes import Inline
-from tests.kafka_connect import kafka_connect
-from tests.services_fixtures import MakeTopic, _need
+from pillarbox.cdc import reader, recovery
+from pillarbox.db import modes
+from pillarbox.outbox.sql import writer
+from pillarbox.relay import rebalancing
+from tests.integration.cdc.world import World, world_at
+from tests.own_mysql import OwnMySQL, own_mysql
+from tests.own_postgres import OwnPostgres, own_postgres
+from tests.servers import fresh_database, wait_for_removals
+from tests.services_fixtures import _need
 
-from .shop import OpenShop, Shop, open_shop
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.3)
+    monkeypatch.setattr(reader, "CHECKPOINT_SECONDS", 0.05)
+    monkeypatch.setattr(recovery, "MIN_INTERVAL", 0.1)
+    monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.1)
+    monkeypatch.setattr(modes, "TRUSTED_FOR", 0.3)
+    monkeypatch.setattr(writer, "ASK_EVERY", 0.1)
 
 
 @pytest.fixture(scope="package")
-def connect_url(request: pytest.FixtureRequest) -> Iterator[str]:
-    with kafka_connect(_need(request, "kafka").url) as url:
+def postgres(request: pytest.FixtureRequest) -> Iterator[OwnPostgres]:
+    _need(request, "postgres")
+    with own_postgres(wal_level="logical", max_wal_senders="30") as server:
+        yield server
+
+
+@pytest.fixture
+def postgres_url(postgres: OwnPostgres) -> Iterator[str]:
+    with fresh_database(postgres.url) as url:
         yield url
+    wait_for_removals()
+
+
+@pytest.fixture(scope="package")
+def mysql(request: pytest.FixtureRequest) -> Iterator[OwnMySQL]:
+    _need(request, "mysql")
+    with own_mysql() as server:
+        yield server
 
 
 @pytest.fixture
-def shop_on(inline: Inline, connect_url: str, kafka_url: str, make_topic: MakeTopic) -> OpenShop:
-    return lambda url, prefix="": open_shop(inline, connect_url, url, kafka_url, make_topic(3), prefix)
+def mysql_url(mysql: OwnMySQL) -> Iterator[str]:
+    with fresh_database(mysql.url) as url:
+        yield url
+    wait_for_removals()
+
+
+@pytest.fixture(params=["postgres", "mysql"])
+def database_name(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
 
 
 @pytest.fixture
-def shop(shop_on: OpenShop, database_url: str) -> Iterator[Shop]:
-    with shop_on(database_url) as opened:
-        yield opened
+def world(database_url: str) -> Iterator[World]:
+    with world_at(database_url) as found:
+        yield found

@@ -16,6 +16,7 @@ from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
 from tests.own_mysql import own_mysql
 from tests.own_postgres import OPTIONS, own_postgres
+from tests.paths import ROOT
 
 from .patient import Patient, on
 
@@ -95,7 +96,7 @@ def test_prometheus_needs_the_alerts_and_their_samples(patient: Patient, tmp_pat
     )
     with running(*command):
         patient.has("backlog", "warn", "no alert", **there)
-    file.write_text(f"{file.read_text()}\nrule_files: [{Path(__file__).parents[3] / 'deploy' / 'alerts.yaml'}]")
+    file.write_text(f"{file.read_text()}\nrule_files: [{ROOT / 'deploy' / 'alerts.yaml'}]")
     with running(*command):
         patient.has("backlog", "warn", "no fresh sample", **there)
         with running(

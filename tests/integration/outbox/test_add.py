@@ -12,8 +12,8 @@ from sqlalchemy import Connection, Engine, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from pillarbox.outbox import Outbox, Queued
-from tests.integration.outbox.shop import Order, events, insert_order, new_name, orders
-from tests.integration.outbox.shop import event as order_created
+from tests.integration.shop import Order, events, insert_order, new_name, orders
+from tests.integration.shop import event as order_created
 
 Caller = Callable[[Engine], AbstractContextManager["Any"]]
 

@@ -18,7 +18,7 @@ from pillarbox.errors import InvalidEventError
 from pillarbox.events.codec import encode
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
-from tests.integration.outbox.shop import through
+from tests.integration.shop import through
 
 text = st.text(st.characters(exclude_categories=["Cs"]), max_size=30)
 names = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1, max_size=60)

@@ -15,7 +15,7 @@ from sqlalchemy.orm.session import JoinTransactionMode
 
 from pillarbox import after_commit, sqlite_engine
 from pillarbox.errors import ConfigError, SessionTypeError
-from tests.integration.outbox.shop import Order, new_name, orders, through
+from tests.integration.shop import Order, new_name, orders, through
 
 SYNC = through("sqlite-pysqlite", "postgres-psycopg", "mysql-pymysql")
 ASYNC = through("sqlite-aiosqlite", "postgres-asyncpg", "mysql-aiomysql", fixture="async_engine")

@@ -33,8 +33,8 @@ from pillarbox.errors import (
 )
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
-from tests.integration.outbox.shop import SYNC, Base, Order, events, insert_order, installed, new_name, orders, through
-from tests.integration.outbox.shop import event as order_created
+from tests.integration.shop import SYNC, Base, Order, events, insert_order, installed, new_name, orders, through
+from tests.integration.shop import event as order_created
 
 MYSQL = ("mysql", "mariadb")
 

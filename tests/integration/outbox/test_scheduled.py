@@ -18,7 +18,7 @@ from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
 from pillarbox.testing.clock import FakeClock
-from tests.integration.outbox.shop import event, events, insert_order, installed, new_name, orders, through
+from tests.integration.shop import event, events, insert_order, installed, new_name, orders, through
 
 SOON = datetime(2100, 6, 1, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=2)))
 DESTINATIONS: list[str | Destination] = ["orders", Exchange("shop", "a.b")]

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
 from pillarbox.errors import EngineMismatchError
-from tests.integration.outbox.shop import Order, event, events, installed, new_name, open_engine, orders, through
+from tests.integration.shop import Order, event, events, installed, new_name, open_engine, orders, through
 
 on_servers = through("postgres-psycopg", "mysql-pymysql")
 

@@ -34,7 +34,7 @@ from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import TO_TABLE, Pruner, PruneRules, run
 from pillarbox.retention.sql.lock import turn
 from pillarbox_lab.conformance.store_world import Owner
-from tests.integration.outbox.test_install import run_script
+from tests.integration.db.migrations.test_install import run_script
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import TABLES

@@ -23,7 +23,7 @@ from pillarbox.errors import (
 )
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
-from tests.integration.outbox.shop import (
+from tests.integration.shop import (
     ASYNC,
     SYNC,
     Order,
@@ -177,7 +177,7 @@ import os, sys
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.outbox import Outbox
 from sqlalchemy.orm import Session
-from tests.integration.outbox.shop import event, open_engine
+from tests.integration.shop import event, open_engine
 
 engine, name = open_engine(sys.argv[1]), sys.argv[2]
 outbox = Outbox(engine)

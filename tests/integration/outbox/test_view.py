@@ -15,7 +15,7 @@ from pillarbox.outbox import Outbox
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_world import Owner
-from tests.integration.outbox.shop import installed
+from tests.integration.shop import installed
 
 SOON = {
     "postgresql": "clock_timestamp() + interval '1 hour'",

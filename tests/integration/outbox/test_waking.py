@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from pillarbox import AsyncOutbox, Outbox
 from pillarbox.db.wakeup import CHANNEL, Listener, listening
 from pillarbox.errors import ConfigError
-from tests.integration.outbox.shop import event, events, insert_order, new_name, open_engine, through
+from tests.integration.shop import event, events, insert_order, new_name, open_engine, through
 
 
 class Woken:

@@ -21,7 +21,7 @@ from pillarbox.ops import audit
 from pillarbox.ops.status import acknowledge
 from pillarbox.relay import Relay
 from pillarbox.testing.faults.proxy import FaultProxy
-from tests.integration.log.world import QUICK, World, findings, until, world_at
+from tests.integration.cdc.world import QUICK, World, findings, until, world_at
 from tests.nats_server import own_nats
 from tests.servers import bootstrap_of
 

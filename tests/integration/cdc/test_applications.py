@@ -1,0 +1,118 @@
+"""The log as the source under Django, async engines, the page and pruning by partitions."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from sqlalchemy import make_url
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from pillarbox import AsyncOutbox, Event, relay_for
+from pillarbox.cdc.switching import use_connector, use_log
+from pillarbox.db.migrations.install import install
+from pillarbox.ops.status import Monitor
+from pillarbox.retention.partitions import drop_partitions
+from pillarbox.retention.policy import Keep
+from tests.integration.cdc.world import World, findings, until, world_at
+from tests.integration.dashboard.conftest import office  # noqa: F401 - a fixture
+from tests.integration.dashboard.office import SCREENS, Office
+from tests.integration.frameworks.serving import count
+from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
+from tests.integration.retention.test_partitions import documented
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+
+
+def with_drivers(postgres: list[str], mysql: list[str]) -> pytest.MarkDecorator:
+    cases = [("postgres", one) for one in postgres] + [("mysql", one) for one in mysql]
+    return pytest.mark.parametrize(("database_name", "driver"), cases, indirect=["database_name"])
+
+
+@with_drivers(["psycopg", "psycopg2"], ["pymysql", "mysqldb"])
+def test_django_adds_and_relays(database_url: str, driver: str, tmp_path: Path, mysqldb: object) -> None:
+    project = Project(tmp_path, database_url, driver, RELAY={"source": "log"})
+    project.migrate()
+    init = ["pillarbox", "init", "--source", "log"]
+    if driver == "psycopg2":
+        assert "pip install" in project.manage(*init, status=3)
+        project.driver = "psycopg"
+    project.manage(*init)
+    project.driver = driver
+    project.killed_at("outbox.before-commit:3", *PLACE_THREE)
+    project.killed_at("outbox.after-commit:3", *PLACE_THREE)
+    assert (count(database_url, "outbox_event"), count(database_url, "outbox_ready")) == (5, 0)
+
+    project.driver = driver.removesuffix("2")
+    project.manage("pillarbox", "relay", "--until-empty")
+
+    with project.running(MANAGE, "pillarbox", "consume"):
+        until(lambda: count(database_url, "shop_reservation") == 5)
+    assert count(database_url, "outbox_receipt") == 0
+
+
+@with_drivers(["asyncpg", "psycopg_async"], ["aiomysql", "asyncmy"])
+def test_an_async_engine_adds_and_relays(world: World, driver: str) -> None:
+    url = make_url(world.url)
+    engine = create_async_engine(url.set(drivername=f"{url.get_backend_name()}+{driver}"))
+    events = [Event(b"%d" % n, type="t", content_type="text/plain", key="k") for n in range(1, 7)]
+
+    async def add() -> None:
+        outbox = AsyncOutbox(bind=engine)
+        for parts in ([events[:1], events[1:3]], [events[3:5], events[5:]]):
+            async with AsyncSession(engine) as session, session.begin():
+                for part in parts:
+                    await outbox.add_all(session, part, "orders")
+        await engine.dispose()
+
+    use_log(world.engine)
+    asyncio.run(add())
+    relay_for(engine, world.broker).run(until_empty=True)
+
+    assert (world.arrived, world.count("outbox_receipt")) == ([1, 2, 3, 4, 5, 6], 0)
+
+
+def test_partitions_are_dropped_when_sent_and_the_reader_goes_on(database_url: str, database_name: str) -> None:
+    with world_at(database_url, log=False) as world:
+        world.sql(*documented("PostgreSQL" if database_name == "postgres" else "MySQL"))
+        install(database_url, ["outbox"])
+        use_log(world.engine)
+        world.add(15)
+        world.drain()
+        world.add(10)
+        assert list(drop_partitions(world.engine, Keep(sent=0)))
+        assert world.states() == {"SENT": 6, "PENDING": 10}
+        assert Monitor(world.engine).status().counts["SENT"] == 6
+
+        with world.relay().started():
+            until(lambda: world.states() == {"SENT": 16})
+            list(drop_partitions(world.engine, Keep(sent=0)))
+            world.add(10)
+            until(lambda: world.states() == {"SENT": 16})
+            assert not findings(world)
+        assert world.arrived == [*range(1, 36)]
+        assert world.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
+
+
+@pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)
+def test_the_page_shows_what_is_sent_from_the_log_and_replays_what_is_not(office: Office) -> None:  # noqa: F811
+    use_log(office.engine)
+    (sent,) = office.add("a")
+    office.block("b", behind=2)
+    (waiting,) = office.add("c")
+
+    assert {office.open(screen).status for screen in SCREENS} == {200}
+    office.open(f"event?id={sent}").says("The broker has confirmed it")
+    office.open(f"event?id={waiting}").says("waiting for a relay")
+    with office.relay().started():
+        office.open("dead").click("Replay").send()
+        until(lambda: office.states() == {"SENT": 5})
+
+
+@pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)
+def test_the_page_does_not_vouch_for_a_connector(office: Office) -> None:  # noqa: F811
+    use_connector(office.engine, "shop")
+    (added,) = office.add("a")
+
+    assert {office.open(screen).status for screen in SCREENS} == {200}
+    assert "All is well" not in office.open("now").says("pillarbox cdc check").text
+    office.open(f"event?id={added}").says("Debezium may have sent it")

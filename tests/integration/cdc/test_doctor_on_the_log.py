@@ -1,0 +1,28 @@
+"""The doctor on an outbox that is sent from the database's log."""
+
+import pytest
+from sqlalchemy import NullPool, create_engine
+
+from tests.integration.cdc.world import World, until
+from tests.integration.doctor.patient import Patient
+
+
+@pytest.mark.long
+def test_it_knows_of_the_reader_its_backlog_and_its_ranges(world: World) -> None:
+    patient = Patient(world.url)
+    since = patient.from_now()
+    patient.order(1, 2)
+    patient.has("one-transaction", "pass", **since)
+    with patient.user() as (name, url):
+        patient.cure(patient.has("least-rights", "fail", roles={"writer": name}))
+        with create_engine(url, poolclass=NullPool).begin() as connection:
+            patient.add(connection, 3)
+    patient.has("backlog", "warn", slow=0.001)
+    patient.has("relays", "fail")
+    with world.relay().started():
+        until(lambda: world.states() == {"SENT": 3})
+        for check in ("relays", "leases", "indexes", "pruning"):
+            patient.has(check, "pass", within=30)
+    patient.execute("UPDATE outbox_range SET sent_at = '2020-01-01 00:00:00'")
+    patient.has("pruning", "warn")
+    patient.engine.dispose()

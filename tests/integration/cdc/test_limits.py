@@ -1,0 +1,82 @@
+"""Little memory, a slow broker, and a driver that does not wait for its answers."""
+
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from pillarbox import Event, memory_limit
+from pillarbox.relay import sender
+from tests.integration.cdc.world import World, until
+from tests.integration.frameworks.test_django import Project
+
+on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
+
+
+@on_postgres
+def test_in_little_memory_less_of_the_log_is_read_ahead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory_limit, "memory_limit", lambda: 16 << 20)
+    events = [Event((b"%d" % n).ljust(1 << 20), type="t", content_type="text/plain", key="k") for n in range(10)]
+    with world.app.begin() as connection:
+        world.outbox.add_all(connection, events, "orders")
+    world.broker.down = True
+
+    with world.relay().started() as relay:
+        until(lambda: world.broker.calls)
+        buffer = relay._store._log.buffer
+        until(lambda: buffer.is_full or len(buffer) == 10)
+        assert len(buffer) <= 2
+        world.broker.down = False
+        until(lambda: world.arrived == [*range(10)])
+
+
+@on_postgres
+@pytest.mark.parametrize(("quick", "is_large"), [(10**12, False), (1, True)])
+def test_only_a_broker_that_has_been_quick_gets_large_batches(
+    world: World, monkeypatch: pytest.MonkeyPatch, quick: int, is_large: bool
+) -> None:
+    monkeypatch.setattr(sender, "_QUICK", quick, raising=False)
+    for _ in range(7):
+        world.add(1_000)
+    world.broker.down = True
+
+    with patch.object(world.broker, "publish", wraps=world.broker.publish) as publish, world.relay().started() as relay:
+        until(lambda: world.broker.calls and len(relay._store._log.buffer) == 7_000)
+        world.broker.down = False
+        until(lambda: relay.stats.sent == 7_000)
+
+    assert (max(len(call.args[0]) for call in publish.call_args_list) > 2_000) == is_large
+
+
+@on_postgres
+def test_django_adds_an_event_once_in_pipeline_mode(world: World, tmp_path: Path) -> None:
+    script = """
+import django; django.setup()
+from django.db import connection, transaction
+from pillarbox import Event
+from pillarbox.django import outbox
+with transaction.atomic():
+    outbox.add(Event(b"1", type="t", content_type="text/plain", key="k"), "orders")
+    with connection.connection.pipeline():
+        outbox.add(Event(b"2", type="t", content_type="text/plain", key="k"), "orders")
+"""
+    Project(tmp_path, world.url, "psycopg").run("-c", script)
+
+    assert world.drain() == [1, 2]
+
+
+def test_a_relay_process_frees_cycles_long_before_the_collector_would() -> None:
+    script = """
+import threading, weakref
+from pillarbox.memory_limit import collecting_less_often
+class Lost: pass
+with collecting_less_often():
+    freed, lost = threading.Event(), Lost()
+    lost.parts = [[lost] for _ in range(1_000)]
+    weakref.finalize(lost, freed.set)
+    del lost
+    assert freed.wait(30)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

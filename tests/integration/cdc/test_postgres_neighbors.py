@@ -1,0 +1,232 @@
+"""The PostgreSQL log reader and the rest of the server: standbys, crashes, and other applications' transactions."""
+
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+from sqlalchemy import NullPool, create_engine
+
+from pillarbox.cdc import reader
+from pillarbox.cdc.debezium.capture import Capture
+from pillarbox.cdc.debezium.checks import problems
+from pillarbox.cdc.debezium.connect import Connect, Connector
+from pillarbox.cdc.debezium.settings import Choices
+from pillarbox.cdc.postgres import source, stream
+from pillarbox.cdc.switching import use_log, use_polling
+from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
+from tests.integration.cdc.test_postgres import configure, world  # noqa: F401 - a fixture
+from tests.integration.cdc.world import World, findings, until, world_at
+from tests.integration.doctor.patient import Patient
+from tests.own_postgres import OwnPostgres, own_postgres
+
+# ruff: noqa: F811 - the imported fixture is an argument of the tests
+
+WAITING_COMMITS = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+
+@contextmanager
+def standby_names(world: World, value: str) -> Iterator[None]:
+    """Set synchronous_standby_names. Only sessions that ask for it wait for a standby."""
+    configure(world, "synchronous_commit", "local")
+    configure(world, "synchronous_standby_names", value)
+    world.sql("CHECKPOINT")  # the checkpointer process activates the setting
+    try:
+        yield
+    finally:
+        configure(world, "synchronous_standby_names", "")
+
+
+def freeze_while_idle(world: World, pid: int) -> None:
+    """Stop a server process at a moment when it holds no lock."""
+
+    def try_once() -> object:
+        os.kill(pid, signal.SIGCONT)
+        world.sql("SELECT 1")
+        os.kill(pid, signal.SIGSTOP)
+        return world.sql(
+            f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND wait_event_type IN ('Client', 'Activity')"
+        )
+
+    until(try_once)
+
+
+def wait_until_slot_passes_wal_end(world: World) -> None:
+    ((end,),) = world.sql("SELECT pg_current_wal_insert_lsn()")
+    until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
+
+
+@pytest.mark.parametrize(
+    ("names", "level"),
+    [
+        ("ANY 1 (*)", "remote_write"),
+        pytest.param("*", "on", marks=pytest.mark.long),
+        pytest.param('"Pillarbox-Log"', "remote_apply", marks=pytest.mark.long),
+    ],
+)
+def test_the_reader_never_acknowledges_a_commit_as_a_standby_and_its_slot_still_advances(
+    world: World, names: str, level: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "_RECONNECT_AFTER", 0.3)
+    with world.relay().started(), world.app.connect() as connection:
+        world.add()
+        until(lambda: world.arrived == [1])
+        committing = threading.Thread(target=connection.commit)
+        with standby_names(world, names):
+            connection.exec_driver_sql(f"SET LOCAL synchronous_commit = {level}; CREATE TABLE unrelated (n int)")
+            committing.start()
+            until(lambda: world.sql(WAITING_COMMITS) or not committing.is_alive())
+            world.add()
+            wait_until_slot_passes_wal_end(world)
+            until(lambda: 2 in world.arrived)
+
+            assert world.sql(WAITING_COMMITS), "the commit was acknowledged although no standby exists"
+            assert not world.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state <> 'async'")
+        committing.join()
+        wait_until_slot_passes_wal_end(world)
+    assert world.arrived == [1, 2]
+
+
+def test_debezium_is_refused_where_it_would_be_a_synchronous_standby(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Connector, "settings", lambda _: None)  # no connector exists, so Connect is not needed
+    use_polling(world.engine)
+    capture = Capture(world.engine, Connect("http://127.0.0.1:9"))
+    with standby_names(world, "FIRST 1 (a, *)"):
+        assert "synchronous-standby" in {problem.cause for problem in problems(capture.status())}
+        with pytest.raises(LogMisconfiguredError, match="synchronous_standby_names"):
+            capture.register("kafka://127.0.0.1:9", Choices())
+    with standby_names(world, "FIRST 1 (a, b)"):
+        assert "synchronous-standby" not in {problem.cause for problem in problems(capture.status())}
+
+
+def test_doctor_reports_a_wildcard_that_a_logical_replication_client_can_match(world: World) -> None:
+    patient = Patient(world.url)
+    with standby_names(world, "ANY 1 (*)"):
+        patient.has("replicas", "warn", "logical replication client")
+    patient.has("replicas", "pass")
+    patient.engine.dispose()
+
+
+def test_with_asynchronous_commit_a_position_is_on_disk_before_the_slot_gets_it() -> None:
+    # The WAL writer is stopped before the crash, so it cannot flush an asynchronous commit.
+    with own_postgres(wal_level="logical", synchronous_commit="off") as server, world_at(server.url) as world:
+        ((wal_writer,),) = world.sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
+        with world.relay().started():
+            world.add()
+            until(lambda: world.arrived == [1])
+            try:
+                freeze_while_idle(world, wal_writer)
+                ((end,),) = world.sql("SELECT pg_current_wal_insert_lsn()")
+                world.sql("SET synchronous_commit = on", "CREATE TABLE flushed (n int)", "RESET synchronous_commit")
+                until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
+                ((confirmed,),) = world.sql("SELECT confirmed_flush_lsn FROM pg_replication_slots")
+            finally:
+                os.kill(wal_writer, signal.SIGKILL)  # the server resets itself and recovers from the WAL on disk
+            server.kill()
+        server.start()
+
+        assert world.sql(f"SELECT read_to::pg_lsn >= '{confirmed}' FROM outbox_log") == [(True,)]
+        world.sql("UPDATE outbox_partition SET leased_until = '1970-01-01'")  # the relay could not release them
+        world.add()
+        world.drain()
+        world.check_all_arrived_in_order()
+
+
+def test_init_names_the_open_transactions_that_block_it(
+    postgres_url: str, postgres: OwnPostgres, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(source, "_REPORT_AFTER", 0.1)
+    other_database = create_engine(postgres.url, poolclass=NullPool, connect_args={"application_name": "report"})
+    with world_at(postgres_url, log=False) as world:
+        with other_database.connect() as other:
+            pid = other.exec_driver_sql("SELECT pg_backend_pid(), txid_current()").scalar()
+            with pytest.raises(MigrationLockedError, match=f"process {pid} .*database postgres.*application 'report'"):
+                use_log(world.engine, deadline=0.3)
+            assert f"process {pid} " in caplog.text
+
+            other.exec_driver_sql("PREPARE TRANSACTION 'forgotten'")
+            try:
+                with pytest.raises(MigrationLockedError, match="prepared transaction 'forgotten'"):
+                    use_log(world.engine, deadline=0.3)
+            finally:
+                other.rollback()
+                other.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql("ROLLBACK PREPARED 'forgotten'")
+        assert "log-lost" not in findings(world)
+
+        use_log(world.engine)
+        with world.app.begin() as writer:
+            world.add(on=writer)
+            pid = writer.exec_driver_sql("SELECT pg_backend_pid()").scalar()
+            with pytest.raises(MigrationLockedError, match=f"process {pid} "):
+                use_polling(world.engine, deadline=0.3)
+        assert world.drain() == [1]
+
+
+def test_init_names_a_transaction_that_begins_just_before_the_slot_is_created(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish = source._publish
+    with world_at(postgres_url, log=False) as world, world.app.connect() as other:
+        pid = other.exec_driver_sql("SELECT pg_backend_pid()").scalar()
+        monkeypatch.setattr(
+            source, "_publish", lambda *a: (publish(*a), other.exec_driver_sql("SELECT txid_current()"))
+        )
+
+        with pytest.raises(MigrationLockedError, match=f"process {pid} "):
+            use_log(world.engine, deadline=0.3)
+
+
+@pytest.fixture
+def short_silence_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream, "_SILENCE", 0.2)
+    monkeypatch.setattr(stream, "_STATUS_EVERY", 0.02)
+    monkeypatch.setattr(reader, "HEARTBEAT_SECONDS", 0.05)
+
+
+@pytest.mark.usefixtures("short_silence_limit")
+def test_a_transaction_that_takes_longer_to_decode_than_the_silence_limit_is_read_to_its_end(world: World) -> None:
+    world.sql("CREATE TABLE unrelated (n int)")
+    with world.app.begin() as connection:
+        connection.exec_driver_sql("INSERT INTO unrelated SELECT generate_series(1, 1000000)")
+        world.add(on=connection)
+    world.sql(f"ALTER DATABASE {world.app.url.database} SET logical_decoding_work_mem = '64kB'")
+
+    with world.relay().started():
+        until(lambda: world.arrived == [1])
+
+
+@pytest.mark.usefixtures("short_silence_limit")
+def test_a_silent_connection_whose_server_process_is_not_working_is_replaced(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.MonkeyPatch.context() as patch, world.relay().started():
+        patch.setattr(stream, "_SILENCE", 600.0)
+        world.add()
+        until(lambda: world.arrived == [1] and world.sql("SELECT 1 FROM pg_replication_slots WHERE active"))
+        ((pid,),) = world.sql("SELECT active_pid FROM pg_replication_slots")
+        try:
+            freeze_while_idle(world, pid)
+            caplog.clear()
+            patch.undo()
+            until(lambda: "has sent nothing" in caplog.text)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        world.add()
+        until(lambda: 2 in world.arrived)
+
+
+def test_other_tables_and_messages_do_not_stop_the_reader(world: World) -> None:
+    world.sql("CREATE TABLE unrelated (body text)", f"ALTER PUBLICATION {world.slot} ADD TABLE unrelated")
+    world.add()
+    world.sql(
+        "INSERT INTO unrelated VALUES ('row')",
+        "TRUNCATE unrelated",
+        "SELECT pg_logical_emit_message(true, 'other', 'message')",
+    )
+    world.add()
+
+    assert world.drain() == [1, 2]

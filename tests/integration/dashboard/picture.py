@@ -1,0 +1,34 @@
+"""Makes the README's pictures of the page, from five real minutes of the demo: `make picture`."""
+
+from pillarbox_lab.demo import DemoOptions
+from pillarbox_lab.demo.on_call import living_shop
+from tests.paths import ROOT
+
+from .chromium import DESK, chromium, settled
+
+FIGURES = ROOT / "docs" / "figures"
+
+
+def main() -> None:
+    urls: list[str] = []
+    with living_shop(DemoOptions(), urls.append) as shop, chromium() as browser:
+        page = browser.new_page(viewport=DESK, device_scale_factor=1.5, locale="en", timezone_id="Europe/Berlin")
+        shop.trade(200)
+        shop.large_invoices()
+        shop.trade(20)
+        page.goto(urls[-1])
+        settled(page)
+        page.get_by_role("link", name="I am on it").last.click()
+        page.fill("[name=reason]", "raising the limit")
+        page.get_by_role("button", name="I am on it").click()
+        shop.trade(70)
+        page.goto(urls[-1])
+        settled(page)
+        page.evaluate("document.fonts.ready")
+        for scheme in ("light", "dark"):
+            page.emulate_media(color_scheme=scheme)
+            page.screenshot(path=FIGURES / f"page-{scheme}.png", full_page=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,50 @@
+"""Milliseconds for each screen of an outbox, which is only read: `python -m tests.integration.dashboard.timings URL`.
+
+*Cold*: nothing is kept, and each panel is waited for. *Shared*: another page has just asked.
+"""
+
+import os
+import re
+import secrets
+import sys
+import time
+from contextlib import closing
+from statistics import median
+
+from pillarbox.dashboard import PageOptions, User, readings, screens
+from pillarbox.dashboard.messages import Request
+from pillarbox.dashboard.site import Site
+from pillarbox.relay_factory import config_for
+
+from .office import SCREENS
+
+
+def timed(site: Site, link: str) -> tuple[float, str]:
+    path, _, query = link.partition("?")
+    began = time.perf_counter()
+    html = site.answer(Request("GET", path, query, {}, User("ann", "operator"))).body.decode()
+    took = time.perf_counter() - began
+    assert 'class="fresh"' in html or "Searched back" in html, html
+    assert "card silence" not in html, html
+    site.sources.status().reading()  # it must not run on into the next measurement
+    return 1000 * took, html
+
+
+def main(database: str) -> None:
+    readings.PATIENCE = screens.BRIEF = 60
+    with closing(Site(config_for(database), PageOptions(), secrets.token_hex())) as site:
+        for link in (*SCREENS, "events?q=nowhere", re.findall(r'event\?id=[^"]+', timed(site, "events")[1])[0]):
+            timed(site, link)
+            began = time.process_time()
+            cold = [site.sources.forget() or timed(site, link)[0] for _ in range(3)]
+            cpu = 1000 * (time.process_time() - began) / len(cold)
+            shared = median(timed(site, link)[0] for _ in range(5))
+            print(
+                f"{link[:16]:16} cold {median(cold):5.0f} (at most {max(cold):5.0f}, CPU {cpu:3.0f}),"
+                f" shared {shared:4.0f}"
+            )
+    print(f"load {os.getloadavg()[0]:.1f}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,33 @@
+"""Actors, for a test and for its worker: ``python -m … DATABASE BROKER``."""
+
+import signal
+import sys
+
+import dramatiq
+from dramatiq.brokers.rabbitmq import RabbitmqBroker
+from sqlalchemy import Engine, create_engine
+from sqlalchemy.orm import sessionmaker
+
+from pillarbox.dramatiq import configure, once
+from tests.integration.frameworks.workers import die_once_at, first_time, note
+
+
+def actor_on(broker: dramatiq.Broker, engine: Engine) -> dramatiq.Actor:
+    dramatiq.set_broker(broker)
+    configure(broker, sessionmaker(engine))
+
+    @dramatiq.actor(min_backoff=10, max_backoff=10)
+    @once("stock")
+    def reserve(what, session):
+        session.execute(note(what))
+        if what == "fails" and first_time(what):
+            raise RuntimeError("not yet")
+
+    return reserve
+
+
+if __name__ == "__main__":
+    actor = actor_on(RabbitmqBroker(url=sys.argv[2]), create_engine(sys.argv[1]))
+    die_once_at("consumer.after-commit")
+    dramatiq.Worker(actor.broker, worker_threads=1, worker_timeout=50).start()
+    signal.pause()

@@ -1,0 +1,329 @@
+"""Celery's tasks through the outbox: to real workers, and what needs none."""
+
+import asyncio
+import time
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from uuid import uuid4
+
+import pytest
+from celery import Task, chord, group
+from celery.app.trace import build_tracer
+from sqlalchemy import make_url, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.horizontal_shard import ShardedSession
+from sqlalchemy.orm import Session, sessionmaker
+
+from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
+from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown
+from pillarbox.celery import CeleryPublisher, configure, delay, once
+from pillarbox.celery.recording import record
+from pillarbox.celery.sending import call_of
+from pillarbox.events.event import to_message
+from tests.integration.frameworks.celery_worker import application
+from tests.integration.frameworks.workers import note, noted, prepared, worker
+from tests.sql_outbox import wait_until
+
+AWAY = "amqp://127.0.0.1:1"
+
+
+@pytest.fixture
+def engine(sqlite_url):
+    with prepared(sqlite_url) as engine:
+        yield engine
+
+
+@pytest.fixture
+def app(engine):
+    with application(engine, AWAY) as app:
+        yield app
+
+
+def through_a_worker(database, broker, backend, folder, by):
+    with prepared(database) as engine, application(engine, broker, backend) as app:
+        double, flaky, describe = (app.tasks[name] for name in ("double", "flaky", "describe"))
+
+        def commit(*call, **kwargs):
+            with Session(engine) as session, session.begin():
+                return app.AsyncResult(delay(session, *call, **kwargs))
+
+        def answer(result):
+            return result.get(timeout=60, interval=0.05)
+
+        with Session(engine) as rolled_back:
+            delay(rolled_back, double.s(-1) | double.s())
+        options = {"priority": 3, "serializer": "pickle", "compression": "gzip", "time_limit": 60.5}
+        described = commit(describe.s({1j}).set(**options))  # before its queue is there
+        with (
+            relay_for(database, broker if by == "relay" else CeleryPublisher(app)).started(),
+            worker(folder, "-m", "tests.integration.frameworks.celery_worker", database, broker, backend),
+        ):
+            wanted = {"routing_key": "routed", "priority": 3, "value": "{1j}", "limits": [60.5, None]}
+            assert answer(described).items() >= {**wanted, "inherited": False}.items()
+            now, later = time.time(), commit(describe.s(0).set(countdown=1))
+            cut = commit(app.tasks["cut"])
+            expired, retried = commit(double.s(-2).set(expires=0.001)), commit(flaky)
+            gathered = commit(chord([double.s(5), double.s(6)], describe.s()))
+            named = double.s(7).set(task_id="order-7", link=double.s())
+            assert answer(commit(named)) == 14
+            commit(named)
+            assert answer(later)["at"] >= now + 1
+            assert (answer(retried), answer(gathered)["value"]) == ("done", "[10, 12]")
+            wait_until(lambda: expired.state == "REVOKED")
+            before = commit(double, 3, die_at="consumer.after-handler")
+            after = commit(double.s(1, die_at="consumer.after-commit") | double.s())
+            assert (answer(before), answer(after), answer(cut)) == (6, 4, 16)
+        assert len(list(folder.glob("consumer.*"))) == 2
+        assert noted(engine) == ["1", "14", "2", "3", "5", "6", "7", "8", "cut", "try 2"]
+
+
+@pytest.mark.parametrize("by", ["relay", pytest.param("celery", marks=pytest.mark.long)])
+def test_tasks_keep_their_options_and_apply_once_though_workers_are_killed(postgres_url, rabbitmq_url, tmp_path, by):
+    through_a_worker(postgres_url, rabbitmq_url, f"db+{postgres_url}", tmp_path, by)
+
+
+@pytest.mark.long
+def test_a_result_comes_back_by_rpc(mysql_url, rabbitmq_url, tmp_path):
+    with prepared(mysql_url) as engine, application(engine, rabbitmq_url, "rpc://") as app:
+        with Session(engine) as session, session.begin():
+            task_id = delay(session, app.tasks["double"], 4)
+        with (
+            relay_for(mysql_url, rabbitmq_url).started(),
+            worker(tmp_path, "-m", "tests.integration.frameworks.celery_worker", mysql_url, rabbitmq_url, "rpc://"),
+        ):
+            wait_until(lambda: noted(engine) == ["4"], 60)
+            assert app.AsyncResult(task_id).get(timeout=20) == 8
+
+
+def test_delay_needs_no_broker_and_the_task_id_is_the_event_id(app, engine, pillarbox_outbox):
+    app.conf.task_send_sent_event = True
+    with Session(engine) as session, session.begin():
+        task_id = delay(session, app.signature("elsewhere"), 7, to="a@b", task=1, session=2)
+    event = pillarbox_outbox.committed().one()
+    assert (str(event.id), event.type, event.to) == (task_id, "elsewhere", Exchange("", "celery"))
+    assert event.payload[:2] == [[7], {"to": "a@b", "task": 1, "session": 2}]
+
+
+def test_a_plain_delay_still_goes_to_the_broker(engine, tmp_path):
+    with application(engine, "memory://") as app, Session(engine) as session, app.connection() as connection:
+        call = app.tasks["double"].s(1).set(queue=tmp_path.name)
+        delay(session, call)
+        sent = call.delay()
+        assert connection.SimpleQueue(tmp_path.name).get_nowait().headers["id"] == sent.id
+
+
+def test_no_part_of_a_group_goes_past_the_outbox(app, engine):
+    with application(engine, AWAY) as other:
+        _, found = record(group(one.tasks["double"].s(1) | one.tasks["double"].s() for one in (app, other)))
+    assert len(found) == 2
+
+
+def test_a_signature_that_is_used_twice_makes_other_tasks(app):
+    double = app.tasks["double"]
+    for call in (double.s(1), double.s(1) | double.s(), group(double.s(1), double.s(2))):
+        ids = [one.event.headers["correlation_id"] for _ in range(2) for one in record(call_of(call, (), {}))[1]]
+        assert len(set(ids)) == len(ids) >= 2
+
+
+def test_an_eta_is_waited_for_in_the_database(app):
+    eta = datetime.now(UTC) + timedelta(days=3)
+    for given in (eta, eta.isoformat(), eta.replace(tzinfo=None)):
+        assert record(app.tasks["double"].s(1).set(eta=given))[1][0].available_at == eta
+
+
+def test_the_configured_outbox_is_used(app, engine):
+    configure(app, outbox=Outbox(max_payload_bytes=10))
+    with Session(engine) as session, pytest.raises(errors.PayloadTooLargeError):
+        delay(session, app.tasks["double"], 1)
+
+
+def test_with_an_async_session_it_has_to_be_awaited(app, engine, pillarbox_outbox):
+    async def work():
+        own = create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+        async with AsyncSession(own) as session:
+            task_id = await delay(session, app.tasks["double"], 1)
+            await session.commit()
+            delay(session, app.tasks["double"], 2)
+            with pytest.raises(errors.NotAwaitedError, match="delay"):
+                await session.commit()
+        await own.dispose()
+        return task_id
+
+    assert asyncio.run(work()) == str(pillarbox_outbox.committed().one().id)
+
+
+def test_an_eager_task_runs_after_the_commit_under_its_id(app, engine, pillarbox_outbox):
+    app.conf.task_always_eager = True
+    double = app.tasks["double"]
+    with Session(engine) as session:
+        delay(session, double, 9)
+        session.rollback()
+        task_id = delay(session, double, 1)
+        delay(session, double.s(2) | double.s())
+        delay(session, group(double.s(3) | double.s(), double.s(5)))
+        assert noted(engine) == []
+        session.commit()
+    double.apply([8], task_id=task_id)
+    assert noted(engine) == ["1", "2", "3", "4", "5", "6"]
+    assert not pillarbox_outbox.committed()
+
+
+def test_a_task_that_is_called_directly_runs_each_time(app, engine):
+    assert [app.tasks["double"](1), app.tasks["double"](n=1)] == [2, 2]
+    assert noted(engine) == ["1", "1"]
+
+
+def as_in_a_worker(task, *args, **request):
+    trace = build_tracer(task.name, task, app=task.app, propagate=True)
+    return trace("t-1", args, {}, {"id": "t-1", **request}).retval
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_result_that_a_crash_would_lose_is_not_passed_on(app, engine):
+    double = app.tasks["double"]
+    with pytest.raises(errors.InvalidConsumerError, match="result_backend"):
+        as_in_a_worker(double, 1, chain=[double.s()])
+    assert noted(engine) == []
+
+
+def test_a_task_that_is_acknowledged_early_is_warned_of(app):
+    app.tasks["double"].acks_late = False
+    with pytest.warns(PillarboxWarning, match="task_acks_late"):
+        assert as_in_a_worker(app.tasks["double"], 1) == 2
+
+
+def swallow_an_error(session):
+    with pytest.raises(Exception, match="nowhere"):
+        session.execute(text("SELECT * FROM nowhere"))
+
+
+def test_a_task_that_ends_its_transaction_leaves_nothing_and_can_run_again(app, postgres_url):
+    with prepared(postgres_url) as engine:
+
+        @app.task(shared=False)
+        @once("rude", sessionmaker(engine))
+        def rude(end, session):
+            session.execute(note("rude"))
+            end(session)
+
+        for end in (Session.commit, Session.rollback, lambda one: one.connection().commit(), swallow_an_error):
+            with pytest.raises(errors.HandlerEndedTransactionError):
+                rude.apply([end], task_id="t-1", throw=True)
+            assert noted(engine) == []
+        rude.apply([Session.flush], task_id="t-1", throw=True)
+        assert noted(engine) == ["rude"]
+
+
+def test_task_ids_that_the_inbox_cannot_store_each_run_once(app, engine):
+    @app.task(shared=False)
+    @once("stock", sessionmaker(engine))
+    def record_number(number, session):
+        session.execute(note(number))
+
+    for number, task_id in [*enumerate(["x" * 200, "x" * 201, "a\0"])] * 2:
+        record_number.apply([number], task_id=task_id, throw=True)
+    assert noted(engine) == ["0", "1", "2"]
+
+
+def test_mistakes_are_told_with_their_fix(app, engine):
+    double = app.tasks["double"]
+    with Session(engine) as session:
+        with pytest.raises(errors.InvalidEventError, match="without calling it"):
+            delay(session, None)
+        with pytest.raises(errors.InvalidEventError, match="chain without arguments"):
+            delay(session, double.s() | double.s(), 1)
+        with pytest.raises(errors.SerializationError, match="Pass ids"):
+            delay(session, double, object())
+        with pytest.raises(TypeError, match="missing 1 required positional argument: 'n'"):
+            delay(session, double)
+        with pytest.raises(errors.NoTransactionError):
+            delay(engine, double, 1)
+        app.conf.task_protocol = 1
+        with pytest.raises(errors.ConfigError, match="task_protocol"):
+            delay(session, double, 1)
+    with pytest.raises(errors.InvalidHandlerError, match="below"):
+        once("maths")(double)
+    with pytest.raises(errors.InvalidHandlerError, match="plain function"):
+        once("maths")(asyncio.sleep)
+    configure(app)
+    with pytest.raises(errors.InvalidConsumerError, match="sessionmaker"):
+        double(1)
+
+
+def message_of(event, to, _due=None):
+    return to_message(event, to, event_id=uuid4(), occurred_at=datetime.now(UTC))
+
+
+def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(engine, rabbitmq_url, fault_proxy):
+    place = make_url(rabbitmq_url)
+    proxy = fault_proxy(place.host, place.port)
+    with application(engine, proxy.through(rabbitmq_url)) as app, closing(CeleryPublisher(app, timeout=1)) as publisher:
+        task = message_of(*record(app.tasks["describe"].s(1))[1][0])
+        event = message_of(Event({}, type="order.placed"), Exchange("", "routed"))
+        assert list(map(type, publisher.publish([event, task]))) == [Rejected, Confirmed]
+        with app.connection(rabbitmq_url) as connection:
+            assert connection.SimpleQueue("routed").get(timeout=10).headers["id"] == task.event_id
+        proxy.lose_answers()
+        assert list(map(type, publisher.publish([task, task]))) == [Unknown, Unavailable]
+        proxy.heal()
+        assert publisher.publish([task]) == [Confirmed()]
+
+
+def test_the_publisher_names_a_broker_that_is_away(app):
+    with pytest.raises(errors.BrokerUnavailableError, match=r"127\.0\.0\.1:1"):
+        CeleryPublisher(app).open()
+
+
+@pytest.mark.parametrize("away", ["double", "order.placed"])
+def test_tasks_and_events_share_an_outbox_and_not_an_outage(engine, tmp_path, away):
+    tasks, events = (AWAY, f"embedded://{tmp_path}/log.db") if away == "double" else ("memory://", AWAY)
+
+    def sent():
+        with engine.connect() as connection:
+            return connection.scalars(text("SELECT event_type FROM outbox_status WHERE status = 'SENT'")).all()
+
+    with application(engine, tasks) as app, relay_for(engine, CeleryPublisher(app, events=events)).started():
+        for n in (1, 2, 3):
+            with Session(engine) as session, session.begin():
+                Outbox().add(session, Event({}, type="order.placed"), "orders")
+                delay(session, app.tasks["double"], n)
+            wait_until(lambda n=n: len(sent()) >= n, 30)
+    assert away not in sent()
+
+
+def test_a_task_class_that_takes_a_lock_is_refused_before_it_takes_one(app, engine, pillarbox_outbox):
+    locks = set()
+
+    class Locking(Task):
+        """Works like celery-singleton and celery-once."""
+
+        def apply_async(self, args=None, kwargs=None, **options):
+            if args in locks:
+                return self.AsyncResult("the-earlier-task")
+            locks.add(args)
+            return super().apply_async(args, kwargs, **options)
+
+    @app.task(base=Locking, name="reindex", shared=False)
+    def reindex(order_id): ...
+
+    with Session(engine) as session, session.begin():
+        for call in (reindex.s(7), app.signature("reindex", (7,)), group(app.tasks["double"].s(1), reindex.s(7))):
+            with pytest.raises(errors.ConfigError, match=r"Locking overrides apply_async.*plain task"):
+                delay(session, call)
+        assert not locks
+
+        Locking.pillarbox_rollback_safe = True
+        task_id = delay(session, reindex, 7)
+        with pytest.raises(errors.ConfigError, match="without sending"):
+            delay(session, reindex, 7)
+    assert str(pillarbox_outbox.committed().one().id) == task_id
+
+
+def test_once_refuses_a_sharded_session(engine):
+    choosers = dict.fromkeys(("shard_chooser", "identity_chooser", "execute_chooser"), lambda *_, **__: "first")
+
+    @once("stock", sessionmaker(class_=ShardedSession, shards={"first": engine}, **choosers))
+    def reserve(session): ...
+
+    with pytest.raises(errors.InvalidConsumerError, match="cannot choose a shard"):
+        reserve()

@@ -1,0 +1,205 @@
+"""Django, as real processes of the example project. ``django_project/cases`` run under Django's own test runner.
+
+``PILLARBOX_TEST_DJANGO_PYTHON`` names an interpreter with another release of Django.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import AbstractContextManager
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psycopg
+import pytest
+from sqlalchemy import make_url
+
+from pillarbox.db.migrations.ddl import PARTS, scripts
+from pillarbox.db.wakeup import CHANNEL
+from tests.paths import ROOT
+from tests.servers import PREFIX, read_settings
+
+from .serving import count, listening, process, until
+
+EXAMPLE = ROOT / "examples" / "django"
+MANAGE = str(EXAMPLE / "manage.py")
+PYTHON = os.environ.get("PILLARBOX_TEST_DJANGO_PYTHON", sys.executable)
+PLACE_THREE = ("shell", "-c", "from shop.orders import place_order as p; p(1); p(2); p(3)")
+
+
+def database(url: str, **more: Any) -> dict[str, Any]:
+    """An entry of DATABASES. The test's own database is Django's test database, too."""
+    parts = make_url(url)
+    engine = {"sqlite": "sqlite3", "mariadb": "mysql"}.get(parts.get_backend_name(), parts.get_backend_name())
+    login = {"USER": parts.username, "PASSWORD": parts.password, "HOST": parts.host, "PORT": parts.port}
+    found = {"ENGINE": f"django.db.backends.{engine}", "NAME": parts.database, "TEST": {"NAME": parts.database}}
+    options = {"charset": "utf8mb4"} if engine == "mysql" else {}
+    return found | {name: value for name, value in login.items() if value} | {"OPTIONS": options} | more
+
+
+class Project:
+    """The example with other settings."""
+
+    def __init__(self, folder: Path, url: str, driver: str = "pymysql", **pillarbox: Any) -> None:
+        self.folder, self.driver = folder, driver
+        self.settings: dict[str, Any] = {
+            "DATABASES": {"default": database(url), "other": database("sqlite:///:memory:")},
+            "PILLARBOX": {"BROKER": "embedded:log.db", "ROUTES": {"order.placed": "orders"}, **pillarbox},
+        }
+
+    def run(self, *arguments: str, status: int = 0) -> str:
+        done = subprocess.run([PYTHON, *arguments], capture_output=True, text=True, timeout=200, **self._where())
+        assert done.returncode == status, (done.stdout + done.stderr)[-6_000:]
+        return done.stdout + done.stderr
+
+    def manage(self, *arguments: str, status: int = 0) -> str:
+        return self.run(MANAGE, *arguments, status=status)
+
+    def migrate(self, *arguments: str) -> None:
+        self.settings |= {"INSTALLED_APPS": ["shop", "pillarbox.django"], "MIDDLEWARE": []}
+        self.manage("migrate", *arguments)
+
+    def killed_at(self, point: str, *arguments: str) -> None:
+        self.run("-m", "pillarbox.testing.faults", "--kill-at", point, MANAGE, *arguments, status=-signal.SIGKILL)
+
+    def running(self, *arguments: str, **how: Any) -> AbstractContextManager[subprocess.Popen[bytes]]:
+        return process([PYTHON, *arguments], **self._where(), **how)
+
+    def _where(self) -> dict[str, Any]:
+        path = [str(EXAMPLE), str(Path(__file__).parent / "django_project")]
+        env = {
+            "DJANGO_SETTINGS_MODULE": "case_settings",
+            "CASE": json.dumps({"driver": self.driver, "settings": self.settings}),
+        }
+        if self.driver == "mysqldb":
+            path.append(built := read_settings()[f"{PREFIX}MYSQLDB_PATH"])
+            env |= {"LD_LIBRARY_PATH": built, "MARIADB_PLUGIN_DIR": f"{built}/plugin"}
+        return {"cwd": self.folder, "env": os.environ | env | {"PYTHONPATH": os.pathsep.join(path)}}
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("database_name", "driver"),
+    [("sqlite", ""), ("postgres", "psycopg"), ("postgres", "psycopg2"), ("mysql", "pymysql"), ("mariadb", "mysqldb")],
+    indirect=["database_name"],
+)
+def test_the_cases_pass_under_djangos_runner(
+    database_url: str, driver: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    if driver == "mysqldb":
+        request.getfixturevalue("mysqldb")
+    said = Project(tmp_path, database_url, driver).manage("test", "cases", "--pattern=case_*.py", "--keepdb")
+    assert "Ran 0 tests" not in said
+
+
+@pytest.mark.parametrize("database_name", ["sqlite", "postgres"], indirect=True)
+def test_test_databases_are_made_cloned_for_parallel_runs_and_dropped(database_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, database_url)
+    del project.settings["DATABASES"]["default"]["TEST"]  # on SQLite: in memory
+    assert "Cloning" in project.manage("test", "shop", "cases.case_adding", "--parallel=2")
+
+
+def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(
+        "from shop.consumers import stock\n"
+        "from pillarbox.django import relays\n"
+        "def test_it(db, client, pillarbox_outbox):\n"
+        "    client.post('/orders', {'total': 1})\n"
+        "    assert pillarbox_outbox.deliver_to(stock).applied == 1\n"
+        "    assert [one.relays for one in relays._by_process.values()] == [{}]\n"
+    )
+    assert "1 passed" in Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True).run("-m", "pytest", "--no-migrations")
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("database_name", ["postgres", pytest.param("mysql", marks=pytest.mark.long)], indirect=True)
+def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_order(
+    database_url: str, rabbitmq_url: str, tmp_path: Path
+) -> None:
+    relay = {"lease": 3, "broker_deadline": 1.4}
+    project = Project(tmp_path, database_url, BROKER=f"{rabbitmq_url}?declare=classic", RELAY=relay)
+    project.migrate()
+    project.killed_at("outbox.before-commit:3", *PLACE_THREE)
+    assert (count(database_url, "shop_order"), count(database_url, "outbox_event")) == (2, 2)
+    project.killed_at("outbox.after-commit:3", *PLACE_THREE)
+    assert (count(database_url, "shop_order"), count(database_url, "outbox_event")) == (5, 5)
+
+    project.killed_at("relay.after-confirm", "pillarbox", "relay")
+    with project.running(MANAGE, "pillarbox", "relay"):
+        until(lambda: count(database_url, "outbox_receipt") == 5)
+
+    project.killed_at("consumer.after-handler", "pillarbox", "consume")
+    assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (0, 0)
+    project.killed_at("consumer.after-commit", "pillarbox", "consume")
+    assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (1, 1)
+    with project.running(MANAGE, "pillarbox", "consume", "stock", "--json", stdout=subprocess.PIPE) as consumer:
+        until(lambda: count(database_url, "inbox_event") == 5)
+        consumer.terminate()
+        assert json.loads(consumer.communicate(timeout=30)[0])["duplicates"] >= 1
+    assert count(database_url, "shop_reservation") == 5
+    assert count(database_url, "shop_order WHERE id IN (SELECT order_id FROM shop_reservation)") == 5
+
+
+@pytest.mark.long
+def test_a_consumers_probe_logs_in_as_django_does(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url)
+    project.migrate()
+    with project.running(MANAGE, "pillarbox", "consume", "--http", "127.0.0.1:0", stderr=subprocess.PIPE) as consumer:
+        told = next(line.decode() for line in consumer.stderr if b"/health" in line)
+        ready = told[told.index("http://") : told.index("/health")] + "/ready"
+        until(lambda: (found := httpx.get(ready).json())["ok"] and found["details"]["effects_in_doubt"] == 0)
+
+
+def test_under_asgi_a_worker_runs_a_relay_and_ends_it(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url, RUN_RELAY=True)
+    project.migrate()
+    serve = ("-m", "uvicorn", "asgi:application", "--fd")
+    with listening() as (socket, address), project.running(*serve, str(socket), pass_fds=[socket]) as server:
+        httpx.post(f"{address}/orders", data={"total": 1}, timeout=60, trust_env=False).raise_for_status()
+        until(lambda: count(postgres_url, "outbox_receipt") == 1)
+        server.terminate()
+        server.wait(30)
+    assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0
+
+
+def test_a_commit_notifies_relays_that_listen(postgres_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, postgres_url, RELAY={"listen": True})
+    project.migrate()
+    with psycopg.connect(postgres_url.replace("+psycopg", ""), autocommit=True) as listener:
+        listener.execute(f"LISTEN {CHANNEL}")
+        project.manage(*PLACE_THREE)
+        assert len(list(listener.notifies(timeout=10, stop_after=3))) == 3
+
+
+def test_commands_use_the_options_of_each_database_in_each_process(
+    postgres_url: str, sqlite_url: str, tmp_path: Path
+) -> None:
+    with psycopg.connect(postgres_url.replace("+psycopg", "")) as connection:
+        connection.execute("CREATE SCHEMA shop")
+    project = Project(tmp_path, postgres_url, "psycopg2", DATABASES=["default", "second-one"])
+    in_schema = database(postgres_url, OPTIONS={"options": "-c search_path=shop"})
+    project.settings["DATABASES"] = {"default": in_schema, "second-one": database(sqlite_url)}
+    project.migrate()
+    assert "manage.py migrate --database second-one" in project.manage("check")
+    project.migrate("--database=second-one")
+    project.manage(*PLACE_THREE)
+    project.manage("pillarbox", "relay", "--until-empty", "--processes=2", "--settings", "case_settings")
+    assert count(postgres_url, "shop.outbox_receipt") == 3
+    project.manage("pillarbox", "status", "--database", "second-one")
+    assert "Name one: stock" in project.manage("pillarbox", "consume", "stok", status=3)
+
+
+def test_a_database_without_transactions_is_named(mariadb_url: str, tmp_path: Path) -> None:
+    project = Project(tmp_path, mariadb_url)
+    project.settings["DATABASES"]["default"]["OPTIONS"]["init_command"] = "SET default_storage_engine = MyISAM"
+    assert "pillarbox.PB-020" in project.manage("check", status=1)
+
+
+def test_each_revision_of_the_tables_has_a_django_migration() -> None:
+    newest = max((ROOT / "src/pillarbox/django/migrations").glob("0*.py")).stem
+    revisions = import_module(f"pillarbox.django.migrations.{newest}").REVISIONS
+    assert revisions == {part: scripts(part).get_current_head() for part in PARTS}

@@ -1,0 +1,149 @@
+"""Dramatiq's messages through the outbox."""
+
+import signal
+from datetime import timedelta
+
+import dramatiq
+import pytest
+from dramatiq.brokers.stub import StubBroker
+from dramatiq.middleware import MiddlewareError
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from pillarbox import Event, Outbox, errors, relay_for
+from pillarbox.dramatiq import DramatiqPublisher, once, send
+from tests.integration.frameworks.dramatiq_worker import actor_on
+from tests.integration.frameworks.workers import note, noted, prepared, worker
+from tests.sql_outbox import wait_until
+
+
+@pytest.fixture
+def engine(sqlite_url):
+    with prepared(sqlite_url) as engine:
+        yield engine
+
+
+def work_off(broker):
+    running = dramatiq.Worker(broker, worker_threads=1, worker_timeout=20)
+    running.start()
+    try:
+        broker.join("default", fail_fast=True, timeout=20_000)
+    finally:
+        running.stop()
+
+
+def test_a_kill_after_the_commit_and_a_retry_leave_one_effect_each(mysql_url, rabbitmq_url, tmp_path):
+    command = ("-m", "tests.integration.frameworks.dramatiq_worker", mysql_url, rabbitmq_url)
+    with prepared(mysql_url) as engine, relay_for(mysql_url, rabbitmq_url).started():
+        reserve = actor_on(StubBroker(), engine)
+        with Session(engine) as session:
+            send(session, reserve, "ghost")
+            session.rollback()
+            first = reserve.message_with_options(args=("dies",), broker_priority=1)
+            send(session, first | reserve.message_with_options(args=("fails",), pipe_ignore=True))
+            session.commit()
+        with worker(tmp_path, *command) as killed:
+            assert killed.wait(60) == -signal.SIGKILL
+        assert noted(engine) == ["dies"]
+        with worker(tmp_path, *command):
+            wait_until(lambda: "fails" in noted(engine), 60)
+        assert noted(engine) == ["dies", "fails"]
+
+
+def test_the_publisher_enqueues_what_is_due_and_refuses_other_events(engine):
+    reserve = actor_on(StubBroker(), engine)
+    with Session(engine) as session, session.begin():
+        for delay in (600_000, timedelta(hours=1)):
+            send(session, reserve.message_with_options(args=("later",), delay=delay))
+        foreign = Outbox().add(session, Event({}, type="order.placed"), "orders")
+        message_id = send(session, reserve, what="now")
+
+    def settled():
+        with engine.connect() as connection:
+            found = connection.execute(text("SELECT event_id, status FROM outbox_status")).all()
+        return {(message_id, "SENT"), (str(foreign.id), "DEAD")} <= set(found)
+
+    with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
+        wait_until(settled)
+    work_off(reserve.broker)
+    assert noted(engine) == ["now"]
+
+
+def test_an_actor_that_another_one_calls_runs_each_time(engine):
+    reserve = actor_on(StubBroker(), engine)
+
+    @dramatiq.actor
+    def both():
+        reserve("a")
+        reserve("b")
+
+    both.send()
+    work_off(reserve.broker)
+    assert noted(engine) == ["a", "b"]
+
+
+def test_a_result_that_a_crash_would_lose_is_not_passed_on(engine):
+    reserve = actor_on(StubBroker(), engine)
+
+    @dramatiq.actor(max_retries=0)
+    @once("stock")
+    def count(session):
+        return session.execute(note("counted")).rowcount
+
+    (count.message() | reserve.message()).run()
+    with pytest.raises(errors.InvalidConsumerError, match="pipeline"):
+        work_off(reserve.broker)
+    assert noted(engine) == []
+
+
+def test_message_ids_that_the_inbox_cannot_store_each_run_once(engine):
+    broker = actor_on(StubBroker(), engine).broker
+
+    @dramatiq.actor(max_retries=0)
+    @once("stock")
+    def record_number(number, session):
+        session.execute(note(number))
+
+    for number, message_id in [*enumerate(["x" * 200, "x" * 201, "a\0"])] * 2:
+        broker.enqueue(record_number.message(number).copy(message_id=message_id))
+    work_off(broker)
+    assert noted(engine) == ["0", "1", "2"]
+
+
+def test_mistakes_are_told_with_their_fix(engine):
+    reserve = actor_on(StubBroker(), engine)
+    with Session(engine) as session:
+        with pytest.raises(errors.InvalidEventError, match="takes an actor"):
+            send(session, reserve.message(), 1)
+        with pytest.raises(errors.SerializationError, match="Pass ids"):
+            send(session, reserve, object())
+        dramatiq.set_broker(StubBroker())
+        with pytest.raises(errors.InvalidConsumerError, match="configure"):
+            send(session, reserve, 1)
+
+
+def test_a_middleware_runs_after_the_commit_and_its_refusal_delays_no_other_message(engine):
+    seen = set()
+
+    class Unique(dramatiq.Middleware):
+        def before_enqueue(self, broker, message, delay):
+            if message.args in seen:
+                raise MiddlewareError("already queued")
+            seen.add(message.args)
+
+    reserve = actor_on(StubBroker(), engine)
+    reserve.broker.add_middleware(Unique())
+    with Session(engine) as session:
+        send(session, reserve, "a")
+        session.rollback()
+        for what in "aaabcd":
+            send(session, reserve, what)
+        session.commit()
+    assert not seen
+
+    def statuses():
+        with engine.connect() as connection:
+            return sorted(connection.scalars(text("SELECT status FROM outbox_status")))
+
+    with relay_for(engine, DramatiqPublisher(reserve.broker)).started():
+        wait_until(lambda: statuses() == ["RETRY"] * 2 + ["SENT"] * 4)

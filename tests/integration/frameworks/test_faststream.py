@@ -1,0 +1,258 @@
+"""FastStream's subscribers with the inbox: on real brokers, and on its test brokers."""
+
+import asyncio
+import signal
+from contextlib import closing, suppress
+from functools import wraps
+from typing import Annotated
+
+import pytest
+from faststream import AckPolicy, Context, Depends, FastStream, kafka, nats, rabbit
+from faststream.exceptions import AckMessage, RejectMessage
+from opentelemetry import trace
+from pydantic import BaseModel
+from sqlalchemy import NullPool
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+
+from pillarbox import Event, Exchange, Outbox, Topic, errors, event_type, relay_for
+from pillarbox.faststream import BrokerOutbox, once
+from tests.integration.frameworks.faststream_worker import subscribed
+from tests.integration.frameworks.workers import note, noted, prepared, worker
+from tests.nats_server import Streams
+from tests.rabbitmq_broker import queue_that_survives
+from tests.sql_outbox import wait_until
+
+pytestmark = pytest.mark.anyio
+
+
+@event_type("order.placed")
+class Order(BaseModel):
+    id: int
+
+
+@pytest.fixture
+def engine(sqlite_url):
+    with prepared(sqlite_url) as engine:
+        yield engine
+
+
+@pytest.fixture
+def sessions(engine):
+    return async_sessionmaker(create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=NullPool))
+
+
+@pytest.fixture
+def source(request, broker_name, broker_url):
+    if broker_name == "nats":
+        with closing(Streams(broker_url)) as streams:
+            yield streams.make()
+    elif broker_name == "kafka":
+        yield request.getfixturevalue("make_topic")(1)
+    else:
+        queue_that_survives(broker_url, "orders")
+        yield "orders"
+
+
+@pytest.mark.parametrize(
+    ("broker_name", "client"),
+    [
+        ("rabbitmq", "rabbit"),
+        ("kafka", "kafka"),
+        ("nats", "nats"),
+        pytest.param("kafka", "confluent", marks=pytest.mark.long),
+        pytest.param("rabbitmq4", "rabbit", marks=pytest.mark.long),
+    ],
+)
+def test_a_kill_after_the_commit_and_a_failure_leave_one_effect_each(
+    client, broker_url, source, postgres_url, tmp_path
+):
+    outbox = BrokerOutbox(subscribed(client, broker_url, source)[0])
+    command = ("-m", "tests.integration.frameworks.faststream_worker", client, postgres_url, broker_url, source)
+    with prepared(postgres_url) as engine:
+        with Session(engine) as session, session.begin():
+            for what in ("dies", "fails", "last"):
+                outbox.publish(what, source, session=session, key="k", correlation_id="c", headers={"traceparent": "t"})
+        relay_for(postgres_url, broker_url).run(until_empty=True)
+        with worker(tmp_path, *command) as first:
+            assert first.wait(60) == -signal.SIGKILL
+        assert noted(engine) == ["dies c t"]
+        with worker(tmp_path, *command):
+            wait_until(lambda: len(noted(engine)) >= 3, 60)
+        assert noted(engine) == ["dies c t", "fails c t", "last c t"]
+    delivered = (tmp_path / "delivered").read_text().split()
+    assert min(delivered.count("dies"), delivered.count("fails")) >= 2
+
+
+@pytest.mark.parametrize("broker_name", ["kafka"])
+async def test_a_batch_comes_without_its_duplicates(broker_url, source, engine, sessions):
+    broker = kafka.KafkaBroker(broker_url.removeprefix("kafka://").split(","), ack_policy=AckPolicy.NACK_ON_ERROR)
+    own = [kafka.TopicPartition(source, 0)]
+
+    @broker.subscriber(partitions=own, group_id=source, auto_offset_reset="earliest", batch=True, max_records=3)
+    @once("stock", sessions)
+    async def reserve(orders: list[Order], session: AsyncSession):
+        await session.execute(note([one.id for one in orders]))
+
+    async with broker:
+        for n in (1, 1, 2, 2, 1, 2, 4, 1, 3):
+            await broker.publish(Order(id=n), source, headers={"id": f"e-{n}"})
+        await broker.start()
+        await asyncio.to_thread(wait_until, lambda: len(noted(engine)) >= 2, 30)
+    assert noted(engine) == ["[1, 2]", "[4, 3]"]
+
+
+async def test_a_duplicate_is_not_run_and_publishes_nothing(engine):
+    broker = nats.NatsBroker()
+    answers = broker.publisher("answers")
+
+    @answers
+    @broker.subscriber("orders")
+    @once("stock", sessionmaker(engine))
+    def reserve(session: Session, order: Order, factor: int = Depends(lambda: 3)) -> int:
+        session.execute(note(order.id * factor))
+        return order.id
+
+    async with nats.TestNatsBroker(broker):
+        await broker.publish(Order(id=2), "orders", headers={"id": "e-1"})
+        await reserve.assert_called_once_with(Order(id=2))
+        await broker.publish(Order(id=2), "orders", headers={"ce_id": "e-1", "ce_specversion": "1.0"})
+        answers.mock.assert_called_once_with(2)
+    assert noted(engine) == ["6"]
+
+
+async def test_distinct_ids_from_other_producers_are_each_applied_once(engine):
+    broker = rabbit.RabbitBroker()
+
+    @broker.subscriber("orders")
+    @once("stock", sessionmaker(engine))
+    def reserve(session: Session, order: Order) -> None:
+        session.execute(note(order.id))
+
+    identities = [{"ce_specversion": "1.0", "ce_id": "1", "ce_source": source} for source in ("/eu", "/us")]
+    identities += [{"id": value} for value in ("x" * 200, "x" * 201, bytearray(b"\xe4"), bytearray(b"\xfc"), 0)]
+    async with rabbit.TestRabbitBroker(broker):
+        for number, headers in [*enumerate(identities)] * 2:
+            await broker.publish(Order(id=number), "orders", headers=headers)
+        with pytest.raises(errors.DeserializationError, match="not valid UTF-8"):
+            await broker.publish(Order(id=9), "orders", headers={"id": "m\ufffdller"})
+    assert noted(engine) == [str(number) for number in range(len(identities))]
+
+
+async def test_a_session_by_depends_commits_with_the_mark(engine, sessions):
+    broker = rabbit.RabbitBroker()
+
+    async def get_session():
+        async with sessions.begin() as session:
+            await session.execute(note("dependency"))
+            yield session
+
+    @broker.subscriber("orders")
+    @once("stock")
+    async def reserve(order: Order, session: Annotated[AsyncSession, Depends(get_session)]):
+        await session.execute(note(order.id))
+
+    async with rabbit.TestRabbitBroker(broker):
+        for _ in range(2):
+            await broker.publish(Order(id=1), "orders", headers={"id": "e-1"})
+    assert noted(engine) == ["1", "dependency"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "retry_in", "raised", "told"),
+    [
+        (AckPolicy.REJECT_ON_ERROR, 1, KeyError, "NACKED"),
+        (AckPolicy.REJECT_ON_ERROR, None, KeyError, "REJECTED"),
+        (AckPolicy.REJECT_ON_ERROR, 1, RejectMessage, "REJECTED"),
+        (AckPolicy.REJECT_ON_ERROR, 1, AckMessage, "ACKED"),
+        (AckPolicy.ACK, 1, KeyError, "NACKED"),
+        (AckPolicy.MANUAL, 1, None, "ACKED"),
+        (AckPolicy.MANUAL, 1, AckMessage, "ACKED"),
+    ],
+)
+async def test_acknowledged_is_exactly_what_is_committed(engine, sessions, policy, retry_in, raised, told):
+    broker, seen = rabbit.RabbitBroker(), []
+
+    @broker.subscriber("orders", ack_policy=policy)
+    @once("stock", sessions, retry_in=retry_in)
+    async def reserve(n: int, session: AsyncSession, message=Context()):
+        seen.append(message)
+        await session.execute(note(n))
+        if raised:
+            raise raised
+
+    async with rabbit.TestRabbitBroker(broker):
+        with suppress(KeyError, AckMessage):
+            await broker.publish(1, "orders", headers={"id": "e-1"})
+    assert (seen[0].committed.name, noted(engine)) == (told, ["1"] if told == "ACKED" else [])
+
+
+async def test_correlation_id_and_trace_travel_on(sessions, pillarbox_outbox):
+    broker, router = rabbit.RabbitBroker(), rabbit.RabbitRouter()
+    outbox = BrokerOutbox(broker, Outbox(routes={Order: "placed"}))
+
+    @router.subscriber("orders")
+    @once("stock", sessions)
+    async def reserve(order: Order, session: AsyncSession):
+        await outbox.publish(order, session=session)
+        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False))):
+            await outbox.publish(Event(b"x", type="scan", content_type="a/b"), ["q", Topic("t")], session=session)
+
+    broker.include_router(router)
+    FastStream(broker)
+    async with rabbit.TestRabbitBroker(broker):
+        await broker.publish(Order(id=1), "orders", correlation_id="c", headers={"id": "e-1", "traceparent": "t"})
+    routed, in_span = pillarbox_outbox.committed()
+    assert (routed.to, routed.headers["correlation_id"], routed.headers["traceparent"]) == ("placed", "c", "t")
+    assert in_span.headers["traceparent"] == f"00-{1:032}-{2:016}-00"
+    assert in_span.destinations == (Exchange("", "q"), Topic("t"))
+
+
+async def plain(order: Order, session: AsyncSession): ...
+
+
+async def test_a_broker_that_acknowledges_first_does_not_start(sessions, kafka_url):
+    broker = kafka.KafkaBroker(kafka_url.removeprefix("kafka://").split(","))
+    broker.subscriber("orders", group_id="stock")(once("stock", sessions)(plain))
+    async with broker:
+        with pytest.raises(errors.InvalidConsumerError, match="NACK_ON_ERROR"):
+            await broker.start()
+
+
+async def test_mistakes_are_told_with_their_fix(engine, sessions):
+    async def injected(session=Depends(lambda: sessions())): ...
+    async def other_name(order: Order, db=Depends(lambda: sessions())): ...
+
+    broker = nats.NatsBroker()
+    handler = broker.subscriber("sync")(once("stock", sessionmaker(engine))(plain))
+    broker.subscriber("two")(once("stock", sessions)(other_name))
+    for given, function, said in ((sessions, handler, "below"), (None, plain, "no sess"), (sessions, injected, "two")):
+        with pytest.raises(errors.InvalidHandlerError, match=said):
+            once("stock", given)(function)
+    async with nats.TestNatsBroker(broker):
+        with pytest.raises(errors.DeserializationError, match="no header 'id'"):
+            await broker.publish(Order(id=1), "sync")
+        with pytest.raises(errors.SessionTypeError, match="async_sessionmaker"):
+            await broker.publish(Order(id=1), "sync", headers={"id": "e-1"})
+        with pytest.raises(errors.InvalidHandlerError, match="two sessions"):
+            await broker.publish(Order(id=1), "two", headers={"id": "e-1"})
+
+
+async def test_a_decorator_between_subscriber_and_once_keeps_the_broker_from_starting(sessions):
+    broker = rabbit.RabbitBroker()
+
+    @once("billing", sessions)
+    async def bill(order: Order): ...
+
+    @wraps(bill)
+    async def traced(*args, **kwargs):
+        return await bill(*args, **kwargs)
+
+    async def start():
+        broker.subscriber("orders")(traced)
+        async with rabbit.TestRabbitBroker(broker):
+            pass
+
+    for mistake in (start, lambda: bill(Order(id=1))):
+        with pytest.raises(errors.InvalidHandlerError, match="directly below"):
+            await mistake()

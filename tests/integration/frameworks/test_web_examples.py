@@ -1,0 +1,88 @@
+"""The examples for FastAPI and Litestar: their own tests, and under real servers with several workers."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from tests.paths import ROOT
+
+from .serving import count, listening, process, until
+
+SHOWN = [
+    *(f"django/shop/{name}.py" for name in ("orders", "consumers", "tests")),
+    *(f"{framework}/{name}.py" for framework in ("fastapi", "litestar") for name in ("shop", "test_shop")),
+]
+
+
+def beside(example: str, folder: Path, **variables: str) -> dict[str, Any]:
+    return {"cwd": folder, "env": os.environ | variables | {"PYTHONPATH": str(ROOT / "examples" / example)}}
+
+
+def python(words: str) -> list[str]:
+    return [sys.executable, "-m", *words.split()]
+
+
+@pytest.mark.parametrize("file", SHOWN)
+def test_the_guides_show_the_examples_as_they_are(file: str) -> None:
+    guide = (ROOT / "docs" / "frameworks" / f"{file.partition('/')[0]}.md").read_text()
+    assert " ".join((ROOT / "examples" / file).read_text().split()) in " ".join(guide.split())
+
+
+@pytest.mark.parametrize("example", ["fastapi", "litestar"])
+def test_an_example_passes_its_own_test_and_that_publishes_nothing(example: str, tmp_path: Path) -> None:
+    (tmp_path / "test_shop.py").write_text((ROOT / "examples" / example / "test_shop.py").read_text())
+    subprocess.run(python("pytest -q"), check=True, timeout=100, **beside(example, tmp_path))
+    assert not list(tmp_path.glob("*.db"))
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(
+    ("example", "driver", "server", "workers"),
+    [
+        ("fastapi", "psycopg", "gunicorn --preload -k uvicorn.workers.UvicornWorker --bind fd://", 4),
+        pytest.param("fastapi", "psycopg", "uvicorn --timeout-worker-healthcheck 60 --fd ", 4, marks=pytest.mark.long),
+        ("litestar", "asyncpg", "uvicorn --fd ", 1),
+    ],
+    ids=["gunicorn-preload", "uvicorn-workers", "litestar"],
+)
+def test_each_worker_runs_a_relay_and_hands_over_at_its_end(
+    example: str, driver: str, server: str, workers: int, postgres_url: str, rabbitmq_url: str, tmp_path: Path
+) -> None:
+    where = beside(
+        example,
+        tmp_path,
+        DATABASE_URL=postgres_url.replace("psycopg", driver),
+        BROKER_URL=f"{rabbitmq_url}?declare=classic",
+    )
+    if example == "fastapi":
+        subprocess.run(python("shop"), check=True, timeout=60, **where)
+    with (
+        listening() as (socket, address),
+        process(python(f"{server}{socket} --workers {workers} shop:app"), pass_fds=[socket], **where) as serving,
+        httpx.Client(timeout=90, trust_env=False, headers={"Connection": "close"}) as client,
+    ):
+        for _ in range(20):
+            client.post(f"{address}/items?name=lamp").raise_for_status()
+        until(lambda: (count(postgres_url, "outbox_relay"), count(postgres_url, "outbox_receipt")) == (workers, 20))
+        with process(python("pillarbox --app shop:pillarbox consume search"), **where):
+            until(lambda: count(postgres_url, "item WHERE indexed") == 20)
+        serving.terminate()
+        serving.wait(60)
+    assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0
+
+
+def test_the_core_imports_no_framework_and_an_integration_names_the_one_that_is_missing() -> None:
+    code = """if True:
+        import importlib, sys, pytest
+        sys.modules |= dict.fromkeys(["django", "litestar", "fastapi", "starlette", "sqlmodel"])
+        from pillarbox import *
+        for name in ("django", "litestar"):
+            with pytest.raises(PillarboxError, match=f"PB-003.*pip install .*{name}"):
+                importlib.import_module(f"pillarbox.{name}")
+    """
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -1,0 +1,100 @@
+"""Large events in small processes: relay and consumer hold what fits into their memory, not what they could get."""
+
+from __future__ import annotations
+
+import os
+import resource
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pika
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from pillarbox import Event, Outbox, sqlite_engine
+from pillarbox.brokers.rabbitmq.source import RabbitSource
+from pillarbox.db.migrations.install import install
+from pillarbox.db.schema import inbox_event
+from tests.integration.consumer.test_killed_process import wait_until
+
+MIB = 1 << 20
+RELAY, CONSUMER = 110 * MIB, 200 * MIB  # what they may allocate; they begin with half of it
+EVENTS, SIZE = 12, 8_000_000  # all within one batch, and within one prefetch
+
+MODULE = """
+from pillarbox import Consumer, Received
+
+consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=["films", "others"])
+
+@consumer.on("film.cut")
+def handle(event: Received[dict]) -> None: ...
+"""
+
+
+def limited(limit: int) -> Callable[[], None]:
+    def apply() -> None:
+        resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+        # Unlike a container's, this limit counts the whole stack of each thread, used or not.
+        resource.setrlimit(resource.RLIMIT_STACK, (MIB, MIB))
+
+    return apply
+
+
+def test_events_larger_than_the_memory_together_go_through_a_small_relay_and_a_small_consumer(
+    rabbitmq_url: str, tmp_path: Path
+) -> None:
+    database = f"sqlite:///{tmp_path / 'shop.db'}"
+    engine = sqlite_engine(database)
+    install(engine, ["outbox", "inbox"])
+    outbox = Outbox(engine, max_payload_bytes=2 * SIZE)
+    for number in range(EVENTS):
+        with Session(engine) as session, session.begin():
+            film = Event({"frames": "x" * SIZE}, type="film.cut", aggregate=("film", str(number)))
+            outbox.add(session, film, to=["films", "others"][number % 2])
+    broker = f"{rabbitmq_url}?declare=quorum"
+    pillarbox = [sys.executable, "-m", "pillarbox"]
+    relay = [*pillarbox, "relay", "--database", database, "--broker", broker, "--until-empty", "--timeout", "90"]
+    subprocess.run(relay, preexec_fn=limited(RELAY), check=True, timeout=120)
+    (tmp_path / "stock.py").write_text(MODULE.format(database=database, broker=rabbitmq_url))
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    consumer = subprocess.Popen(
+        [*pillarbox, "consume", "stock:consumer"], preexec_fn=limited(CONSUMER), env=environment
+    )
+
+    def applied() -> int:
+        with engine.connect() as connection:
+            return len(connection.execute(select(inbox_event.c.event_id)).all())
+
+    try:
+        wait_until(lambda: applied() == EVENTS or consumer.poll() is not None, 60)
+    finally:
+        consumer.terminate()
+        assert consumer.wait(20) == 0
+    engine.dispose()
+
+
+def test_a_rabbitmq_consumer_reads_no_more_than_it_has_room_for(each_rabbitmq_url: str) -> None:
+    """The broker hands out 40 MB at once; what is not read stays in its hands."""
+    with closing(pika.BlockingConnection(pika.URLParameters(each_rabbitmq_url))) as connection:
+        channel = connection.channel()
+        for queue in ("films", "others"):
+            channel.queue_declare(queue, durable=True)
+            for _ in range(20):
+                channel.basic_publish("", queue, b"x" * MIB)
+    source = RabbitSource(each_rabbitmq_url, "stock", ["films", "others"], prefetch_bytes=2 * MIB)
+    source.open()
+    most = got = 0
+    until = time.monotonic() + 60
+    while got < 40 and time.monotonic() < until:
+        time.sleep(0.02)  # a handler at work
+        most = max(most, source.arrived_bytes)
+        found = source.poll(1.0, 1)
+        source.acknowledge(found)
+        got += len(found)
+    source.close()
+    assert got == 40
+    assert 2 * MIB <= most <= 4 * MIB

@@ -1,0 +1,71 @@
+"""A relay that was told to end waits for an absent broker as long as it may; what repeats is said once a minute."""
+
+from __future__ import annotations
+
+import logging
+import threading
+
+import pytest
+
+from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.brokers.outcomes import Rejected
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.relay import Relay
+from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
+from pillarbox_lab.memory_store.outbox import MemoryOutbox
+from pillarbox_lab.memory_store.store import MemoryStore
+from tests.unit.relay.test_relay import eventually, message, messages, running, settings
+from tests.unit.relay.test_relay import relay as relay_on
+
+
+def draining(publisher: MemoryPublisher) -> Relay:
+    outbox = MemoryOutbox()
+    outbox.add(messages(3, 1))
+    return Relay(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
+
+
+def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over() -> None:
+    publisher = MemoryPublisher()
+    publisher.down = True
+    relay = draining(publisher)
+    with pytest.raises(BrokerUnavailableError, match="out of reach for 0 s; what is left waits in the outbox"):
+        relay.run(until_empty=True, patience=0.3)
+    assert relay.stats.outages == 1
+    assert relay.stats.dead == 0
+
+
+def test_a_broker_that_comes_back_in_time_is_all_that_is_needed() -> None:
+    publisher = MemoryPublisher()
+    publisher.down = True
+    relay = draining(publisher)
+    back = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
+    back.start()
+    relay.run(until_empty=True, patience=20)
+    back.join()
+    assert len(publisher.arrived) == 3
+
+
+def test_what_repeats_is_said_once_a_minute_with_the_number_of_what_was_not_said() -> None:
+    repeats = LogLimit()
+    assert [repeats.due("x", float(now)) for now in (0, 1, 2, 3)] == [0, None, None, None]
+    assert repeats.due("y", 3.0) == 0, "another thing is said at once"
+    assert repeats.due("x", SECONDS) == 3
+    assert repeats.due("x", 2 * SECONDS) == 0
+
+
+def test_as_many_different_things_as_there_may_be_cost_no_more_memory() -> None:
+    repeats = LogLimit()
+    for number in range(3 * MOST):
+        assert repeats.due(number, 1.0) == 0
+    assert len(repeats._said) <= MOST
+
+
+def test_a_missing_exchange_is_one_line_and_not_one_for_each_event(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "pillarbox.relay")
+    outbox = MemoryOutbox()
+    outbox.add([message(f"k{number}", number) for number in range(20)] + [message("other", 99, "payments")])
+    publisher = MemoryPublisher(lambda one: Rejected(f"no exchange {one.destination!r}", permanent=False))
+    with running(working := relay_on(outbox, publisher)):
+        eventually(lambda: working.stats.retried >= 21)
+    said = [one.getMessage() for one in caplog.records if ": RETRY, " in one.getMessage()]
+    assert sorted(one.split(" for ")[1].split(":")[0] for one in said) == ["'orders'", "'payments'"]
