@@ -25,12 +25,11 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.testing.faults.proxy import FaultProxy
 from services.place import Place
 from services.postgres import BINARIES
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Started
 from tests.crash.relay_lab import wait_until
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
-
-from .events import Shop
-from .processes import Cli, Started
 
 SHORT_LEASE = {"PILLARBOX_RELAY__LEASE": "4", "PILLARBOX_RELAY__BROKER_DEADLINE": "1.5"}
 APPLICATION = """

@@ -16,11 +16,10 @@ from pillarbox.events.ids import EventIds
 from pillarbox.inbox.effects import Effects
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Finished, Inline
 from tests.nats_server import Streams
 from tests.sql_outbox import wait_until
-
-from .events import Shop
-from .processes import Finished, Inline
 
 QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELECT event_id FROM reserved")
 

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 import pillarbox
-
-from .processes import Cli, Inline, environment
+from tests.acceptance.processes import Cli, Inline, environment
 
 COMMANDS = (
     ["init"],

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from .events import Shop
-from .processes import Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Inline
 
 
 @pytest.mark.parametrize(

@@ -3,8 +3,8 @@
 import signal
 import textwrap
 
-from .events import Shop
-from .processes import Cli
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli
 
 MODULE = """
     import time

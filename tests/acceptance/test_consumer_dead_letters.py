@@ -15,12 +15,11 @@ from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
+from tests.acceptance.processes import COMMAND, Inline, environment
 from tests.conformance.test_consumer_embedded import Embedded
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_nats import Nats
 from tests.conformance.test_consumer_rabbitmq import Rabbit
-
-from .processes import COMMAND, Inline, environment
 
 
 @pytest.fixture(params=["embedded", "kafka", "rabbitmq", "nats"])

@@ -6,11 +6,10 @@ import socket
 
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, names
-
-from .events import Shop
-from .processes import Cli, Inline
-from .test_consume_process import module
-from .test_relay_endpoints import ANYWHERE, get, metric
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.test_consume_process import module
+from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
 
 def test_it_says_what_it_waits_for_becomes_ready_and_counts(cli: Cli, inline: Inline, shop: Shop) -> None:

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from .events import Shop
-from .processes import COMMAND, Inline, environment
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import COMMAND, Inline, environment
 
 Graves = tuple[Shop, dict[str, list[str]]]
 

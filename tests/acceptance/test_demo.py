@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from .processes import Inline
+from tests.acceptance.processes import Inline
 
 
 def demo(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -12,11 +12,10 @@ from pillarbox.doctor.checks import CHECKS
 from pillarbox.doctor.prometheus import DEAD, LATE
 from pillarbox.telemetry.metrics import names
 from pillarbox_lab.results import save_run
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Inline
 from tests.paths import ROOT
 from tests.unit.lab.samples import ghosts, sample_run, surprise
-
-from .events import Shop
-from .processes import Inline
 
 
 def verdicts(report: dict) -> dict[str, str]:

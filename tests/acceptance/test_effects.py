@@ -4,9 +4,8 @@ import pytest
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.effects import Effects, idempotency_key
-
-from .events import Shop
-from .processes import Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Inline
 
 
 def in_doubt(shop: Shop) -> str:

@@ -9,9 +9,8 @@ import pytest
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
-
-from .events import Shop
-from .processes import Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Inline
 
 
 class HeldShop(NamedTuple):

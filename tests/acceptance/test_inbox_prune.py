@@ -2,9 +2,8 @@
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.sql.inbox import mark_many
-
-from .events import Shop
-from .processes import Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Inline
 
 
 def marks(shop: Shop, count: int) -> None:

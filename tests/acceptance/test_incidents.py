@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
+from tests.acceptance.incidents import INCIDENTS, Incident, Scene, consumers_poison, rows_deleted_by_hand, until
+from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 from tests.prometheus import assert_rings
-
-from .incidents import INCIDENTS, Incident, Scene, consumers_poison, rows_deleted_by_hand, until
-from .processes import Cli, Inline
-from .test_relay_endpoints import ANYWHERE, get
 
 QUICK = {(consumers_poison, "postgres"), (rows_deleted_by_hand, "mysql")}
 

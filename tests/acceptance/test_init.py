@@ -6,8 +6,7 @@ import pytest
 from sqlalchemy import inspect
 
 from pillarbox.db.engines import relay_engine
-
-from .processes import Cli, Inline
+from tests.acceptance.processes import Cli, Inline
 
 
 def tables(url: str) -> set[str]:

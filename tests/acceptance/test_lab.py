@@ -9,9 +9,8 @@ import pytest
 
 from pillarbox_lab import results
 from pillarbox_lab.model import Outcome, Run
-
-from ..unit.lab_samples import RUN_FACTS, ghosts, sample_run
-from .processes import Cli, Inline
+from tests.acceptance.processes import Cli, Inline
+from tests.unit.lab.samples import RUN_FACTS, ghosts, sample_run
 
 
 def test_a_run_shows_a_loss_without_an_outbox_and_none_with_it(cli: Cli) -> None:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from .events import Shop
-from .processes import Cli, Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
 
 APPLICATION = """
 from pathlib import Path

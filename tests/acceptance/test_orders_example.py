@@ -6,9 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.acceptance.processes import environment
 from tests.docs.test_documentation import ROOT
-
-from .processes import environment
 
 
 def test_orders_and_stock_agree_after_kills(

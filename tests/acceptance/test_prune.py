@@ -11,9 +11,8 @@ from pillarbox import relay_for
 from pillarbox.brokers.outcomes import Outcome, Rejected
 from pillarbox.brokers.publishing import PublisherCapabilities
 from pillarbox.events.message import Message
-
-from .events import Shop
-from .processes import Cli, Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
 
 ARCHIVE = """
 import json

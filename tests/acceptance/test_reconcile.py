@@ -17,10 +17,9 @@ from pillarbox.ops import windows
 from pillarbox.ops.open_systems import open_places
 from pillarbox.ops.reconcile import Scope, reconcile
 from pillarbox.ops.sql import marks
-
-from .events import Shop
-from .planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
-from .processes import COMMAND, Cli, environment
+from tests.acceptance.events import Shop
+from tests.acceptance.planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
+from tests.acceptance.processes import COMMAND, Cli, environment
 
 ALL = ("reconcile", *QUERIES, "--grace", "0", "--since", "1d", "--out", "found")
 MEASURED = """

@@ -9,8 +9,8 @@ import urllib.request
 
 import pytest
 
-from .events import Shop
-from .processes import Cli, Started
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Started
 
 ANYWHERE = ("--http", "127.0.0.1:0")
 

@@ -10,10 +10,9 @@ from sqlalchemy import create_engine
 from pillarbox import Event, Outbox, Topic
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
-
-from .events import Shop
-from .processes import Cli
-from .test_relay_endpoints import ANYWHERE, get, metric
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli
+from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
 
 def sent(shop: Shop) -> int:

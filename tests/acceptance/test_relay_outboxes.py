@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine, make_url, text
 
-from .events import Shop
-from .processes import Cli, Started
-from .test_relay_endpoints import ANYWHERE, get
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Started
+from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 
 
 def served(cli: Cli, **shops: Shop) -> tuple[str, ...]:

@@ -9,11 +9,10 @@ import pytest
 from pillarbox import Event, Outbox
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import relay_engine
-
-from .events import Shop
-from .processes import Cli, Inline
-from .test_relay_endpoints import get
-from .test_relay_outboxes import by_outbox, sent, served, write_settings
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
+from tests.acceptance.test_relay_endpoints import get
+from tests.acceptance.test_relay_outboxes import by_outbox, sent, served, write_settings
 
 KEYS = 4
 families = pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)

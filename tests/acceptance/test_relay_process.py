@@ -6,8 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from .events import Shop
-from .processes import Cli, Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
 
 
 def test_until_empty_sends_everything_reports_it_and_ends(cli: Cli, shop: Shop) -> None:

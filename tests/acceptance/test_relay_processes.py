@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from .events import Shop
-from .processes import Cli, Started
-from .test_relay_endpoints import ANYWHERE, get, metric
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Started
+from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
 TWO = ("relay", "--processes", "2", "--lease", "2", "--broker-deadline", "0.5")
 

@@ -5,9 +5,8 @@ import re
 import pytest
 
 from pillarbox import Event, Outbox, relay_for, sqlite_engine
-
-from .events import Shop
-from .processes import Cli, Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
 
 
 def states(shop: Shop) -> dict[object, object]:

@@ -16,10 +16,9 @@ from pillarbox.consumer.engine import consumer_engine
 from pillarbox.dashboard import PageOptions
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Inline
 from tests.integration.frameworks.serving import until
-
-from .events import Shop
-from .processes import Inline
 
 SECRET = "Zq9SECRET"
 FORGED = "a\x1b]52;c;eA==\x07\x9b2J\nFORGED line"

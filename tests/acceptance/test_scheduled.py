@@ -8,9 +8,8 @@ import pytest
 
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
-
-from .events import Shop
-from .processes import Cli
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli
 
 
 def place(shop: Shop, count: int, available_at: datetime | None = None) -> list[str]:

@@ -3,9 +3,8 @@
 import json
 
 from pillarbox.db.engines import relay_engine
-
-from .events import Shop
-from .processes import Cli, Inline
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli, Inline
 
 
 def test_status_counts_by_state_and_tells_the_age_of_the_oldest(inline: Inline, shop: Shop) -> None:

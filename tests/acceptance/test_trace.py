@@ -7,11 +7,10 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import make_url
 
+from tests.acceptance.events import Shop
+from tests.acceptance.planted import PAIRS, World
+from tests.acceptance.processes import Inline
 from tests.sql_outbox import wait_until
-
-from .events import Shop
-from .planted import PAIRS, World
-from .processes import Inline
 
 
 @pytest.mark.parametrize("world", PAIRS, indirect=True)

@@ -6,11 +6,10 @@ from contextlib import closing
 import pika
 import pytest
 
+from tests.acceptance.events import Shop
+from tests.acceptance.processes import Cli
 from tests.nats_server import Streams
 from tests.services_fixtures import MakeTopic
-
-from .events import Shop
-from .processes import Cli
 
 EVENTS = 200
 MODULE = """

@@ -23,11 +23,11 @@ from pillarbox.cdc.ranges import Range
 from pillarbox.cdc.source import Logged, Piece
 from pillarbox.cdc.sources import source_of
 from pillarbox.cdc.state import Deposed, Fence
+from pillarbox.db import incidents as notes
 from pillarbox.db.failures import connect_error
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
-from pillarbox.ops.sql import notes
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import Reading
 from pillarbox.retention.sql.dialect import PruneDialect

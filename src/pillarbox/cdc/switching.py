@@ -22,6 +22,7 @@ from pillarbox.cdc.debezium.sql import forget_skipped
 from pillarbox.cdc.ranges import drop_stale, waiting
 from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
+from pillarbox.db import incidents as notes
 from pillarbox.db.catalog import columns
 from pillarbox.db.naming import naming_of
 from pillarbox.db.raw import fetch
@@ -36,7 +37,6 @@ from pillarbox.errors import (
     SourceMismatchError,
 )
 from pillarbox.logs import get_logger
-from pillarbox.ops.sql import notes
 from pillarbox.relay.polling.connection import KeptConnection
 from pillarbox.retention.sql.dialect import dialect_of
 

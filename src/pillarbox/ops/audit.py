@@ -18,9 +18,10 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db import incidents as notes
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.facts import Note
-from pillarbox.ops.sql import audit, notes
+from pillarbox.ops.sql import audit
 from pillarbox.ops.sql.replay import BURIED, REQUEUED
 
 MOST: Final = 100

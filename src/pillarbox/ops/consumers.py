@@ -15,11 +15,12 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.https import open_url
 from pillarbox.db import clock
+from pillarbox.db import incidents as notes
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import MetricsUnavailableError
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.effects import Effect, in_doubt
-from pillarbox.ops.sql import facts, marks, notes
+from pillarbox.ops.sql import facts, marks
 
 MOST: Final = 50
 _SECONDS: Final = 3.0

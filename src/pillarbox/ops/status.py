@@ -14,13 +14,14 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc import facts as log_facts
 from pillarbox.db import clock
+from pillarbox.db import incidents as notes
 from pillarbox.db.engines import Timeouts, check_schema
 from pillarbox.db.failures import shown
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding, Note
-from pillarbox.ops.sql import facts, history, inspect, notes
+from pillarbox.ops.sql import facts, history, inspect
 from pillarbox.ops.sql.backlog import backlog
 from pillarbox.ops.sql.locks import LONG, locks
 from pillarbox.ops.sql.orphan_watch import known_orphans

@@ -5,9 +5,8 @@ import re
 import pytest
 
 from pillarbox_lab.mistakes import MISTAKES
+from tests.acceptance.processes import Inline
 from tests.paths import ROOT
-
-from ..processes import Inline
 
 
 @pytest.mark.parametrize(

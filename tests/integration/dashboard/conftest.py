@@ -6,8 +6,7 @@ import pytest
 
 from tests.acceptance.conftest import cli, inline  # noqa: F401 - fixtures
 from tests.acceptance.events import Shop
-
-from .office import Office
+from tests.integration.dashboard.office import Office
 
 
 @pytest.fixture

@@ -2,9 +2,8 @@
 
 from pillarbox_lab.demo import DemoOptions
 from pillarbox_lab.demo.on_call import living_shop
+from tests.integration.dashboard.chromium import DESK, chromium, settled
 from tests.paths import ROOT
-
-from .chromium import DESK, chromium, settled
 
 FIGURES = ROOT / "docs" / "figures"
 

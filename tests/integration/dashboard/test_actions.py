@@ -3,9 +3,8 @@
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.acceptance.processes import Inline
+from tests.integration.dashboard.office import Office, on_servers
 from tests.sql_outbox import wait_until
-
-from .office import Office, on_servers
 
 
 @on_servers

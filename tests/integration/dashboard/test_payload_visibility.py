@@ -15,8 +15,7 @@ from pillarbox.consumer.decisions import reason_of
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.inbox.effects import Effects
-
-from .office import Office, Seen
+from tests.integration.dashboard.office import Office, Seen
 
 PRIVATE = "Zq9private"
 

@@ -15,8 +15,7 @@ from pillarbox.dashboard import PageOptions, User, readings, screens
 from pillarbox.dashboard.messages import Request
 from pillarbox.dashboard.site import Site
 from pillarbox.relay_factory import config_for
-
-from .office import SCREENS
+from tests.integration.dashboard.office import SCREENS
 
 
 def timed(site: Site, link: str) -> tuple[float, str]:

@@ -11,8 +11,7 @@ from pillarbox.config import Config
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.inbox.sql.inbox import mark
 from tests.acceptance.events import Shop
-
-from .patient import OTHERS, Patient, on, on_servers, said
+from tests.integration.doctor.patient import OTHERS, Patient, on, on_servers, said
 
 LONG_AGO = "'2020-01-01 00:00:00'"
 

@@ -14,11 +14,10 @@ from services.apt import unpack
 from services.place import Place, port_is_free
 from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
+from tests.integration.doctor.patient import Patient, on
 from tests.own_mysql import own_mysql
 from tests.own_postgres import OPTIONS, own_postgres
 from tests.paths import ROOT
-
-from .patient import Patient, on
 
 pytestmark = pytest.mark.services
 

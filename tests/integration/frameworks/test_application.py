@@ -22,8 +22,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import RelaySettings
 from tests.deadlines import FOREVER
-
-from .serving import count, until
+from tests.integration.frameworks.serving import count, until
 
 EVENT = Event({}, type="item.created")
 

@@ -20,10 +20,9 @@ from sqlalchemy import make_url
 
 from pillarbox.db.migrations.ddl import PARTS, scripts
 from pillarbox.db.wakeup import CHANNEL
+from tests.integration.frameworks.serving import count, listening, process, until
 from tests.paths import ROOT
 from tests.servers import PREFIX, read_settings
-
-from .serving import count, listening, process, until
 
 EXAMPLE = ROOT / "examples" / "django"
 MANAGE = str(EXAMPLE / "manage.py")

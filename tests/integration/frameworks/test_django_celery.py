@@ -2,8 +2,8 @@
 
 import pytest
 
-from .serving import count, until
-from .test_django import MANAGE, PLACE_THREE, Project
+from tests.integration.frameworks.serving import count, until
+from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
 
 
 @pytest.mark.long

@@ -3,8 +3,8 @@
 import textwrap
 from pathlib import Path
 
-from .serving import count
-from .test_django import Project, database
+from tests.integration.frameworks.serving import count
+from tests.integration.frameworks.test_django import Project, database
 
 
 def write_app(folder: Path, name: str, **modules: str) -> None:

@@ -9,9 +9,8 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.integration.frameworks.serving import count, listening, process, until
 from tests.paths import ROOT
-
-from .serving import count, listening, process, until
 
 SHOWN = [
     *(f"django/shop/{name}.py" for name in ("orders", "consumers", "tests")),

@@ -16,8 +16,7 @@ from pillarbox_lab.sandboxes.rocketmq_admin import endpoints
 from pillarbox_lab.sandboxes.rocketmq_names import create, remove, topics
 from services.place import Place, port_is_free
 from services.rocketmq import GRPC, RocketMQ
-
-from .test_real_servers import as_expected
+from tests.integration.lab.test_real_servers import as_expected
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

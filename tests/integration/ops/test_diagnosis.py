@@ -8,12 +8,13 @@ from contextlib import suppress
 import pytest
 from sqlalchemy import NullPool, create_engine, exc
 
+from pillarbox.db import incidents as notes
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import OTHER, Finding
-from pillarbox.ops.sql import backlog, history, locks, notes, orphan_watch
+from pillarbox.ops.sql import backlog, history, locks, orphan_watch
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal

@@ -8,8 +8,7 @@ from pillarbox.brokers.kafka.batch import KafkaBatch
 from pillarbox.brokers.kafka.client import Client
 from pillarbox.brokers.kafka.epochs import Epochs
 from pillarbox.brokers.kafka.url import parse_kafka_url
-
-from .deliveries import MESSAGE
+from tests.unit.relay.deliveries import MESSAGE
 
 
 def test_a_search_that_runs_out_of_time_is_not_begun_again_by_the_next_call() -> None:

@@ -39,8 +39,7 @@ from pillarbox_lab.report.html import page
 from pillarbox_lab.report.markdown import document
 from pillarbox_lab.report.texts import LANGUAGES, texts
 from pillarbox_lab.report.timeline import picture
-
-from .lab_samples import HOSTILE, RUN_FACTS, event, ghosts, losses, sample_run, surprise, unseen
+from tests.unit.lab.samples import HOSTILE, RUN_FACTS, event, ghosts, losses, sample_run, surprise, unseen
 
 EMPTY = {"meta", "br", "col"}
 

@@ -18,8 +18,7 @@ from pillarbox_lab.matrix.run import command_of
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import CellKey, CellResult, NotVisible, Run
 from pillarbox_lab.results import to_json
-
-from .lab_samples import RUN_FACTS, ghosts, sample_run
+from tests.unit.lab.samples import RUN_FACTS, ghosts, sample_run
 
 NUMBERS = st.integers() | st.floats(allow_nan=False)
 TEXT = st.text(st.characters(exclude_categories=()))  # halves of surrogate pairs, too

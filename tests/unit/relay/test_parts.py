@@ -28,8 +28,7 @@ from pillarbox.relay.store import (
 )
 from pillarbox.relay.watermark import Watermarks
 from pillarbox.retry import RetryPolicy
-
-from .deliveries import MESSAGE
+from tests.unit.relay.deliveries import MESSAGE
 
 # Shares -----------------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from pillarbox.brokers.browsing import Stored
 from pillarbox.cdc import state
 from pillarbox.cdc.mysql.position import as_number
 from pillarbox.db import clock, modes
+from pillarbox.db import incidents as notes
 from pillarbox.db.naming import naming_of, translated
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
@@ -24,7 +25,6 @@ from pillarbox.db.standbys import can_be_synchronous
 from pillarbox.db.status_view import of_range
 from pillarbox.db.tls import Tls, tls_in_use
 from pillarbox.errors import InvalidUrlError, SourceMismatchError
-from pillarbox.ops.sql import notes
 
 HEARTBEAT: Final = "SELECT pg_logical_emit_message(true, 'debezium-heartbeat', '')"
 

@@ -12,10 +12,10 @@ from sqlalchemy import Connection, select, text
 
 from pillarbox.cdc.ranges import covered
 from pillarbox.db import clock, modes
+from pillarbox.db import incidents as notes
 from pillarbox.db.schema import outbox_event, outbox_meta
 from pillarbox.db.status_view import IN_LOG
 from pillarbox.ops.facts import Orphans
-from pillarbox.ops.sql import notes
 from pillarbox.ops.sql.backlog import first_ready, ranges
 
 WINDOW: Final = 5_000

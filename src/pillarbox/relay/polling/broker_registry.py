@@ -10,10 +10,11 @@ from sqlalchemy import Connection, select, text
 
 from pillarbox.brokers.publishing import BrokerIdentity
 from pillarbox.db import clock
+from pillarbox.db import incidents as notes
 from pillarbox.db.schema import NEVER, outbox_incident, outbox_partition
 from pillarbox.errors import BrokerMismatchError
 from pillarbox.logs import get_logger
-from pillarbox.ops.sql import audit, notes
+from pillarbox.ops.sql import audit
 from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.ownership import Registration

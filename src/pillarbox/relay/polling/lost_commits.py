@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
+from pillarbox.db import incidents as notes
 from pillarbox.db.raw import fetch
 from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
-from pillarbox.ops.sql import notes
 from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.connection import Run
 from pillarbox.relay.store import Reading, WorkKey

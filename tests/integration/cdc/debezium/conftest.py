@@ -6,10 +6,9 @@ import pytest
 
 from tests.acceptance.conftest import inline as inline
 from tests.acceptance.processes import Inline
+from tests.integration.cdc.debezium.shop import OpenShop, Shop, open_shop
 from tests.kafka_connect import kafka_connect
 from tests.services_fixtures import MakeTopic, _need
-
-from .shop import OpenShop, Shop, open_shop
 
 
 @pytest.fixture(scope="package")

@@ -8,11 +8,10 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, relay_for
+from tests.integration.cdc.debezium.shop import OpenShop, Shop, until
 from tests.kafka_connect import delete_topics_of
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
-
-from .shop import OpenShop, Shop, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 BOTH = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)

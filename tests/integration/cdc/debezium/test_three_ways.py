@@ -24,10 +24,9 @@ from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_world import a_message
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
+from tests.integration.cdc.debezium.shop import captured, event_id_of, records, until
 from tests.servers import DATABASES, bootstrap_of, fresh_database
 from tests.services_fixtures import MakeTopic, _need
-
-from .shop import captured, event_id_of, records, until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
