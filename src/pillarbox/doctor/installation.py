@@ -36,7 +36,7 @@ class Installation:
         self._url = broker_to_read(config.broker) if config.broker else None
         self._scheme = known_scheme(self._url, PUBLISHERS) if isinstance(self._url, str) else ""
         if self._scheme:
-            load(self._scheme, PUBLISHERS, "pillarbox.brokers")
+            load(self._scheme, PUBLISHERS)
 
     @property
     def broker(self) -> str:
