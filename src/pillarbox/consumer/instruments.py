@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from pillarbox import tracing
 from pillarbox.consumer.handlers import Prepared
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import DatabaseAway, Failed, Results, apply_events
-from pillarbox.telemetry import tracing
 
 
 @dataclass(slots=True)
@@ -29,8 +29,8 @@ class Instruments:
         return found
 
     def _in_span(self, inbox: InboxConnection, events: Sequence[Prepared]) -> Results | Failed | DatabaseAway:
-        from pillarbox.telemetry.tracing.conventions import mark_failed
-        from pillarbox.telemetry.tracing.processing import processing
+        from pillarbox.tracing.conventions import mark_failed
+        from pillarbox.tracing.processing import processing
 
         with processing(self.scheme, self.consumer, [event.calls[0][1] for event in events]) as span:
             found = apply_events(inbox, self.consumer, events)

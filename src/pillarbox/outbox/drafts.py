@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from pillarbox import tracing
 from pillarbox.clock import Clock
 from pillarbox.errors import InvalidEventError, NoDestinationError
 from pillarbox.events.destination import Destination, To, destinations
@@ -16,7 +17,6 @@ from pillarbox.events.ids import EventIds
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
 from pillarbox.outbox.sql.insert import Row, row_of
-from pillarbox.telemetry import tracing
 
 Routes = Mapping[str | type, To]
 
@@ -56,7 +56,7 @@ class Drafter:
             event, first, event_id=made, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
         )
         if tracing.is_on():
-            from pillarbox.telemetry.tracing.propagation import with_current_trace
+            from pillarbox.tracing.propagation import with_current_trace
 
             message = with_current_trace(message, event.headers or {})
         return Draft(event.id or made, message, more, event.ordered)

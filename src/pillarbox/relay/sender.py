@@ -10,16 +10,16 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from pillarbox import tracing
 from pillarbox.brokers.columns import key_hashes_of, messages_of
 from pillarbox.brokers.outcomes import Outcome, Unavailable
 from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.relay.batch import Batch
-from pillarbox.telemetry import tracing
 
 if TYPE_CHECKING:
-    from pillarbox.telemetry.tracing.sending import SendSpans
+    from pillarbox.tracing.sending import SendSpans
 
 DEPTH: Final = 2
 """Batches handed over at once: one on its way, one that follows without a pause."""
@@ -171,6 +171,6 @@ class Sender:
 
     @cached_property
     def _spans(self) -> SendSpans:
-        from pillarbox.telemetry.tracing.sending import SendSpans
+        from pillarbox.tracing.sending import SendSpans
 
         return SendSpans(self._publisher.capabilities.scheme)

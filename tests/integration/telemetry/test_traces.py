@@ -24,7 +24,7 @@ from pillarbox.brokers.dead_letters import dead_name
 from pillarbox.brokers.outcomes import Confirmed, Rejected, Withheld
 from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
-from pillarbox.telemetry.tracing.sending import BATCHES, EVENTS, SendSpans
+from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
 from pillarbox_lab.conformance.publisher_world import message
 from tests.acceptance.events import Shop
 
