@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from pillarbox.dashboard.messages import User
 from pillarbox.dashboard.options import PageOptions
+from pillarbox.inbox.sql.effect_admin import EffectDetails
 from pillarbox.ops import audit, facts, places, trace
 from pillarbox.ops.consumers import GivenUp
-from pillarbox.ops.sql.effects import EffectDetails
 from pillarbox.ops.sql.marks import EffectRow
 from pillarbox.ops.sql.one_event import Content
 from pillarbox.ops.trace.story import timeline, verdict

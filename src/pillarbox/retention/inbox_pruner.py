@@ -13,8 +13,8 @@ from pillarbox.db.catalog import has_table
 from pillarbox.db.schema import inbox_effect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError
+from pillarbox.inbox.sql.effect_admin import count_done, remove_done
 from pillarbox.logs import get_logger
-from pillarbox.ops.sql.effects import count_done, remove_done
 from pillarbox.retention.policy import Pace
 from pillarbox.retention.pruner import Step
 from pillarbox.retention.sql.inbox import MAX_BATCH, marks_after, next_consumer, remove

@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 from pillarbox import Event, Inbox, Outbox, faultpoints, sqlite_engine
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError, SerializationError
 from pillarbox.inbox.effects import SAME_KEY, EffectInDoubtError, Effects, Lookup, NotDone, Refused, idempotency_key
+from pillarbox.inbox.sql.effect_admin import remove_done
 from pillarbox.ops.effects import Decision, details, in_doubt, resolve
-from pillarbox.ops.sql.effects import remove_done
 from tests.integration.shop import Order, events, new_name, orders, through
 from tests.payment_server import Bank, payment_server
 
