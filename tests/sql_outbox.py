@@ -1,7 +1,6 @@
 """An outbox on a real database, with a hand on its insides: for the store's contract, and for tests beside it."""
 
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
@@ -213,11 +212,3 @@ class Writer:
     def rollback(self) -> None:
         self.connection.rollback()
         self.connection.close()
-
-
-def wait_until(condition: Callable[[], bool], seconds: float = 10.0) -> None:
-    """Look every 10 ms, and fail after a while."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not so after {seconds} s"
-        time.sleep(0.01)

@@ -27,9 +27,9 @@ from services.place import Place
 from services.postgres import BINARIES
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
-from tests.crash.relay_lab import wait_until
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
+from tests.waiting import wait_until
 
 SHORT_LEASE = {"PILLARBOX_RELAY__LEASE": "4", "PILLARBOX_RELAY__BROKER_DEADLINE": "1.5"}
 APPLICATION = """

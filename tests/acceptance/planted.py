@@ -19,7 +19,7 @@ from pillarbox_lab.conformance.store_world import event
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Finished, Inline
 from tests.nats_server import Streams
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 QUERIES = ("--business", "SELECT event_id FROM orders", "--applied", "stock=SELECT event_id FROM reserved")
 

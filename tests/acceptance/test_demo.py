@@ -8,13 +8,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.acceptance.processes import Inline
+from tests.waiting import wait_until
 
 
 def demo(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -64,14 +65,14 @@ def test_a_demo_that_is_ended_leaves_no_process_and_no_file(tmp_path: Path, numb
         time.sleep(0.05)
         running.send_signal(number)  # impatience
         assert running.wait(30) == 128 + number
-        until(lambda: not any(map(is_alive, children)))
+        wait_until(lambda: not any(map(is_alive, children)))
         assert list(tmp_path.iterdir()) == []
 
 
 def test_the_processes_of_a_demo_that_was_killed_end_with_it(tmp_path: Path) -> None:
     with a_running_demo(tmp_path) as (running, children):
         running.kill()
-        until(lambda: not any(map(is_alive, children)))
+        wait_until(lambda: not any(map(is_alive, children)))
 
 
 def test_without_a_temporary_folder_it_says_so(inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,7 +93,7 @@ def a_running_demo(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], list
         command, env=os.environ | {"TMPDIR": str(folder)}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     ) as running:
         try:
-            until(lambda: len(children_of(running.pid)) == 3)
+            wait_until(lambda: len(children_of(running.pid)) == 3)
             yield running, children_of(running.pid)
         finally:
             running.kill()
@@ -107,10 +108,3 @@ def is_alive(pid: int) -> bool:
         return "\nState:\tZ" not in Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return False
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)

@@ -18,7 +18,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
-from tests.integration.frameworks.serving import until
+from tests.waiting import wait_until
 
 SECRET = "Zq9SECRET"
 FORGED = "a\x1b]52;c;eA==\x07\x9b2J\nFORGED line"
@@ -111,7 +111,7 @@ def test_a_handlers_error_is_escaped_for_the_applications_own_log_handlers_and_s
         raise LookupError(f"{event.payload['n']} at https://hooks.example/{SECRET} {'?pwd' * 5_000}")
 
     with caplog.at_level(logging.INFO, "pillarbox"), consumer.start():
-        until(lambda: consumer.stats.dead == 1)
+        wait_until(lambda: consumer.stats.dead == 1, interval=0.1)
 
     assert_escaped("\n".join(map(logging.Formatter().format, caplog.records)))
     listed = inline.run("dead-letters", "list", "--consumer", "stock", "--source", "orders", env=shop.env)

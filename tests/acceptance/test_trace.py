@@ -10,7 +10,7 @@ from sqlalchemy import make_url
 from tests.acceptance.events import Shop
 from tests.acceptance.planted import PAIRS, World
 from tests.acceptance.processes import Inline
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize("world", PAIRS, indirect=True)

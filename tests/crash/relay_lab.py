@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
@@ -137,12 +137,3 @@ class Load:
                 self.lost += 1
                 continue
             self.written += len(keys) + 2
-
-
-def wait_until(condition: Callable[[], object], seconds: float = 30.0, what: str = "it") -> float:
-    """Look every 20 ms; returns how many seconds it took."""
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < seconds, f"{what} did not happen in {seconds} s"
-        time.sleep(0.02)
-    return time.monotonic() - began

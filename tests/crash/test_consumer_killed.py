@@ -4,7 +4,6 @@ RabbitMQ with PostgreSQL, and Kafka with MySQL. A second process of the same nam
 """
 
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from tests.conformance.test_consumer_rabbitmq import Rabbit
 from tests.crash.killed_consumer import EVENTS, MODES, POINTS, Program, duplicates_of
 from tests.servers import unique
 from tests.services_fixtures import MakeTopic
+from tests.waiting import wait_until
 
 ALWAYS = {
     "rabbitmq": set(zip(POINTS, ["batch=10", "workers=3", "batch=5, workers=2", "workers=1"], strict=True)),
@@ -64,13 +64,6 @@ def killed_and_followed(
     if point == "consumer.after-commit":
         assert duplicates > 0  # else the kill did not hit where it says
     assert world.under_test.unacknowledged(world.source, program.name) == 0
-
-
-def wait_until(condition: Callable[[], bool], seconds: float = 60) -> None:
-    until = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < until
-        time.sleep(0.02)
 
 
 def on_rabbitmq(engine: Engine, url: str, folder: Path, *, point: str, mode: str, driver: str) -> None:

@@ -18,9 +18,9 @@ from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_rabbitmq import Rabbit
-from tests.crash.test_consumer_killed import wait_until
 from tests.servers import unique
 from tests.services_fixtures import MakeTopic
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(400)
 

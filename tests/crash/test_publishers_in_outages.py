@@ -5,7 +5,6 @@ These disturb the shared servers, so they run alone (marker ``fault``).
 
 import re
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -23,6 +22,7 @@ from services.faults import killed, stopped
 from services.process import ServiceError
 from tests.rabbitmq_broker import queue_that_survives
 from tests.rabbitmqctl import rabbitmqctl
+from tests.waiting import wait_until
 
 QUEUE = Exchange("", "events")
 KAFKA = ("kafka1", "kafka2", "kafka3")
@@ -215,10 +215,3 @@ def test_a_queue_that_never_answers_is_charged_and_its_neighbours_are_not(rabbit
 
 def in_sync(admin: AdminClient, topic: str) -> int:
     return min(len(one.isrs) for one in admin.list_topics(topic, timeout=10).topics[topic].partitions.values())
-
-
-def wait_until(condition: Callable[[], bool], seconds: float) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.05)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from itertools import pairwise
 
@@ -19,6 +19,7 @@ from pillarbox.events.destination import Exchange
 from tests.conformance.shared_database import shared_database
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_cluster import Cluster, rabbitmq_cluster
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -48,14 +49,7 @@ def declare(cluster: Cluster, *, single_active: bool) -> None:
         if single_active:
             arguments["x-single-active-consumer"] = True
         connection.channel().queue_declare(QUEUE, durable=True, arguments=arguments)
-    until(lambda: cluster.online(QUEUE) == 3)
-
-
-def until(condition: Callable[[], bool], seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    wait_until(lambda: cluster.online(QUEUE) == 3, interval=0.1)
 
 
 @pytest.mark.parametrize("single_active", [True, False], ids=["single-active", "competing"])
@@ -94,7 +88,7 @@ def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
                 assert cluster.leader_of(QUEUE, asked=survivor) is not leader
                 leader.start()
                 pump.wait_for_confirms(300)
-                until(lambda: cluster.online(QUEUE) == 3)
+                wait_until(lambda: cluster.online(QUEUE) == 3, interval=0.1)
         running.wait_until(lambda: consumer.stats.applied >= len(pump.sent), 120)
     with engine.connect() as connection:
         rows = connection.execute(text("SELECT event_id, event_key, n FROM seen ORDER BY seq")).all()

@@ -9,7 +9,8 @@ import pytest
 from pillarbox.events.partitions import PARTITIONS
 from services.apt import unpack
 from services.place import Place
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="session")

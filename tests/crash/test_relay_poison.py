@@ -10,8 +10,9 @@ import pytest
 
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from tests.crash.poisoned_relay import relay
-from tests.crash.relay_lab import KEYS, Lab, wait_until
+from tests.crash.relay_lab import KEYS, Lab
 from tests.servers import unique
+from tests.waiting import wait_until
 
 LEASE = 1.0
 long = pytest.mark.long

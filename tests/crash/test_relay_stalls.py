@@ -13,9 +13,10 @@ import pytest
 from pillarbox.db.engines import SILENT_FOR_MORE, Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.crash.relay_order import in_topic, wrong
 from tests.servers import bootstrap_of
+from tests.waiting import wait_until
 
 LEASE, DEADLINE = 3.0, 1.4
 SESSION_TIMEOUT = Timeouts().statement + SILENT_FOR_MORE

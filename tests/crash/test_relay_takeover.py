@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from pillarbox.events.partitions import PARTITIONS
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.deadlines import FOREVER
+from tests.waiting import wait_until
 
 LEASE = 5.0
 

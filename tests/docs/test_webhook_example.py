@@ -10,7 +10,7 @@ import pytest
 
 from pillarbox import Event, Outbox, install, relay_for, sqlite_engine
 from tests.docs.test_documentation import ROOT, blocks
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 
 class Endpoint(BaseHTTPRequestHandler):

@@ -19,6 +19,7 @@ from tests.deadlines import FOREVER
 from tests.kafka_broker import KafkaBroker
 from tests.kafka_java import java_quota
 from tests.servers import unique
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def test_C055_a_report_that_is_lost_leaves_the_outcome_unknown_although_the_brok
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
         assert len(records(broker, there.name)) == 11
         broker.proxy.heal()
-        wait_for(lambda: confirmed(publisher.publish([message(there)])) == 1)
+        wait_until(lambda: confirmed(publisher.publish([message(there)])) == 1)
 
 
 def test_C058_publishing_resumes_by_itself_after_a_lost_connection(broker: KafkaBroker) -> None:
@@ -66,7 +67,7 @@ def test_an_outage_is_reported_before_the_deadline_and_nothing_of_it_is_sent_lat
         second = publisher.publish(messages(there, 50))  # this one knows of it beforehand
         assert {type(outcome) for outcome in second} == {Unavailable}
         broker.proxy.heal()
-        wait_for(lambda: confirmed(publisher.publish([message(there, payload=b"after")])) == 1)
+        wait_until(lambda: confirmed(publisher.publish([message(there, payload=b"after")])) == 1)
     assert set(records(broker, there.name)) == {b"before", b"after"}
 
 
@@ -79,7 +80,7 @@ def test_a_frozen_broker_does_not_block_publish(broker: KafkaBroker) -> None:
         assert not any(isinstance(outcome, (Confirmed, Rejected)) for outcome in outcomes)
         assert all("not confirmed in time" in one.reason for one in outcomes), outcomes
         broker.proxy.heal()
-        wait_for(lambda: confirmed(publisher.publish([message(there)])) == 1)
+        wait_until(lambda: confirmed(publisher.publish([message(there)])) == 1)
 
 
 @pytest.mark.long
@@ -105,7 +106,7 @@ def test_C079_a_small_client_queue_is_back_pressure_and_only_a_report_confirms(b
     batch = messages(there, 20_000)
     with closing(open_publisher(url, deadline=5)) as publisher:
         answers = in_background(publisher, batch)
-        wait_for(lambda: sum(ends(broker, there.name)) > 2_000)
+        wait_until(lambda: sum(ends(broker, there.name)) > 2_000)
         broker.proxy.refuse()
         outcomes = answers()
     assert len(outcomes) == 20_000
@@ -239,10 +240,3 @@ def in_background(publisher: Publisher, batch: list[Message]) -> Callable[[], li
         return found
 
     return result
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 20) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.05)

@@ -1,7 +1,6 @@
 """What the cluster says of the topics that events go to: replicas, how many must have an event, how many keep up."""
 
 import logging
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
@@ -21,6 +20,7 @@ from pillarbox.relay_factory import relay_for
 from pillarbox_lab.conformance.publisher_world import message
 from tests.kafka_broker import KafkaBroker
 from tests.servers import bootstrap_of, create_topic, unique
+from tests.waiting import wait_until
 
 LOG = "pillarbox.brokers.kafka"
 
@@ -57,7 +57,7 @@ def test_a_publisher_warns_once_of_a_topic_where_one_replica_alone_would_acknowl
         for _ in range(3):
             outcomes = publisher.publish([message(Topic(safe)), message(Topic(weak))])
             assert all(isinstance(outcome, Confirmed) for outcome in outcomes)
-        wait_for(lambda: len([one for one in caplog.messages if "in sync now" in one]) == 2)
+        wait_until(lambda: len([one for one in caplog.messages if "in sync now" in one]) == 2)
         seen = {one.topic: one for one in publisher.replication()}
     assert seen.keys() == {safe, weak}
     warnings = [one.getMessage() for one in caplog.records if one.levelno == logging.WARNING]
@@ -77,7 +77,7 @@ def test_a_relay_tells_of_it_and_writes_topic_partition_and_offset_into_the_rece
             outbox.add(session, event, to=Topic(other if number % 3 == 0 else weak))
     with caplog.at_level(logging.INFO, LOG):
         relay_for(sqlite_url, kafka_url).run(until_empty=True)
-        wait_for(lambda: "alone would acknowledge" in caplog.text)
+        wait_until(lambda: "alone would acknowledge" in caplog.text)
     columns = "event_id, destination, broker_partition, broker_offset"
     with engine.connect() as connection:
         rows = connection.execute(text(f"SELECT {columns} FROM outbox_status WHERE status = 'SENT'")).all()
@@ -130,10 +130,3 @@ def ids_in(url: str, *topics: str) -> dict[tuple[str, int, int], str]:
                 (one.topic(), one.partition(), one.offset()): dict(one.headers())["id"].decode() for one in records
             }
         return found
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 15) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.02)

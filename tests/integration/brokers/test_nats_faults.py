@@ -25,6 +25,7 @@ from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
 from tests.deadlines import FOREVER
 from tests.nats_server import OwnNats, Streams, own_nats
+from tests.waiting import wait_until
 
 USERS = """
 authorization {
@@ -272,7 +273,7 @@ def test_C055_a_link_cut_between_write_and_acknowledgement_leaves_the_outcome_un
         assert isinstance(publisher.publish([message(there)])[0], Confirmed)
         proxy.lose_answers()
         answers = in_background(lambda: publisher.publish(messages(there, 20, keys=20)))
-        wait_for(lambda: streams.count(there.name) == 21)
+        wait_until(lambda: streams.count(there.name) == 21)
         proxy.cut()
         for outcome in answers():
             assert isinstance(outcome, Unknown)
@@ -287,7 +288,7 @@ def test_a_server_that_is_away_is_reported_before_the_deadline_and_found_again()
         with closing(open_publisher(server.url, deadline=FOREVER)) as publisher:
             publisher.publish([message(there)])
             server.kill()
-            wait_for(lambda: isinstance(publisher.publish([message(there)])[0], Unavailable))
+            wait_until(lambda: isinstance(publisher.publish([message(there)])[0], Unavailable))
             outcomes = publisher.publish(messages(there, 500, keys=500))
             assert {type(one) for one in outcomes} == {Unavailable}
             server.start()
@@ -309,7 +310,7 @@ def test_a_frozen_server_blocks_publish_only_until_the_deadline() -> None:
                 assert isinstance(outcome, Unavailable)
             finally:
                 server.send(signal.SIGCONT)
-            wait_for(lambda: isinstance(publisher.publish([message(there)])[0], Confirmed))
+            wait_until(lambda: isinstance(publisher.publish([message(there)])[0], Confirmed))
 
 
 def test_a_publisher_closes_though_the_server_is_frozen() -> None:
@@ -359,13 +360,6 @@ def in_background(work: Callable[[], list[Outcome]]) -> Callable[[], list[Outcom
         return found
 
     return answers
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 10) -> None:
-    until = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < until, "it does not happen"
-        time.sleep(0.01)
 
 
 def _listens(port: int) -> bool:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -13,6 +12,7 @@ from pillarbox.brokers.outcomes import Confirmed, Unavailable
 from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def test_a_frozen_host_of_a_list_is_passed_over_within_the_deadline(broker: Rabb
     with closing(open_publisher(url, deadline=6)) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
         broker.proxy.cut()  # the next one in the list is the frozen one again
-        wait_for(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
+        wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
 
 
 def test_a_connection_that_opens_after_its_batch_was_given_up_serves_the_next_one(
@@ -74,16 +74,9 @@ def test_a_peer_that_sends_no_heartbeats_is_given_up_while_nothing_is_published(
     with closing(open_publisher(f"{broker.url}?heartbeat=1", deadline=10)) as publisher:
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
         broker.proxy.freeze()
-        wait_for(lambda: "the connection was lost: AMQPHeartbeatTimeout" in caplog.text)
+        wait_until(lambda: "the connection was lost: AMQPHeartbeatTimeout" in caplog.text)
         broker.proxy.heal()
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
 # Helpers ------------------------------------------------------------------------------------------------------------
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 25) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.02)

@@ -18,7 +18,7 @@ from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_world import message
 from tests.management import Management, with_api
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 QUORUM = {"x-queue-type": "quorum"}
 

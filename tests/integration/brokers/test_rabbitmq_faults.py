@@ -2,7 +2,6 @@
 
 import re
 import threading
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -21,6 +20,7 @@ from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.deadlines import FOREVER
 from tests.management import Management
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -44,8 +44,8 @@ def test_C055_a_link_cut_between_write_and_confirm_leaves_the_outcome_unknown(br
         broker.proxy.lose_answers()
         before = broker.proxy.sent
         answers = in_background(publisher, messages(QUEUE, 20, keys=20))
-        wait_for(lambda: broker.proxy.sent > before + 2_000)
-        wait_for(lambda: broker.channel.queue_declare("events", passive=True).method.message_count == 21)
+        wait_until(lambda: broker.proxy.sent > before + 2_000)
+        wait_until(lambda: broker.channel.queue_declare("events", passive=True).method.message_count == 21)
         broker.proxy.cut()
         for outcome in answers():
             assert isinstance(outcome, Unknown)
@@ -60,9 +60,9 @@ def test_C058_publishing_resumes_by_itself_after_a_lost_connection(
     with closing(broker.publisher()) as publisher:
         publisher.publish([message(QUEUE)])
         assert management.close_connections(but=broker.connection) >= 1
-        wait_for(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
+        wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
         broker.proxy.cut()
-        wait_for(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
+        wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
 
 
 def test_a_broker_that_is_away_is_reported_before_the_deadline_and_found_again(broker: RabbitBroker) -> None:
@@ -106,7 +106,7 @@ def test_an_idle_connection_stays_alive_by_heartbeats(broker: RabbitBroker) -> N
     with closing(open_publisher(f"{broker.url}?heartbeat=1", deadline=5)) as publisher:
         publisher.publish([message(QUEUE)])
         sent = broker.proxy.sent
-        wait_for(lambda: broker.proxy.sent > sent + 2 * 8)  # a heartbeat frame has 8 bytes
+        wait_until(lambda: broker.proxy.sent > sent + 2 * 8)  # a heartbeat frame has 8 bytes
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
@@ -125,7 +125,7 @@ def test_a_connection_thread_that_dies_is_replaced(broker: RabbitBroker) -> None
         session = publisher._session
         assert session is not None
         session._ioloop.add_callback_threadsafe(lambda: 1 / 0)
-        wait_for(lambda: not session.alive)
+        wait_until(lambda: not session.alive)
         assert publisher.publish([message(QUEUE)]) == [Confirmed()]
 
 
@@ -142,7 +142,7 @@ def test_a_blocked_connection_gets_nothing_and_goes_on_when_unblocked(
     with closing(broker.publisher(deadline=4)) as publisher:
         publisher.publish([message(QUEUE)])
         broker.proxy.say(BLOCKED)
-        wait_for(lambda: "accepts no messages" in caplog.text)
+        wait_until(lambda: "accepts no messages" in caplog.text)
         outcomes = publisher.publish(messages(QUEUE, 10, keys=10))
         assert {type(outcome) for outcome in outcomes} == {Unavailable}
         assert "low on memory" in outcomes[0].reason
@@ -166,13 +166,13 @@ def test_what_was_sent_before_the_blockade_is_unknown_and_the_rest_unavailable(b
         publisher.publish([message(QUEUE)])
         broker.proxy.lose_answers()
         answers = in_background(publisher, batch)
-        wait_for(lambda: broker.channel.queue_declare("events", passive=True).method.message_count > 500)
+        wait_until(lambda: broker.channel.queue_declare("events", passive=True).method.message_count > 500)
         broker.proxy.say(BLOCKED)
         outcomes = answers()
         assert {type(outcome) for outcome in outcomes} == {Unknown, Unavailable}
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
         broker.proxy.heal()
-        wait_for(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
+        wait_until(lambda: publisher.publish([message(QUEUE)]) == [Confirmed()])
 
 
 # The broker's refusals ----------------------------------------------------------------------------------------------
@@ -337,10 +337,3 @@ def in_background(publisher: Publisher, batch: list[Message]) -> Callable[[], li
         return found
 
     return result
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 15) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.02)

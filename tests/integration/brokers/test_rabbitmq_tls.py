@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
-import time
 import urllib.request
 from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from tests.deadlines import FOREVER
 from tests.own_rabbitmq import OwnRabbitMQ, own_rabbitmq
 from tests.publisher_pump import OrderedPump
 from tests.rabbitmq_broker import QUEUE
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,7 @@ def test_the_client_shows_its_certificate(node: OwnRabbitMQ, ca: Path, tmp_path:
     folder = node.certificates
     url = node.tls(ca=ca, cert=folder / "client.pem", key=folder / "client.key")
     with closing(open_publisher(url, deadline=10)):
-        wait_for(lambda: "CN=relay.example" in subjects(node))
+        wait_until(lambda: "CN=relay.example" in subjects(node), interval=0.1)
     foreign = Authority(tmp_path / "foreign", "another authority")
     foreign.issue("client", "relay.example")
     folder = tmp_path / "foreign"
@@ -132,13 +132,6 @@ def subjects(node: OwnRabbitMQ) -> set[str]:
     request = urllib.request.Request(f"{node.management}/api/connections", headers={"Authorization": f"Basic {login}"})
     with urllib.request.urlopen(request, timeout=10) as response:
         return {one.get("peer_cert_subject", "") for one in json.load(response)}
-
-
-def wait_for(condition: Callable[[], bool], seconds: float = 20) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():  # the API's statistics lag behind by some seconds
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.1)
 
 
 def taken(node: OwnRabbitMQ) -> list[Arrived]:

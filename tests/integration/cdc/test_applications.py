@@ -13,12 +13,13 @@ from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.retention.partitions import drop_partitions
 from pillarbox.retention.policy import Keep
-from tests.integration.cdc.world import World, findings, until, world_at
+from tests.integration.cdc.world import World, findings, world_at
 from tests.integration.dashboard.conftest import office  # noqa: F401 - a fixture
 from tests.integration.dashboard.office import SCREENS, Office
 from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
 from tests.integration.retention.test_partitions import documented
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -46,7 +47,7 @@ def test_django_adds_and_relays(database_url: str, driver: str, tmp_path: Path, 
     project.manage("pillarbox", "relay", "--until-empty")
 
     with project.running(MANAGE, "pillarbox", "consume"):
-        until(lambda: count(database_url, "shop_reservation") == 5)
+        wait_until(lambda: count(database_url, "shop_reservation") == 5)
     assert count(database_url, "outbox_receipt") == 0
 
 
@@ -84,10 +85,10 @@ def test_partitions_are_dropped_when_sent_and_the_reader_goes_on(database_url: s
         assert Monitor(world.engine).status().counts["SENT"] == 6
 
         with world.relay().started():
-            until(lambda: world.states() == {"SENT": 16})
+            wait_until(lambda: world.states() == {"SENT": 16})
             list(drop_partitions(world.engine, Keep(sent=0)))
             world.add(10)
-            until(lambda: world.states() == {"SENT": 16})
+            wait_until(lambda: world.states() == {"SENT": 16})
             assert not findings(world)
         assert world.arrived == [*range(1, 36)]
         assert world.sql("SELECT 1 FROM outbox_range WHERE last_id < 20") == []
@@ -105,7 +106,7 @@ def test_the_page_shows_what_is_sent_from_the_log_and_replays_what_is_not(office
     office.open(f"event?id={waiting}").says("waiting for a relay")
     with office.relay().started():
         office.open("dead").click("Replay").send()
-        until(lambda: office.states() == {"SENT": 5})
+        wait_until(lambda: office.states() == {"SENT": 5})
 
 
 @pytest.mark.parametrize("office", ["postgres", "mysql"], indirect=True)

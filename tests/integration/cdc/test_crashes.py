@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from pillarbox.faultpoints import POINTS
-from tests.integration.cdc.world import World, until
+from tests.integration.cdc.world import World
+from tests.waiting import wait_until
 
 MANY = (
     "INSERT INTO outbox_event (event_id, event_type, schema_version, event_key, destination, content_type, payload,"
@@ -70,13 +71,13 @@ def test_a_reader_goes_on_after_a_crash_of_the_server_that_cuts_a_large_transact
     with world.relay(lease=5, broker_deadline=2).started(), world.app.connect() as connection:
         world.add(9_000, on=connection)
         world.add(1, "another")
-        until(lambda: world.arrived)
+        wait_until(lambda: world.arrived)
         server.kill()
         connection.invalidate()
         server.start()
         world.add()
 
-        until(lambda: world.states() == {"SENT": 2})
+        wait_until(lambda: world.states() == {"SENT": 2})
     assert set(world.arrived) == {9_001, 9_002}
 
 
@@ -93,7 +94,7 @@ def test_init_that_is_killed_after_any_step_loses_nothing(world: World) -> None:
                     break
             assert (status, step > 2) == (0, True)
 
-        until(lambda: world.states() == {"SENT": world.added})
+        wait_until(lambda: world.states() == {"SENT": world.added})
     world.check_all_arrived_in_order()
 
 
@@ -134,7 +135,7 @@ def test_a_million_events_of_one_transaction_take_150_mib_at_most_and_outlive_a_
     world.sql(MANY.format(bytes="bytea" if database_name == "postgres" else "BINARY"))
 
     with child(world, file) as relay:
-        until(lambda: file.exists() and file.stat().st_size > 2_000_000, 600)
+        wait_until(lambda: file.exists() and file.stat().st_size > 2_000_000, 600)
         server.kill()
         server.start()
         peak = int(relay.communicate(timeout=1_200)[0]) / 1_024

@@ -5,7 +5,8 @@ import threading
 import pytest
 
 from pillarbox.relay.polling import connection
-from tests.integration.cdc.world import World, findings, until
+from tests.integration.cdc.world import World, findings
+from tests.waiting import wait_until
 
 
 def test_an_event_deleted_during_a_broker_outage_is_not_published(
@@ -15,12 +16,12 @@ def test_an_event_deleted_during_a_broker_outage_is_not_published(
     world.add(3, "a")
     world.add(2, "b")
     with world.relay().started() as relay:
-        until(lambda: relay.stats.outages and len(relay._store._log.buffer) == 5)
+        wait_until(lambda: relay.stats.outages and len(relay._store._log.buffer) == 5)
         world.sql("DELETE FROM outbox_event WHERE id IN (2, 4)")
         calls = world.broker.calls
-        until(lambda: world.broker.calls > calls + 2)  # no batch from before the DELETE is in flight
+        wait_until(lambda: world.broker.calls > calls + 2)  # no batch from before the DELETE is in flight
         world.broker.down = False
-        until(lambda: world.sql("SELECT seen_id FROM outbox_log") == [(5,)])
+        wait_until(lambda: world.sql("SELECT seen_id FROM outbox_log") == [(5,)])
 
     assert sorted(world.arrived) == [1, 3, 5]
     assert "the table lacks them" in caplog.text
@@ -33,13 +34,13 @@ def test_an_event_deleted_while_the_broker_hangs_is_not_published(world: World) 
     world.add()
     with world.relay().started() as relay:
         try:
-            until(lambda: world.broker.calls)
+            wait_until(lambda: world.broker.calls)
             world.add(2)
-            until(lambda: len(relay._store._log.buffer) == 3 and relay._sender.unanswered_for > 1.5)
+            wait_until(lambda: len(relay._store._log.buffer) == 3 and relay._sender.unanswered_for > 1.5)
             world.sql("DELETE FROM outbox_event WHERE id = 2")
         finally:
             thawed.set()
-        until(lambda: 3 in world.arrived)
+        wait_until(lambda: 3 in world.arrived)
 
     assert world.arrived == [1, 3]
 
@@ -52,15 +53,15 @@ def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_publishe
     monkeypatch.setattr(connection, "FRESH", 0.2)  # each new connection is checked for lost commits
     world.add()
     with world.relay().started() as relay:
-        until(lambda: world.count("outbox_range"))
+        wait_until(lambda: world.count("outbox_range"))
         world.broker.down = True
         world.add(2)
         newest = relay._store._newest
-        until(lambda: newest.newest.row == 3)
+        wait_until(lambda: newest.newest.row == 3)
         world.sql(f"DELETE FROM outbox_event WHERE id >= {first_deleted}")
-        until(lambda: newest.newest.row != 3)
+        wait_until(lambda: newest.newest.row != 3)
 
         assert (newest.lost is not None) == went_back
         world.broker.down = False
         world.add()
-        until(lambda: 4 in world.arrived and ("went-back" in findings(world)) == went_back)
+        wait_until(lambda: 4 in world.arrived and ("went-back" in findings(world)) == went_back)

@@ -3,8 +3,9 @@
 import pytest
 from sqlalchemy import NullPool, create_engine
 
-from tests.integration.cdc.world import World, until
+from tests.integration.cdc.world import World
 from tests.integration.doctor.patient import Patient
+from tests.waiting import wait_until
 
 
 @pytest.mark.long
@@ -20,7 +21,7 @@ def test_it_knows_of_the_reader_its_backlog_and_its_ranges(world: World) -> None
     patient.has("backlog", "warn", slow=0.001)
     patient.has("relays", "fail")
     with world.relay().started():
-        until(lambda: world.states() == {"SENT": 3})
+        wait_until(lambda: world.states() == {"SENT": 3})
         for check in ("relays", "leases", "indexes", "pruning"):
             patient.has(check, "pass", within=30)
     patient.execute("UPDATE outbox_range SET sent_at = '2020-01-01 00:00:00'")

@@ -11,9 +11,10 @@ from pillarbox.cdc.switching import use_log
 from services.mysql import MySQL, mariadb, mysql9, mysql57
 from services.place import Place
 from tests.integration.cdc.test_postgres import NEXT_SEGMENT, configure
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, until, world_at
+from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
 from tests.own_mysql import own_mysql
 from tests.own_postgres import OwnPostgres, own_postgres
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -31,7 +32,7 @@ def after_failover(old: World, url: str) -> World:
     new = World(url)
     new.broker, new.added = old.broker, old.added
     old.sql("CREATE TABLE last_word (n INT)")
-    until(lambda: new.sql("SELECT 1 FROM information_schema.tables WHERE table_name = 'last_word'"))
+    wait_until(lambda: new.sql("SELECT 1 FROM information_schema.tables WHERE table_name = 'last_word'"))
     return new
 
 
@@ -93,11 +94,11 @@ def test_a_failover_after_old_binary_logs_have_expired_needs_no_operator(
             new = after_failover(old, replica.url)
             new.sql("FLUSH BINARY LOGS")
             newest = new.sql("SHOW BINARY LOGS")[-1][0]
-            until(lambda: len(new.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+            wait_until(lambda: len(new.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
             old.add(2)
             old.drain()
             old.add()
-            until(lambda: new.count("outbox_event") == 6)
+            wait_until(lambda: new.count("outbox_event") == 6)
         primary.kill()
         new.added = 6
         new.add()
@@ -127,7 +128,7 @@ def test_a_failover_of_postgresql_is_announced_and_loses_nothing() -> None:
         world_at(primary.url) as old,
         own_postgres(primary, wal_level="logical") as standby,
     ):
-        until(lambda: "log-failover" in findings(old))
+        wait_until(lambda: "log-failover" in findings(old))
         old.add(3)
         old.drain()
         old.add(2)
@@ -149,9 +150,9 @@ class Pair:
 
     def await_standby(self) -> None:
         copied = "SELECT 1 FROM pg_replication_slots WHERE synced AND NOT temporary"
-        until(lambda: self.old.sql("SELECT pg_log_standby_snapshot()") and self.new.sql(copied))
+        wait_until(lambda: self.old.sql("SELECT pg_log_standby_snapshot()") and self.new.sql(copied))
         ((end,),) = self.old.sql("SELECT pg_current_wal_lsn()")
-        until(lambda: self.new.sql(f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{end}'"))
+        wait_until(lambda: self.new.sql(f"SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{end}'"))
 
     def promote(self) -> World:
         self.new.sql("SELECT pg_promote()")
@@ -175,7 +176,7 @@ def test_with_synchronized_standby_slots_a_running_relay_goes_on_by_the_failover
     configure(old, "synchronized_standby_slots", "standby")
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
-        until(lambda: old.states() == {"SENT": 3})
+        wait_until(lambda: old.states() == {"SENT": 3})
         pair.await_standby()
         assert not findings(old)
         old.broker.down = True
@@ -186,8 +187,8 @@ def test_with_synchronized_standby_slots_a_running_relay_goes_on_by_the_failover
         new.add()
         old.broker.down = False
 
-        until(lambda: new.states() == {"SENT": 6})
-        until(lambda: not findings(new))
+        wait_until(lambda: new.states() == {"SENT": 6})
+        wait_until(lambda: not findings(new))
     new.check_all_arrived_in_order()
 
 
@@ -196,12 +197,12 @@ def test_what_a_synchronized_standby_lacks_is_not_sent_and_status_says_why(pair:
     configure(old, "synchronized_standby_slots", "standby")
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
-        until(lambda: old.states() == {"SENT": 3})
+        wait_until(lambda: old.states() == {"SENT": 3})
         pair.await_standby()
         pair.standby.kill()
         old.add(2)
-        until(lambda: "names standby" in findings(old).get("log-unreadable", ""))
-        until(lambda: old.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'WaitForStandbyConfirmation'"))
+        wait_until(lambda: "names standby" in findings(old).get("log-unreadable", ""))
+        wait_until(lambda: old.sql("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'WaitForStandbyConfirmation'"))
     pair.primary.kill()
     pair.standby.start()
     new = pair.promote()
@@ -212,22 +213,22 @@ def test_what_a_synchronized_standby_lacks_is_not_sent_and_status_says_why(pair:
 
 def test_without_them_what_was_sent_ahead_of_the_standby_is_a_finding_and_nothing_is_skipped(pair: Pair) -> None:
     old = pair.old
-    until(lambda: "synchronized_standby_slots is empty" in findings(old).get("log-failover", ""))
+    wait_until(lambda: "synchronized_standby_slots is empty" in findings(old).get("log-failover", ""))
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
-        until(lambda: old.states() == {"SENT": 3})
+        wait_until(lambda: old.states() == {"SENT": 3})
         pair.await_standby()
         pair.standby.kill()
         old.add(50)
-        until(lambda: old.states() == {"SENT": 53})
+        wait_until(lambda: old.states() == {"SENT": 53})
         pair.primary.kill()
         pair.standby.start()
         new = pair.promote()
         new.add(100)  # with the ids of the lost ones, and at their place in the log
 
-        until(lambda: "went-back" in findings(new))
-        until(lambda: new.states() == {"SENT": 103})
-        until(lambda: findings(new).keys() == {"went-back"})
+        wait_until(lambda: "went-back" in findings(new))
+        wait_until(lambda: new.states() == {"SENT": 103})
+        wait_until(lambda: findings(new).keys() == {"went-back"})
     new.check_all_arrived_in_order()
 
 
@@ -235,11 +236,11 @@ def test_a_relay_that_was_ahead_of_the_standby_without_an_event_skips_nothing(pa
     old = pair.old
     with old.relay(lease=5, broker_deadline=2).started():
         old.add(3)
-        until(lambda: old.states() == {"SENT": 3})
+        wait_until(lambda: old.states() == {"SENT": 3})
         pair.await_standby()
         pair.standby.kill()
         ((end,),) = old.sql(*NEXT_SEGMENT)
-        until(lambda: old.sql(f"SELECT 1 FROM outbox_log WHERE CAST(read_to AS pg_lsn) >= '{end}'"))
+        wait_until(lambda: old.sql(f"SELECT 1 FROM outbox_log WHERE CAST(read_to AS pg_lsn) >= '{end}'"))
         pair.primary.kill()
         pair.standby.start()
         new = pair.promote()
@@ -247,6 +248,6 @@ def test_a_relay_that_was_ahead_of_the_standby_without_an_event_skips_nothing(pa
         new.sql(*NEXT_SEGMENT * 2)
         new.add(2)
 
-        until(lambda: new.states() == {"SENT": 7})
-        until(lambda: not findings(new))
+        wait_until(lambda: new.states() == {"SENT": 7})
+        wait_until(lambda: not findings(new))
     new.check_all_arrived_in_order()

@@ -9,8 +9,9 @@ import pytest
 
 from pillarbox import Event, memory_limit
 from pillarbox.relay import sender
-from tests.integration.cdc.world import World, until
+from tests.integration.cdc.world import World
 from tests.integration.frameworks.test_django import Project
+from tests.waiting import wait_until
 
 on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 
@@ -24,12 +25,12 @@ def test_in_little_memory_less_of_the_log_is_read_ahead(world: World, monkeypatc
     world.broker.down = True
 
     with world.relay().started() as relay:
-        until(lambda: world.broker.calls)
+        wait_until(lambda: world.broker.calls)
         buffer = relay._store._log.buffer
-        until(lambda: buffer.is_full or len(buffer) == 10)
+        wait_until(lambda: buffer.is_full or len(buffer) == 10)
         assert len(buffer) <= 2
         world.broker.down = False
-        until(lambda: world.arrived == [*range(10)])
+        wait_until(lambda: world.arrived == [*range(10)])
 
 
 @on_postgres
@@ -43,9 +44,9 @@ def test_only_a_broker_that_has_been_quick_gets_large_batches(
     world.broker.down = True
 
     with patch.object(world.broker, "publish", wraps=world.broker.publish) as publish, world.relay().started() as relay:
-        until(lambda: world.broker.calls and len(relay._store._log.buffer) == 7_000)
+        wait_until(lambda: world.broker.calls and len(relay._store._log.buffer) == 7_000)
         world.broker.down = False
-        until(lambda: relay.stats.sent == 7_000)
+        wait_until(lambda: relay.stats.sent == 7_000)
 
     assert (max(len(call.args[0]) for call in publish.call_args_list) > 2_000) == is_large
 

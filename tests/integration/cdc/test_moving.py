@@ -13,7 +13,8 @@ from pillarbox.db import modes
 from pillarbox.db.migrations.install import downgrade
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.ops.status import Monitor
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, until, world_at
+from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
+from tests.waiting import wait_until
 
 
 def test_a_running_application_and_relay_follow_there_and_back(database_url: str) -> None:
@@ -25,12 +26,12 @@ def test_a_running_application_and_relay_follow_there_and_back(database_url: str
         with world.relay().started():
             assert not adds_alone()
             use_log(world.engine)
-            until(adds_alone)
-            until(lambda: world.count("outbox_range"))
+            wait_until(adds_alone)
+            wait_until(lambda: world.count("outbox_range"))
             world.add(3)
             use_polling(world.engine)
             assert not adds_alone()
-            until(lambda: world.states() == {"SENT": world.added})
+            wait_until(lambda: world.states() == {"SENT": world.added})
         world.check_all_arrived_in_order()
         assert findings(world).keys() == {"no-relay"}
 
@@ -83,7 +84,7 @@ def test_a_transaction_whose_first_event_was_taken_back_unseen_loses_no_later_on
         before = faultpoints.attach(pause)
         try:
             moving = pool.submit(use_polling, world.engine)
-            until(lambda: there.is_set() or moving.done())
+            wait_until(lambda: there.is_set() or moving.done())
             world.add(on=connection)
             connection.commit()
         finally:
@@ -120,13 +121,13 @@ def test_status_counts_what_waits_in_the_log_and_calls_only_orphans_orphans(worl
 def test_a_relay_that_refuses_the_source_leaves_all_partitions_to_the_others_until_it_is_back(world: World) -> None:
     only_log, only_polling = world.relay(source="log"), world.relay(source="polling", lease=3, broker_deadline=1)
     with only_log.started(), only_polling.started():
-        until(lambda: only_log.stats.partitions == 16 and "PB-103" in str(only_polling.health().details))
+        wait_until(lambda: only_log.stats.partitions == 16 and "PB-103" in str(only_polling.health().details))
 
         use_polling(world.engine)
 
         for key in "abcdefghijklmnop":
             world.add(1, key)
-        until(lambda: only_polling.stats.sent == 16 and only_polling.stats.partitions == 16)
+        wait_until(lambda: only_polling.stats.sent == 16 and only_polling.stats.partitions == 16)
 
 
 @pytest.mark.parametrize("database_name", ["postgres"], indirect=True)

@@ -11,7 +11,8 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.status_view import WITHOUT_ROWS
 from pillarbox.errors import LogMisconfiguredError
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, until, world_at
+from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def test_a_log_that_is_purged_or_reset_before_it_was_read(world: World) -> None:
     assert world.drain() == [1, 2, 3]
     world.add(2)
     newest = world.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
-    until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+    wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
     check_loss_is_said_and_cured(world, "purged before it was read")
 
     world.add(2)
@@ -55,7 +56,7 @@ def test_tagged_gtids_are_passed_to_a_new_primary_after_their_binary_log_has_exp
     newest = world.sql("FLUSH BINARY LOGS", "SHOW BINARY LOG STATUS")[0][0]
     world.add()
     world.drain()  # a short run, which has to store the GTIDs too
-    until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+    wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
     world.sql("UPDATE outbox_log SET read_to = JSON_SET(read_to, '$.server', 'the old primary')")
     world.add()
 
@@ -89,10 +90,12 @@ def test_rows_that_are_in_the_log_and_were_rolled_back_are_no_ghosts(world: Worl
             transaction = connection.begin_twophase()
             world.add(on=connection)
             transaction.prepare()
-            until(lambda: world.arrived or world.sql("SHOW STATUS LIKE 'Innodb_row_lock_current_waits'")[0][1] != "0")
+            wait_until(
+                lambda: world.arrived or world.sql("SHOW STATUS LIKE 'Innodb_row_lock_current_waits'")[0][1] != "0"
+            )
             assert not world.arrived
             getattr(transaction, end)()
-        until(lambda: relay.stats.sent)
+        wait_until(lambda: relay.stats.sent)
     assert world.drain() == [2]
 
 

@@ -5,8 +5,9 @@ import pytest
 from pillarbox import Outbox
 from pillarbox.cdc.switching import use_log
 from pillarbox.db import modes
-from tests.integration.cdc.world import World, until, world_at
+from tests.integration.cdc.world import World, world_at
 from tests.servers import fresh_database
+from tests.waiting import wait_until
 
 
 def test_a_tenant_that_polls_gets_ready_rows_whatever_the_source_of_another(
@@ -49,17 +50,17 @@ def test_a_row_that_is_copied_back_while_it_waits_does_not_pin_the_position(worl
     world.broker.down = True
     world.add()
     with world.relay().started() as relay:
-        until(lambda: world.broker.calls)
+        wait_until(lambda: world.broker.calls)
         with world.app.begin() as connection:
             connection.exec_driver_sql(
                 "WITH e AS (DELETE FROM outbox_event RETURNING *) INSERT INTO outbox_event SELECT * FROM e"
             )
         world.add()
-        until(lambda: len(relay._store._log.buffer) == 2)
+        wait_until(lambda: len(relay._store._log.buffer) == 2)
 
         world.broker.down = False
 
-        until(lambda: world.sql("SELECT seen_id FROM outbox_log") == [(2,)])
+        wait_until(lambda: world.sql("SELECT seen_id FROM outbox_log") == [(2,)])
     assert world.arrived == [1, 2]
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from pillarbox.cdc import state
 from pillarbox.cdc.sources import source_of
-from tests.integration.cdc.world import World, until
+from tests.integration.cdc.world import World
+from tests.waiting import wait_until
 
 SIZE = 20_000_000  # more than one packet of the MySQL protocol
 RANDOM = f"REPEAT(RANDOM_BYTES(1000), {SIZE // 1000})"
@@ -48,7 +49,7 @@ def test_a_large_write_to_another_table_is_skipped_without_being_buffered(
     tracemalloc.start()
     try:
         with closing(stream):
-            until(has_read_both)
+            wait_until(has_read_both)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -2,7 +2,8 @@
 
 from sqlalchemy import make_url
 
-from tests.integration.cdc.world import until, world_at
+from tests.integration.cdc.world import world_at
+from tests.waiting import wait_until
 
 
 def test_a_relay_with_rights_to_the_tables_of_sending_alone_outlives_a_reconnect(postgres_url: str) -> None:
@@ -14,9 +15,9 @@ def test_a_relay_with_rights_to_the_tables_of_sending_alone_outlives_a_reconnect
         world.url = str(url.set(username=user))
         with world.relay().started() as relay:
             world.add()
-            until(lambda: relay.stats.sent == 1)
+            wait_until(lambda: relay.stats.sent == 1)
 
             world.sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{user}'")
             world.add()
 
-            until(lambda: 2 in world.arrived)
+            wait_until(lambda: 2 in world.arrived)

@@ -17,8 +17,9 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LogMisconfiguredError, LogPositionLostError
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, metric
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, until, world_at
+from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
 from tests.own_postgres import VERSION, OwnPostgres, own_postgres
+from tests.waiting import wait_until
 
 NEXT_SEGMENT = ("SELECT pg_logical_emit_message(true, 'other', '')", "SELECT pg_switch_wal()")
 
@@ -32,7 +33,7 @@ def world(postgres_url: str) -> Iterator[World]:
 
 def configure(world: World, name: str, value: str) -> None:
     world.sql(f"ALTER SYSTEM SET {name} = '{value}'", "SELECT pg_reload_conf()")
-    until(lambda: world.sql(f"SHOW {name}") == [(value,)])
+    wait_until(lambda: world.sql(f"SHOW {name}") == [(value,)])
 
 
 def test_a_slot_that_is_dropped_or_read_by_another_and_a_publication_that_is_changed(world: World) -> None:
@@ -85,7 +86,7 @@ def test_a_slot_is_dropped_only_beyond_the_users_own_limit(world: World) -> None
 def test_an_idle_outbox_pins_no_wal(world: World) -> None:
     with world.relay().started():
         ((end,),) = world.sql(*NEXT_SEGMENT)
-        until(lambda: world.sql("CHECKPOINT", f"SELECT 1 FROM pg_replication_slots WHERE restart_lsn > '{end}'"))
+        wait_until(lambda: world.sql("CHECKPOINT", f"SELECT 1 FROM pg_replication_slots WHERE restart_lsn > '{end}'"))
 
 
 def test_a_commit_that_waits_for_its_standby_is_not_sent(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,12 +100,12 @@ def test_a_commit_that_waits_for_its_standby_is_not_sent(world: World, monkeypat
         committing = threading.Thread(target=connection.commit)
         committing.start()
         try:
-            until(lambda: world.arrived or "synchronous standby" in str(relay.health().details))
+            wait_until(lambda: world.arrived or "synchronous standby" in str(relay.health().details))
             assert not world.arrived
         finally:
             configure(world, "synchronous_standby_names", "")
             committing.join()
-        until(lambda: world.arrived == [1])
+        wait_until(lambda: world.arrived == [1])
 
 
 def test_another_program_on_the_slot_is_named_and_left_alone(world: World) -> None:
@@ -115,9 +116,9 @@ def test_another_program_on_the_slot_is_named_and_left_alone(world: World) -> No
         options = f"(proto_version '1', publication_names '{world.slot}')"
         other.pgconn.exec_(f"START_REPLICATION SLOT {world.slot} LOGICAL 0/0 {options}".encode())
         with world.relay().started():
-            until(lambda: "(stranger)" in findings(world).get("log-unreadable", ""))
+            wait_until(lambda: "(stranger)" in findings(world).get("log-unreadable", ""))
             other.close()
-            until(lambda: world.arrived == [1])
+            wait_until(lambda: world.arrived == [1])
 
 
 def test_a_copy_of_the_database_leaves_the_originals_slot_alone(world: World, postgres: OwnPostgres) -> None:

@@ -18,9 +18,10 @@ from pillarbox.cdc.postgres import source, stream
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.errors import LogMisconfiguredError, MigrationLockedError
 from tests.integration.cdc.test_postgres import configure, world  # noqa: F401 - a fixture
-from tests.integration.cdc.world import World, findings, until, world_at
+from tests.integration.cdc.world import World, findings, world_at
 from tests.integration.doctor.patient import Patient
 from tests.own_postgres import OwnPostgres, own_postgres
+from tests.waiting import wait_until
 
 # ruff: noqa: F811 - the imported fixture is an argument of the tests
 
@@ -50,12 +51,12 @@ def freeze_while_idle(world: World, pid: int) -> None:
             f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND wait_event_type IN ('Client', 'Activity')"
         )
 
-    until(try_once)
+    wait_until(try_once)
 
 
 def wait_until_slot_passes_wal_end(world: World) -> None:
     ((end,),) = world.sql("SELECT pg_current_wal_insert_lsn()")
-    until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
+    wait_until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
 
 
 @pytest.mark.parametrize(
@@ -72,15 +73,15 @@ def test_the_reader_never_acknowledges_a_commit_as_a_standby_and_its_slot_still_
     monkeypatch.setattr(stream, "_RECONNECT_AFTER", 0.3)
     with world.relay().started(), world.app.connect() as connection:
         world.add()
-        until(lambda: world.arrived == [1])
+        wait_until(lambda: world.arrived == [1])
         committing = threading.Thread(target=connection.commit)
         with standby_names(world, names):
             connection.exec_driver_sql(f"SET LOCAL synchronous_commit = {level}; CREATE TABLE unrelated (n int)")
             committing.start()
-            until(lambda: world.sql(WAITING_COMMITS) or not committing.is_alive())
+            wait_until(lambda: world.sql(WAITING_COMMITS) or not committing.is_alive())
             world.add()
             wait_until_slot_passes_wal_end(world)
-            until(lambda: 2 in world.arrived)
+            wait_until(lambda: 2 in world.arrived)
 
             assert world.sql(WAITING_COMMITS), "the commit was acknowledged although no standby exists"
             assert not world.sql("SELECT 1 FROM pg_stat_replication WHERE sync_state <> 'async'")
@@ -117,12 +118,12 @@ def test_with_asynchronous_commit_a_position_is_on_disk_before_the_slot_gets_it(
         ((wal_writer,),) = world.sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")
         with world.relay().started():
             world.add()
-            until(lambda: world.arrived == [1])
+            wait_until(lambda: world.arrived == [1])
             try:
                 freeze_while_idle(world, wal_writer)
                 ((end,),) = world.sql("SELECT pg_current_wal_insert_lsn()")
                 world.sql("SET synchronous_commit = on", "CREATE TABLE flushed (n int)", "RESET synchronous_commit")
-                until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
+                wait_until(lambda: world.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
                 ((confirmed,),) = world.sql("SELECT confirmed_flush_lsn FROM pg_replication_slots")
             finally:
                 os.kill(wal_writer, signal.SIGKILL)  # the server resets itself and recovers from the WAL on disk
@@ -196,7 +197,7 @@ def test_a_transaction_that_takes_longer_to_decode_than_the_silence_limit_is_rea
     world.sql(f"ALTER DATABASE {world.app.url.database} SET logical_decoding_work_mem = '64kB'")
 
     with world.relay().started():
-        until(lambda: world.arrived == [1])
+        wait_until(lambda: world.arrived == [1])
 
 
 @pytest.mark.usefixtures("short_silence_limit")
@@ -206,17 +207,17 @@ def test_a_silent_connection_whose_server_process_is_not_working_is_replaced(
     with pytest.MonkeyPatch.context() as patch, world.relay().started():
         patch.setattr(stream, "_SILENCE", 600.0)
         world.add()
-        until(lambda: world.arrived == [1] and world.sql("SELECT 1 FROM pg_replication_slots WHERE active"))
+        wait_until(lambda: world.arrived == [1] and world.sql("SELECT 1 FROM pg_replication_slots WHERE active"))
         ((pid,),) = world.sql("SELECT active_pid FROM pg_replication_slots")
         try:
             freeze_while_idle(world, pid)
             caplog.clear()
             patch.undo()
-            until(lambda: "has sent nothing" in caplog.text)
+            wait_until(lambda: "has sent nothing" in caplog.text)
         finally:
             os.kill(pid, signal.SIGCONT)
         world.add()
-        until(lambda: 2 in world.arrived)
+        wait_until(lambda: 2 in world.arrived)
 
 
 def test_other_tables_and_messages_do_not_stop_the_reader(world: World) -> None:

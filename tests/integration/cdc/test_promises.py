@@ -16,9 +16,10 @@ from pillarbox.ops.sql.replay import replay
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.preview import preview
 from pillarbox.retention.pruner import Pruner, PruneRules, run
-from tests.integration.cdc.world import World, until, world_at
+from tests.integration.cdc.world import World, world_at
 from tests.nats_server import Streams
 from tests.servers import DATABASES
+from tests.waiting import wait_until
 
 
 def refuse(world: World, number: int) -> None:
@@ -79,14 +80,14 @@ def test_later_delivery_and_several_destinations_work_as_before(world: World) ->
 def test_one_relay_reads_while_the_other_stands_by_and_then_takes_over(world: World) -> None:
     first, second = world.relay(), world.relay()
     with first.started():
-        until(lambda: first.stats.partitions == 16)
+        wait_until(lambda: first.stats.partitions == 16)
         with second.started():
             world.add(2)
-            until(lambda: first.stats.sent == 2 and second.health().ready)
+            wait_until(lambda: first.stats.sent == 2 and second.health().ready)
             first.stop()
-            until(lambda: second.stats.partitions == 16)
+            wait_until(lambda: second.stats.partitions == 16)
             world.add(1)
-            until(lambda: second.stats.sent == 1)
+            wait_until(lambda: second.stats.sent == 1)
     assert world.arrived == [1, 2, 3]
 
 
@@ -100,7 +101,7 @@ def test_while_the_broker_is_away_the_log_waits_and_the_position_stays(
         for key in "abcdefgh":
             calls = world.broker.calls
             world.add(1_000, key)
-            until(lambda calls=calls: world.broker.calls > calls)
+            wait_until(lambda calls=calls: world.broker.calls > calls)
         assert len(relay._store._log.buffer) < 8_000
     assert world.sql("SELECT seen_id FROM outbox_log") == [(0,)]
 

@@ -12,7 +12,8 @@ from pillarbox.cdc.mysql.source import MysqlSource
 from pillarbox.cdc.postgres.source import PostgresSource
 from pillarbox.cdc.switching import use_polling
 from tests.integration.cdc.test_mysql import add_with
-from tests.integration.cdc.world import World, findings, until
+from tests.integration.cdc.world import World, findings
+from tests.waiting import wait_until
 
 on_postgres = pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
 
@@ -27,12 +28,12 @@ def lose_position(world: World) -> None:
 
 def test_running_relays_recover_without_init_and_report_it(world: World) -> None:
     with world.relay().started() as first, world.relay().started() as second:
-        until(lambda: first.stats.partitions + second.stats.partitions == 16)
+        wait_until(lambda: first.stats.partitions + second.stats.partitions == 16)
         lose_position(world)
         world.add(3)
-        until(lambda: "log-recovered" in findings(world) and world.states() == {"SENT": world.added})
+        wait_until(lambda: "log-recovered" in findings(world) and world.states() == {"SENT": world.added})
         world.add()
-        until(lambda: world.count("outbox_range"))  # only events from the log get one
+        wait_until(lambda: world.count("outbox_range"))  # only events from the log get one
 
     world.check_all_arrived_in_order()
     assert "log-lost" not in findings(world)
@@ -63,7 +64,7 @@ def test_queued_events_are_marked_as_sent_although_the_position_is_lost_again_at
     lose_position(world)
     monkeypatch.setattr(MysqlSource, "prepare", lose_new_position)
     with world.relay().started():
-        until(lambda: world.states().get("SENT", 0) >= 3, 30)
+        wait_until(lambda: world.states().get("SENT", 0) >= 3, 30)
 
 
 @on_postgres
@@ -83,7 +84,7 @@ def test_a_recovery_that_is_interrupted_is_repeated_by_the_next_relay(
     before = faultpoints.attach(pause_once)
     try:
         with world.relay().started():
-            until(paused.is_set)
+            wait_until(paused.is_set)
             world.add()
         assert world.arrived == []
         assert world.drain() == [*range(1, 12)]
@@ -111,5 +112,5 @@ def test_a_recovery_leaves_no_slot_behind_after_a_switch_to_polling(
     monkeypatch.setattr(PostgresSource, "prepare", switch_first)
 
     with world.relay().started():
-        until(lambda: switched.is_set() and world.arrived == [1, 2])
-        until(lambda: not world.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"))
+        wait_until(lambda: switched.is_set() and world.arrived == [1, 2])
+        wait_until(lambda: not world.sql(f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{slot}'"))

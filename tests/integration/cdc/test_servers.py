@@ -19,10 +19,11 @@ from services.mysql import MySQL, mariadb, mariadb102, mysql9, mysql57
 from services.place import Place
 from services.postgres import binaries
 from tests.integration.cdc.test_mysql import add_with
-from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, until, world_at
+from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
 from tests.own_mysql import OwnMySQL, own_mysql
 from tests.own_pgbouncer import own_pgbouncer
 from tests.own_postgres import VERSION
+from tests.waiting import wait_until
 
 
 def test_a_pooler_before_the_relay_is_refused_and_one_before_the_application_will_do(postgres_url: str) -> None:
@@ -85,7 +86,7 @@ def test_what_harms_a_binary_log_is_found_on_the_other_servers_too(kind: Callabl
             check_loss_is_said_and_cured(world, "logged as a statement")
         world.add(2)
         newest = world.sql("FLUSH BINARY LOGS", "SHOW MASTER STATUS")[0][0]
-        until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
+        wait_until(lambda: len(world.sql(f"PURGE BINARY LOGS TO '{newest}'", "SHOW BINARY LOGS")) == 1)
         check_loss_is_said_and_cured(world, "purged before it was read")
         world.add(2)
         world.sql("RESET MASTER")
@@ -126,7 +127,7 @@ def test_files_that_are_restored_under_a_running_relay_are_a_finding_and_cost_no
     server.start()
     with world.relay().started():
         world.add(2)
-        until(lambda: world.states() == {"SENT": 4})
+        wait_until(lambda: world.states() == {"SENT": 4})
         server.kill()
         shutil.rmtree(server.data)
         subprocess.run(["mv", tmp_path / "data", server.data], check=True, timeout=100)
@@ -134,6 +135,6 @@ def test_files_that_are_restored_under_a_running_relay_are_a_finding_and_cost_no
         world.engine.dispose()
         world.add(3)
 
-        until(lambda: "went-back" in findings(world))
-        until(lambda: world.states() == {"SENT": 5})
+        wait_until(lambda: "went-back" in findings(world))
+        wait_until(lambda: world.states() == {"SENT": 5})
     world.check_all_arrived_in_order()

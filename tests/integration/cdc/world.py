@@ -1,9 +1,8 @@
 """An outbox that is sent from the log, its application, and relays with a broker in memory."""
 
 import re
-import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -24,13 +23,6 @@ QUICK: dict[str, Any] = {
     "probe_interval": 0.05,
     "retry": RetryPolicy(0.01, 0.05),
 }
-
-
-def until(is_so: Callable[[], object], seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not is_so():
-        assert time.monotonic() < deadline, "waited in vain"
-        time.sleep(0.03)
 
 
 class World:

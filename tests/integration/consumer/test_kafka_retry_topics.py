@@ -13,7 +13,7 @@ from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.retries import DelayedMessages
 from pillarbox.errors import BrokerUnavailableError
 from tests.kafka_broker import KafkaBroker
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 
 def opened(broker: KafkaBroker, consumer: str, messages: int, deadline: float = 10.0) -> KafkaSource:

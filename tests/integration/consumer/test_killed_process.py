@@ -5,8 +5,7 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.test_consumer_rabbitmq import Rabbit
+from tests.waiting import wait_until
 
 MODULE = """
     import time, os
@@ -70,10 +70,3 @@ def test_a_consumer_killed_with_a_large_prefetch_loses_nothing(
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == len(sent)
     engine.dispose()
     rabbit.connection.close()
-
-
-def wait_until(condition: Callable[[], bool], timeout: float = 30.0) -> None:
-    until = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < until
-        time.sleep(0.05)

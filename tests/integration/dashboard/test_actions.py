@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.acceptance.processes import Inline
 from tests.integration.dashboard.office import Office, on_servers
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 
 @on_servers

@@ -18,8 +18,8 @@ from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import AccessDeniedError, ConfigError
-from tests.crash.relay_lab import wait_until
 from tests.own_postgres import own_postgres
+from tests.waiting import wait_until
 
 
 class Server(NamedTuple):

@@ -15,8 +15,8 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.wakeup import Listener
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.retention.sql.lock import turn
-from tests.crash.relay_lab import wait_until
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
+from tests.waiting import wait_until
 
 __all__ = ["pooled_url"]
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]

@@ -22,9 +22,9 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.errors import ConfigError
 from services.place import user_for
 from tests.certificates import Authority
-from tests.crash.relay_lab import wait_until
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.services
 CIPHER = "SHOW SESSION STATUS LIKE 'Ssl_cipher'"

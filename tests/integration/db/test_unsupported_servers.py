@@ -18,7 +18,8 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.doctor import Options, Verdict, examine
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, ImplicitCommitError
 from pillarbox.relay.polling import connection as relay_connection
-from tests.integration.cdc.world import until, world_at
+from tests.integration.cdc.world import world_at
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -115,12 +116,12 @@ def test_a_running_relay_stops_while_the_sequence_is_cached(postgres_url: str, m
     monkeypatch.setattr(relay_connection, "FRESH", 0.2)
     with world_at(postgres_url, log=False) as world, world.relay().started() as relay:
         world.add()
-        until(lambda: world.arrived == [1])
+        wait_until(lambda: world.arrived == [1])
         world.sql("ALTER SEQUENCE outbox_event_id_seq CACHE 30000")
-        until(lambda: "PB-156" in str(relay.health()))
+        wait_until(lambda: "PB-156" in str(relay.health()))
         world.sql("ALTER SEQUENCE outbox_event_id_seq CACHE 1")
         world.add()
-        until(lambda: 2 in world.arrived)
+        wait_until(lambda: 2 in world.arrived)
 
 
 def test_a_server_that_identifies_as_tidb_needs_auto_id_cache_1(mysql_url: str, rewrite_sql: dict[str, str]) -> None:

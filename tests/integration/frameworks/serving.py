@@ -4,8 +4,7 @@ import os
 import signal
 import socket
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -28,13 +27,6 @@ def listening() -> Iterator[tuple[int, str]]:
     """A socket for a server to inherit, and its address: requests wait there until a worker is up."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.fileno(), f"http://127.0.0.1:{server.getsockname()[1]}"
-
-
-def until(condition: Callable[[], object], seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds} s"
-        time.sleep(0.1)
 
 
 def count(url: str, rows: str) -> int:

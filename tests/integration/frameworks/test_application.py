@@ -22,7 +22,8 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import RelaySettings
 from tests.deadlines import FOREVER
-from tests.integration.frameworks.serving import count, until
+from tests.integration.frameworks.serving import count
+from tests.waiting import wait_until
 
 EVENT = Event({}, type="item.created")
 
@@ -75,7 +76,7 @@ def test_the_relay_follows_a_tests_engine_and_leaves_the_developers_events_alone
     with TestClient(app):
         assert (pillarbox.relay is None) == (overrides == "before the start")
         add(pillarbox, of_test)
-        until(lambda: count(f"{sqlite_url}2", "outbox_receipt") == 1)
+        wait_until(lambda: count(f"{sqlite_url}2", "outbox_receipt") == 1, interval=0.1)
     assert count(sqlite_url, "outbox_receipt") == 0
 
 
@@ -92,7 +93,7 @@ def test_in_production_another_database_is_warned_of_and_not_followed(
     app = FastAPI(lifespan=pillarbox.lifespan)
     app.dependency_overrides[add] = add  # some wire their application so
     with TestClient(app):
-        until(lambda: count(sqlite_url, "outbox_receipt") == 1)
+        wait_until(lambda: count(sqlite_url, "outbox_receipt") == 1, interval=0.1)
 
 
 def test_mounted_it_runs_inside_the_applications_own_lifespan_and_may_start_again(sqlite_url: str) -> None:
@@ -109,7 +110,7 @@ def test_mounted_it_runs_inside_the_applications_own_lifespan_and_may_start_agai
         with TestClient(app) as client:
             assert client.app_state == {"mine": 1}
             add(pillarbox, made[-1])
-            until(lambda: count(sqlite_url, "outbox_receipt") == len(made))
+            wait_until(lambda: count(sqlite_url, "outbox_receipt") == len(made), interval=0.1)
 
 
 def test_litestars_plugin_runs_the_relay_and_gives_handlers_the_object(sqlite_url: str) -> None:
@@ -137,7 +138,7 @@ def test_async_sessions_are_awaited_and_a_forgotten_await_is_refused(postgres_ur
         async with pillarbox.lifespan(), AsyncSession(engine) as session:
             await pillarbox.add_all(session, [EVENT, EVENT])
             await session.commit()
-            until(lambda: count(postgres_url, "outbox_receipt") == 2)
+            wait_until(lambda: count(postgres_url, "outbox_receipt") == 2, interval=0.1)
             pillarbox.add(session, EVENT)
             with pytest.raises(PillarboxError, match="PB-026"):
                 await session.commit()

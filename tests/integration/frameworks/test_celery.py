@@ -22,7 +22,7 @@ from pillarbox.celery.sending import call_of
 from pillarbox.events.event import to_message
 from tests.integration.frameworks.celery_worker import application
 from tests.integration.frameworks.workers import note, noted, prepared, worker
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 AWAY = "amqp://127.0.0.1:1"
 

@@ -20,9 +20,10 @@ from sqlalchemy import make_url
 
 from pillarbox.db.migrations.ddl import PARTS, scripts
 from pillarbox.db.wakeup import CHANNEL
-from tests.integration.frameworks.serving import count, listening, process, until
+from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT
 from tests.servers import PREFIX, read_settings
+from tests.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "django"
 MANAGE = str(EXAMPLE / "manage.py")
@@ -129,14 +130,14 @@ def test_kills_of_producer_relay_and_consumer_leave_one_reservation_for_each_ord
 
     project.killed_at("relay.after-confirm", "pillarbox", "relay")
     with project.running(MANAGE, "pillarbox", "relay"):
-        until(lambda: count(database_url, "outbox_receipt") == 5)
+        wait_until(lambda: count(database_url, "outbox_receipt") == 5, interval=0.1)
 
     project.killed_at("consumer.after-handler", "pillarbox", "consume")
     assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (0, 0)
     project.killed_at("consumer.after-commit", "pillarbox", "consume")
     assert (count(database_url, "shop_reservation"), count(database_url, "inbox_event")) == (1, 1)
     with project.running(MANAGE, "pillarbox", "consume", "stock", "--json", stdout=subprocess.PIPE) as consumer:
-        until(lambda: count(database_url, "inbox_event") == 5)
+        wait_until(lambda: count(database_url, "inbox_event") == 5, interval=0.1)
         consumer.terminate()
         assert json.loads(consumer.communicate(timeout=30)[0])["duplicates"] >= 1
     assert count(database_url, "shop_reservation") == 5
@@ -150,7 +151,9 @@ def test_a_consumers_probe_logs_in_as_django_does(postgres_url: str, tmp_path: P
     with project.running(MANAGE, "pillarbox", "consume", "--http", "127.0.0.1:0", stderr=subprocess.PIPE) as consumer:
         told = next(line.decode() for line in consumer.stderr if b"/health" in line)
         ready = told[told.index("http://") : told.index("/health")] + "/ready"
-        until(lambda: (found := httpx.get(ready).json())["ok"] and found["details"]["effects_in_doubt"] == 0)
+        wait_until(
+            lambda: (found := httpx.get(ready).json())["ok"] and found["details"]["effects_in_doubt"] == 0, interval=0.1
+        )
 
 
 def test_under_asgi_a_worker_runs_a_relay_and_ends_it(postgres_url: str, tmp_path: Path) -> None:
@@ -159,7 +162,7 @@ def test_under_asgi_a_worker_runs_a_relay_and_ends_it(postgres_url: str, tmp_pat
     serve = ("-m", "uvicorn", "asgi:application", "--fd")
     with listening() as (socket, address), project.running(*serve, str(socket), pass_fds=[socket]) as server:
         httpx.post(f"{address}/orders", data={"total": 1}, timeout=60, trust_env=False).raise_for_status()
-        until(lambda: count(postgres_url, "outbox_receipt") == 1)
+        wait_until(lambda: count(postgres_url, "outbox_receipt") == 1, interval=0.1)
         server.terminate()
         server.wait(30)
     assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0

@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.integration.frameworks.serving import count, until
+from tests.integration.frameworks.serving import count
 from tests.integration.frameworks.test_django import MANAGE, PLACE_THREE, Project
+from tests.waiting import wait_until
 
 
 @pytest.mark.long
@@ -15,7 +16,7 @@ def test_a_chain_goes_on_after_a_kill_behind_the_commit(postgres_url, rabbitmq_u
     project.manage("shell", "-c", "import case_tasks; case_tasks.place()")
     command = ("-m", "celery", "-A", "case_tasks", "worker", "-c", "1", "--logfile=worker.log")
     with project.running(*command) as worker, project.running(MANAGE, "pillarbox", "relay"):
-        until(lambda: count(postgres_url, "shop_reservation WHERE order_id = 2") == 1)
+        wait_until(lambda: count(postgres_url, "shop_reservation WHERE order_id = 2") == 1, interval=0.1)
         worker.terminate()
         worker.wait(30)
     assert count(postgres_url, "shop_reservation") == 2
@@ -29,4 +30,4 @@ def test_consumers_read_where_the_publisher_of_tasks_sends_events(postgres_url, 
     project.manage(*PLACE_THREE)
     project.manage("pillarbox", "relay", "--until-empty")
     with project.running(MANAGE, "pillarbox", "consume"):
-        until(lambda: count(postgres_url, "shop_reservation") == 3)
+        wait_until(lambda: count(postgres_url, "shop_reservation") == 3, interval=0.1)

@@ -14,7 +14,7 @@ from pillarbox import Event, Outbox, errors, relay_for
 from pillarbox.dramatiq import DramatiqPublisher, once, send
 from tests.integration.frameworks.dramatiq_worker import actor_on
 from tests.integration.frameworks.workers import note, noted, prepared, worker
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.integration.frameworks.faststream_worker import subscribed
 from tests.integration.frameworks.workers import note, noted, prepared, worker
 from tests.nats_server import Streams
 from tests.rabbitmq_broker import queue_that_survives
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.anyio
 

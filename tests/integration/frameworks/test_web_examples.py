@@ -9,8 +9,9 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.integration.frameworks.serving import count, listening, process, until
+from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT
+from tests.waiting import wait_until
 
 SHOWN = [
     *(f"django/shop/{name}.py" for name in ("orders", "consumers", "tests")),
@@ -67,9 +68,12 @@ def test_each_worker_runs_a_relay_and_hands_over_at_its_end(
     ):
         for _ in range(20):
             client.post(f"{address}/items?name=lamp").raise_for_status()
-        until(lambda: (count(postgres_url, "outbox_relay"), count(postgres_url, "outbox_receipt")) == (workers, 20))
+        wait_until(
+            lambda: (count(postgres_url, "outbox_relay"), count(postgres_url, "outbox_receipt")) == (workers, 20),
+            interval=0.1,
+        )
         with process(python("pillarbox --app shop:pillarbox consume search"), **where):
-            until(lambda: count(postgres_url, "item WHERE indexed") == 20)
+            wait_until(lambda: count(postgres_url, "item WHERE indexed") == 20, interval=0.1)
         serving.terminate()
         serving.wait(60)
     assert count(postgres_url, "outbox_partition WHERE owner <> ''") == 0

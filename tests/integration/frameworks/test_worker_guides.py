@@ -11,7 +11,7 @@ from pillarbox import relay_for
 from pillarbox.errors import MissingDependencyError
 from tests.docs.test_documentation import blocks
 from tests.integration.frameworks.workers import ROOT, prepared, worker
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 COMMANDS = {
     "celery": ("-m celery -A shop worker -c 1", "shop.place_order(7)"),

@@ -22,8 +22,8 @@ from pillarbox.relay.store import WorkKey
 from pillarbox.retention.sql.dialect import dialect_of
 from pillarbox.retention.sql.removal import remove_events
 from pillarbox_lab.conformance.store_world import event, park
-from tests.crash.relay_lab import wait_until
 from tests.sql_outbox import SqlOutbox
+from tests.waiting import wait_until
 
 WORKING = RelayState("working")
 

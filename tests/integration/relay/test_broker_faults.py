@@ -16,12 +16,13 @@ from pillarbox.relay.sender import Sender
 from pillarbox.testing.faults.proxy import FaultProxy
 from pillarbox_lab.conformance.store_world import event
 from services.process import ServiceError
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.working import relay, wrong
 from tests.kafka_broker import kafka_broker
 from tests.rabbitmq_broker import rabbit_broker
 from tests.servers import unique
+from tests.waiting import wait_until
 
 LEASE = 3.0
 

@@ -16,8 +16,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.events.partitions import PARTITIONS
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay, wrong
+from tests.waiting import wait_until
 
 CUTS = 30
 

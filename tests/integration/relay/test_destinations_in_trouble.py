@@ -10,13 +10,14 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.ops.status import Monitor
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.crash.relay_order import in_topic
 from tests.integration.relay.working import relay, wrong
 from tests.kafka_broker import PASSWORD, KafkaBroker
 from tests.nats_server import Streams
 from tests.rabbitmq_broker import rabbit_broker
 from tests.servers import unique
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.services
 

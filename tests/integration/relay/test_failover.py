@@ -20,7 +20,7 @@ from services.process import ServiceError
 from tests.integration.relay.working import relay
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

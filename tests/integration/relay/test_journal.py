@@ -7,8 +7,9 @@ import pytest
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.events.message import Message
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay
+from tests.waiting import wait_until
 
 
 class Moody(MemoryPublisher):

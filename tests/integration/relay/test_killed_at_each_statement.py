@@ -19,8 +19,9 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import DatabaseStore
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import running, settings, wrong
+from tests.waiting import wait_until
 
 LEASE = 2.0
 MOST = 18

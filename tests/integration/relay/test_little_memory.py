@@ -19,7 +19,7 @@ from pillarbox import Event, Outbox, sqlite_engine
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.db.migrations.install import install
 from pillarbox.db.schema import inbox_event
-from tests.integration.consumer.test_killed_process import wait_until
+from tests.waiting import wait_until
 
 MIB = 1 << 20
 RELAY, CONSUMER = 110 * MIB, 200 * MIB  # what they may allocate; they begin with half of it

@@ -18,8 +18,9 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import event
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay, settings, wrong
+from tests.waiting import wait_until
 
 MIB = 1024
 EVENTS = 1_000

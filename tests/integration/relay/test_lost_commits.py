@@ -8,8 +8,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome
 from pillarbox.events.message import Message
 from pillarbox.testing.faults.proxy import FaultProxy
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay
+from tests.waiting import wait_until
 
 
 def test_a_new_event_with_the_id_of_one_that_was_on_its_way_is_not_taken_for_sent(lab: Lab) -> None:

@@ -18,10 +18,11 @@ from pillarbox.inbox.sql import inbox
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import Pruner, PruneRules, run
 from services.process import ServiceError
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.test_late_commits import prepared
 from tests.integration.relay.working import relay, wrong
 from tests.own_mysql import OwnMySQL, own_mysql
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

@@ -9,10 +9,11 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.test_late_commits import prepared
 from tests.integration.relay.working import relay, wrong
 from tests.own_postgres import OwnPostgres, own_postgres
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.services, pytest.mark.timeout(180)]
 

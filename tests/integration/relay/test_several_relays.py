@@ -12,8 +12,9 @@ from pillarbox.events.partitions import PARTITIONS
 from pillarbox.relay import Relay
 from pillarbox.relay.polling.store import DatabaseStore
 from pillarbox_lab.conformance.store_world import Owner
-from tests.crash.relay_lab import Lab, wait_until
+from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay, settings
+from tests.waiting import wait_until
 
 LEASE = 2.0
 

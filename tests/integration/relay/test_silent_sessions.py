@@ -12,8 +12,9 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
-from tests.crash.relay_lab import KEYS, Lab, wait_until
+from tests.crash.relay_lab import KEYS, Lab
 from tests.integration.relay.working import relay, wrong
+from tests.waiting import wait_until
 
 LOCKED = [key for key in KEYS if partition_of(hash_of(key)) < 8]
 

@@ -21,9 +21,10 @@ from pillarbox.ops import audit
 from pillarbox.ops.status import acknowledge
 from pillarbox.relay import Relay
 from pillarbox.testing.faults.proxy import FaultProxy
-from tests.integration.cdc.world import QUICK, World, findings, until, world_at
+from tests.integration.cdc.world import QUICK, World, findings, world_at
 from tests.nats_server import own_nats
 from tests.servers import bootstrap_of
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -62,19 +63,19 @@ def check_refusal_and_switch(world: World, folder: Path) -> None:
     """A second relay with another broker gets no events until the outbox is switched, and then gets all of them."""
     old_path, new_path = folder / "old.db", folder / "new.db"
     with make_relay(world, f"embedded:{old_path}").started() as old:
-        until(lambda: old.stats.partitions == 16)
+        wait_until(lambda: old.stats.partitions == 16)
         with make_relay(world, f"embedded:{new_path}").started() as new:
-            until(lambda: "wrong-broker" in findings(world))
+            wait_until(lambda: "wrong-broker" in findings(world))
             add_to_many_partitions(world)
-            until(lambda: world.states() == {"SENT": 40})
+            wait_until(lambda: world.states() == {"SENT": 40})
             assert (old.stats.sent, new.stats.acquired, new.health().ready) == (40, 0, False)
 
             options = ["--database", world.url, "--table-prefix", world.prefix, "--broker", f"embedded:{new_path}"]
             command = [sys.executable, "-m", "pillarbox", "switch-broker", "--reason", "moving", "--by", "ada"]
             subprocess.run([*command, *options], check=True, timeout=60)
-            until(lambda: new.stats.partitions == 16)
+            wait_until(lambda: new.stats.partitions == 16)
             add_to_many_partitions(world)
-            until(lambda: world.states() == {"SENT": 80})
+            wait_until(lambda: world.states() == {"SENT": 80})
     assert (count_messages(old_path), count_messages(new_path)) == (40, 40)
     with world.engine.connect() as connection:
         (entry,) = audit.of_outbox(connection)
@@ -163,13 +164,13 @@ def test_a_broker_that_is_unreachable_at_start_up_is_checked_before_the_first_pu
         proxy = stack.enter_context(proxy_for(recorded if is_same_broker else other))
         proxy.refuse()
         relay = stack.enter_context(make_relay(world, proxy.through(recorded)).started())
-        until(lambda: relay.stats.partitions == 16)
+        wait_until(lambda: relay.stats.partitions == 16)
         proxy.heal()
         if is_same_broker:  # RabbitMQ returns the message, because no queue is bound to the exchange
-            until(lambda: "NO_ROUTE" in str(world.sql("SELECT error FROM outbox_parked")))
+            wait_until(lambda: "NO_ROUTE" in str(world.sql("SELECT error FROM outbox_parked")))
         else:
-            until(lambda: "wrong-broker" in findings(world))
-            until(lambda: world.sql("SELECT DISTINCT owner FROM outbox_partition") == [("",)])
+            wait_until(lambda: "wrong-broker" in findings(world))
+            wait_until(lambda: world.sql("SELECT DISTINCT owner FROM outbox_partition") == [("",)])
             assert (world.states(), world.count("outbox_parked")) == ({"PENDING": 1}, 0)
 
 

@@ -8,7 +8,8 @@ import pytest
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import Pruner, PruneRules, run
 from tests.integration.retention.mixture import DAY, Planned, event_ids, mixture, put, receipt_ids
-from tests.sql_outbox import SqlOutbox, wait_until
+from tests.sql_outbox import SqlOutbox
+from tests.waiting import wait_until
 
 CHILD = """
 import sys, threading

@@ -19,7 +19,7 @@ from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.relay.health_rules import Health
 from pillarbox.telemetry.snapshot import Snapshot
 from pillarbox.testing.clock import FakeClock
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 POSTGRES, MYSQL = "postgresql://app@db/shop", "mysql://app@db/shop"
 

@@ -18,6 +18,7 @@ from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_world import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.waiting import wait_until
 
 SETTINGS = RelaySettings(
     lease=6.0,
@@ -44,13 +45,6 @@ def relay(outbox: MemoryOutbox, publisher: MemoryPublisher, fault: Callable[[str
     return Relay(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
 
 
-def eventually(condition: Callable[[], bool], seconds: float = 8.0) -> None:
-    until = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < until, "the condition did not come true in time"
-        time.sleep(0.005)
-
-
 def states(outbox: MemoryOutbox) -> list[str]:
     return [state for _, state in sorted(outbox.states().items())]
 
@@ -62,9 +56,9 @@ def test_an_outage_charges_no_suspect_however_often_it_is_tried_alone() -> None:
     publisher.down = True
     one = relay(outbox, publisher)
     with one.started():
-        eventually(lambda: publisher.calls > 10)
+        wait_until(lambda: publisher.calls > 10)
         publisher.down = False
-        eventually(lambda: "PENDING" not in states(outbox))
+        wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["SENT"] * 3
 
 
@@ -81,7 +75,7 @@ def test_a_database_that_comes_and_goes_charges_a_suspect_once() -> None:
             raise DatabaseUnavailableError("away")
 
     with relay(outbox, publisher, fault).started():
-        eventually(lambda: "PENDING" not in states(outbox))
+        wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["SENT"] * 3
 
 
@@ -99,7 +93,7 @@ def test_an_event_that_is_given_up_stays_given_up_when_the_database_is_away_for_
             raise DatabaseUnavailableError("away")
 
     with relay(outbox, publisher, fault).started():
-        eventually(lambda: "PENDING" not in states(outbox))
+        wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["DEAD"]
     assert publisher.arrived == []
 
@@ -114,7 +108,7 @@ def test_a_relay_that_leaves_is_not_registered_again_by_its_own_renewals() -> No
 
     one = relay(outbox, MemoryPublisher(), fault)
     with one.started():
-        eventually(lambda: len(outbox.tables.relays) == 1)
+        wait_until(lambda: len(outbox.tables.relays) == 1)
     assert outbox.tables.relays == {}
 
 
@@ -126,7 +120,7 @@ def test_what_waits_behind_a_parked_event_that_is_given_up_stays_held(successors
     publisher.answer = lambda one: Rejected("not yet", permanent=False) if one.event_id == head.event_id else None
     first = relay(outbox, publisher)
     with first.started():
-        eventually(lambda: states(outbox) == ["RETRY"] + ["HELD"] * successors)
+        wait_until(lambda: states(outbox) == ["RETRY"] + ["HELD"] * successors)
     assert publisher.arrived == []
 
     crashed(outbox, 8)
@@ -135,10 +129,10 @@ def test_what_waits_behind_a_parked_event_that_is_given_up_stays_held(successors
         hold.due_at = datetime(2026, 1, 1, tzinfo=UTC)
     publisher.answer = None
     with relay(outbox, publisher).started():
-        eventually(lambda: "DEAD" in states(outbox))
+        wait_until(lambda: "DEAD" in states(outbox))
         newcomer = of_key(1)
         outbox.add(newcomer)
-        eventually(lambda: "PENDING" not in states(outbox))
+        wait_until(lambda: "PENDING" not in states(outbox))
     assert states(outbox) == ["DEAD"] + ["HELD"] * (successors + 1)
     assert publisher.arrived == []
 
@@ -158,4 +152,4 @@ def test_the_database_hears_that_a_crash_loop_is_over_though_nothing_more_is_sen
     outbox.add(of_key(3))
     crashed(outbox, 3)
     with relay(outbox, MemoryPublisher()).started():
-        eventually(lambda: not outbox.tables.partitions[partition_of(hash_of("k"))].crashes)
+        wait_until(lambda: not outbox.tables.partitions[partition_of(hash_of("k"))].crashes)

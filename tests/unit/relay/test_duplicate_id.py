@@ -11,7 +11,8 @@ from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.relay.duplicate_id import DuplicateId
 from pillarbox.relay.store import Members, PartitionState
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
-from tests.unit.relay.test_relay import eventually, relay
+from tests.unit.relay.test_relay import relay
+from tests.waiting import wait_until
 
 LEASE = 60.0
 
@@ -61,7 +62,7 @@ def test_the_second_of_two_relays_with_one_name_ends_and_the_first_goes_on() -> 
             raised.append(error)
 
     with first.started():
-        eventually(lambda: first.stats.partitions == 16)
+        wait_until(lambda: first.stats.partitions == 16)
         thread = threading.Thread(target=run)
         thread.start()
         thread.join(10)

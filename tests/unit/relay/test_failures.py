@@ -23,7 +23,7 @@ from pillarbox.relay.sender import Sender
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.sql_outbox import wait_until
+from tests.waiting import wait_until
 
 MADE = datetime(2026, 1, 1, tzinfo=UTC)
 SETTINGS = RelaySettings(

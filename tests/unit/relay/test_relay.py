@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from uuid import uuid4
@@ -22,6 +22,7 @@ from pillarbox.relay.outage import MOST_DEAD
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
+from tests.waiting import wait_until
 
 FAST = RetryPolicy(base=0.01, cap=0.02, max_attempts=3, jitter=False)
 
@@ -63,13 +64,6 @@ def running(*relays: Relay) -> Iterator[None]:
         for thread in threads:
             thread.join(10)
         assert not any(thread.is_alive() for thread in threads)
-
-
-def eventually(condition: Callable[[], bool], seconds: float = 8.0) -> None:
-    until = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < until, "the condition did not come true in time"
-        time.sleep(0.005)
 
 
 def all_sent(outbox: MemoryOutbox) -> bool:
@@ -148,7 +142,7 @@ def test_a_retry_holds_back_its_own_key_only() -> None:
     outbox.add([message("a", 0), message("a", 1), message("b", 2), message("a", 3)])
     one = relay(outbox, publisher)
     with running(one):
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert publisher.arrived[0].payload == b"2"
     assert_in_order(publisher)
     assert one.stats.retried == 2
@@ -161,12 +155,12 @@ def test_a_key_whose_head_is_dead_waits_until_the_head_is_replayed() -> None:
     publisher = MemoryPublisher(lambda one: Rejected("no", permanent=True) if broken and one.payload == b"0" else None)
     ids = outbox.add([message("a", 0), message("a", 1), message("b", 2)])
     with running(relay(outbox, publisher)):
-        eventually(lambda: outbox.states()[(ids[2], 0)] == "SENT" and outbox.states()[(ids[1], 0)] == "HELD")
+        wait_until(lambda: outbox.states()[(ids[2], 0)] == "SENT" and outbox.states()[(ids[1], 0)] == "HELD")
         more = outbox.add([message("a", 3)])
-        eventually(lambda: outbox.states()[(more[0], 0)] == "HELD")
+        wait_until(lambda: outbox.states()[(more[0], 0)] == "HELD")
         broken = False
         outbox.replay(ids[0])
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert first_occurrences(publisher)[("orders", "a")] == [0, 1, 3]
 
 
@@ -175,9 +169,9 @@ def test_a_key_goes_on_when_its_dead_head_is_buried() -> None:
     publisher = MemoryPublisher(lambda one: Rejected("no", permanent=True) if one.payload == b"0" else None)
     ids = outbox.add([message("a", 0), message("a", 1)])
     with running(relay(outbox, publisher)):
-        eventually(lambda: outbox.states()[(ids[1], 0)] == "HELD")
+        wait_until(lambda: outbox.states()[(ids[1], 0)] == "HELD")
         outbox.bury(ids[0])
-        eventually(lambda: outbox.states()[(ids[1], 0)] == "SENT")
+        wait_until(lambda: outbox.states()[(ids[1], 0)] == "SENT")
 
 
 def test_with_skip_a_key_goes_on_without_its_dead_event() -> None:
@@ -186,7 +180,7 @@ def test_with_skip_a_key_goes_on_without_its_dead_event() -> None:
     ids = outbox.add([message("a", 0), message("a", 1)])
     one = relay(outbox, publisher, on_failure="skip")
     with running(one):
-        eventually(lambda: outbox.states() == {(ids[0], 0): "DEAD", (ids[1], 0): "SENT"})
+        wait_until(lambda: outbox.states() == {(ids[0], 0): "DEAD", (ids[1], 0): "SENT"})
     assert one.stats.skipped == 1
 
 
@@ -196,10 +190,10 @@ def test_an_outage_charges_nobody_and_order_holds_through_it() -> None:
     outbox.add(messages(10, 10))
     one = relay(outbox, publisher)
     with running(one):
-        eventually(lambda: one.stats.outages > 0)
+        wait_until(lambda: one.stats.outages > 0)
         assert not outbox.parked()
         publisher.down = False
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert_in_order(publisher)
     assert one.stats.dead == one.stats.retried == 0
 
@@ -212,9 +206,9 @@ def test_a_dead_destination_does_not_stop_the_others() -> None:
     )
     outbox.add([message(f"k{n % 7}", n, "sick" if n % 2 else "well") for n in range(200)])
     with running(relay(outbox, publisher)):
-        eventually(lambda: list(outbox.states().values()).count("SENT") == 100)
+        wait_until(lambda: list(outbox.states().values()).count("SENT") == 100)
         down = False
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert_in_order(publisher)
 
 
@@ -227,10 +221,10 @@ def test_a_destination_that_refuses_everything_is_tried_again_and_again_and_char
     outbox.add([message("a", n) for n in range(20)])
     one = relay(outbox, publisher)
     with running(one):
-        eventually(lambda: one.stats.retried >= 3 and one.stats.held == 19)
+        wait_until(lambda: one.stats.retried >= 3 and one.stats.held == 19)
         assert {(state, attempts) for state, attempts, _ in outbox.parked().values()} == {("RETRY", 0), ("HELD", 0)}
         missing = False
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert_in_order(publisher)
 
 
@@ -241,10 +235,10 @@ def test_a_destination_that_finds_every_event_invalid_makes_no_heap_of_dead_lett
     outbox.add([message(f"k{n}", n) for n in range(60)])
     one = relay(outbox, publisher)
     with running(one):
-        eventually(lambda: one.stats.outages == 1 and one.stats.retried >= 20)
+        wait_until(lambda: one.stats.outages == 1 and one.stats.retried >= 20)
         assert one.stats.dead == MOST_DEAD
         strict = False
-        eventually(lambda: list(outbox.states().values()).count("SENT") == 60 - MOST_DEAD, 20)
+        wait_until(lambda: list(outbox.states().values()).count("SENT") == 60 - MOST_DEAD, 20)
 
 
 def test_an_invalid_event_keeps_no_other_waiting_though_none_was_taken_for_long() -> None:
@@ -252,7 +246,7 @@ def test_an_invalid_event_keeps_no_other_waiting_though_none_was_taken_for_long(
     publisher = MemoryPublisher(lambda one: Rejected("invalid", permanent=True) if int(one.payload) < 30 else None)
     outbox.add([message("k", n) if n >= 30 else message(f"k{n}", n) for n in range(31)])
     with running(relay(outbox, publisher, batch=5)):
-        eventually(lambda: sorted(set(outbox.states().values())) == ["DEAD", "SENT"], 40)
+        wait_until(lambda: sorted(set(outbox.states().values())) == ["DEAD", "SENT"], 40)
 
 
 def test_an_event_without_answer_is_sent_again_before_later_ones() -> None:
@@ -261,7 +255,7 @@ def test_an_event_without_answer_is_sent_again_before_later_ones() -> None:
     publisher = MemoryPublisher(lambda one: next(lost, None) if one.payload == b"5" else None)
     outbox.add(messages(3, 10))
     with running(relay(outbox, publisher)):
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert_in_order(publisher)
     assert [one.payload for one in publisher.arrived].count(b"5") == 2
 
@@ -270,12 +264,12 @@ def test_two_relays_share_the_partitions_and_hand_over_when_one_leaves() -> None
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     first, second = relay(outbox, publisher, "a"), relay(outbox, publisher, "b")
     with running(first):
-        eventually(lambda: first.stats.partitions == 16)
+        wait_until(lambda: first.stats.partitions == 16)
         with running(second):
-            eventually(lambda: first.stats.partitions == second.stats.partitions == 8)
+            wait_until(lambda: first.stats.partitions == second.stats.partitions == 8)
             outbox.add(messages(40, 10))
-            eventually(lambda: all_sent(outbox))
-        eventually(lambda: first.stats.partitions == 16, 3.0)
+            wait_until(lambda: all_sent(outbox))
+        wait_until(lambda: first.stats.partitions == 16, 3.0)
     assert_in_order(publisher)
     assert len(publisher.arrived) == 400
 
@@ -283,7 +277,7 @@ def test_two_relays_share_the_partitions_and_hand_over_when_one_leaves() -> None
 def test_renewals_are_counted() -> None:
     one = relay(MemoryOutbox(), MemoryPublisher(), lease=0.6, broker_deadline=0.1)
     with running(one):
-        eventually(lambda: one.stats.renewed >= 16)
+        wait_until(lambda: one.stats.renewed >= 16)
 
 
 def test_a_row_that_committed_late_is_found_and_in_order() -> None:
@@ -293,10 +287,10 @@ def test_a_row_that_committed_late_is_found_and_in_order() -> None:
         late = outbox.begin()
         late.add([message("k", 5)])
         outbox.add([message("other", 7)])
-        eventually(lambda: len(publisher.arrived) == 1)
+        wait_until(lambda: len(publisher.arrived) == 1)
         late.commit()
         outbox.add([message("k", 8)])
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert first_occurrences(publisher)[("orders", "k")] == [5, 8]
 
 
@@ -313,7 +307,7 @@ def test_a_transaction_open_for_several_cycles_loses_nothing() -> None:
             outbox.add([message(f"x{number % 40}", number)])
             time.sleep(0.01)
         late.commit()
-        eventually(lambda: all_sent(outbox), 3.0)
+        wait_until(lambda: all_sent(outbox), 3.0)
     assert one.stats.stragglers == 0
 
 
@@ -329,12 +323,12 @@ def test_a_database_that_goes_away_is_waited_for_and_outcomes_are_recorded_then(
     one = Relay(store, publisher, settings())
     with running(one):
         outbox.add(messages(5, 5))
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
         down = True
-        eventually(lambda: one.stats.database_errors > 0)
+        wait_until(lambda: one.stats.database_errors > 0)
         outbox.add(messages(5, 5))
         down = False
-        eventually(lambda: all_sent(outbox))
+        wait_until(lambda: all_sent(outbox))
     assert len(publisher.arrived) == 50
 
 
@@ -361,7 +355,7 @@ def test_an_event_that_kills_its_relay_ends_dead_and_its_neighbours_are_delivere
     if drain:
         one = relay(outbox, publisher, retry=RetryPolicy(base=0.01, cap=0.01, max_attempts=1000, jitter=False))
         with running(one):
-            eventually(lambda: outbox.states()[(ids[120], 0)] == "RETRY" and one.stats.sent > 200)
+            wait_until(lambda: outbox.states()[(ids[120], 0)] == "RETRY" and one.stats.sent > 200)
         armed = True
         outbox.add([message("k3", 1000)])
     crashes = 0

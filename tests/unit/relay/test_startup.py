@@ -14,8 +14,9 @@ from pillarbox.relay import Relay
 from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
-from tests.unit.relay.test_relay import eventually, message, messages, running, settings
+from tests.unit.relay.test_relay import message, messages, running, settings
 from tests.unit.relay.test_relay import relay as relay_on
+from tests.waiting import wait_until
 
 
 def draining(publisher: MemoryPublisher) -> Relay:
@@ -66,6 +67,6 @@ def test_a_missing_exchange_is_one_line_and_not_one_for_each_event(caplog: pytes
     outbox.add([message(f"k{number}", number) for number in range(20)] + [message("other", 99, "payments")])
     publisher = MemoryPublisher(lambda one: Rejected(f"no exchange {one.destination!r}", permanent=False))
     with running(working := relay_on(outbox, publisher)):
-        eventually(lambda: working.stats.retried >= 21)
+        wait_until(lambda: working.stats.retried >= 21)
     said = [one.getMessage() for one in caplog.records if ": RETRY, " in one.getMessage()]
     assert sorted(one.split(" for ")[1].split(":")[0] for one in said) == ["'orders'", "'payments'"]

@@ -16,8 +16,8 @@ from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
 from pillarbox.telemetry.snapshot import Snapshot, not_running
 from pillarbox.testing.clock import FakeClock
-from tests.crash.relay_lab import wait_until
 from tests.paths import ROOT
+from tests.waiting import wait_until
 
 DOCS = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
 LINES = re.findall(r"^\| `(pillarbox_\w+)` \|", DOCS, re.MULTILINE)

@@ -14,6 +14,7 @@ import pytest
 from pillarbox.errors import ListenError, ProxyClosedError
 from pillarbox.testing.faults.connection import ProxiedConnection
 from pillarbox.testing.faults.proxy import FaultProxy
+from tests.waiting import wait_until
 
 SOON = 20.0  # seconds in which what must happen happens
 NEVER = 0.1  # seconds for which what must not happen is waited for
@@ -110,13 +111,6 @@ def is_silent(client: socket.socket) -> bool:
     return False
 
 
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + SOON
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
-
-
 def test_a_large_answer_passes_whole_and_both_directions_are_counted(
     proxy: FaultProxy, connect: Callable[..., socket.socket]
 ) -> None:
@@ -125,7 +119,7 @@ def test_a_large_answer_passes_whole_and_both_directions_are_counted(
     sender.start()
     assert receive(client, len(data)) == data
     sender.join()
-    until(lambda: proxy.answered >= len(data))  # the proxy counts bytes after it has passed them on
+    wait_until(lambda: proxy.answered >= len(data))  # the proxy counts bytes after it has passed them on
     assert (proxy.sent, proxy.answered, proxy.lost) == (len(data), len(data), 0)
 
 
@@ -133,7 +127,7 @@ def test_a_client_that_only_stops_sending_still_gets_its_answer(client: socket.s
     client.sendall(b"last words")
     client.shutdown(socket.SHUT_WR)
     assert receive(client, 100) == b"last words"
-    until(lambda: echo.ends == ["closed"])
+    wait_until(lambda: echo.ends == ["closed"])
 
 
 def test_a_cut_resets_both_sides_and_lets_new_connections_in(
@@ -142,8 +136,8 @@ def test_a_cut_resets_both_sides_and_lets_new_connections_in(
     proxy.cut()
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    until(lambda: echo.ends == ["reset"])
-    until(lambda: proxy.connections == 0)
+    wait_until(lambda: echo.ends == ["reset"])
+    wait_until(lambda: proxy.connections == 0)
     assert ask(connect(), b"again") == b"again"
 
 
@@ -160,7 +154,7 @@ def test_requests_are_cut_at_a_byte_and_all_before_it_arrive(
     client.sendall(b"abcdef")
     with pytest.raises(ConnectionResetError):
         receive(client, 100)
-    until(lambda: echo.ends == ["reset"])
+    wait_until(lambda: echo.ends == ["reset"])
     assert echo.heard == b"helloabc"
     assert ask(connect(), b"abcdef") == b"abcdef"  # once
 
@@ -192,7 +186,7 @@ def test_lost_answers_leave_the_request_done_and_the_client_waiting(
 ) -> None:
     proxy.lose_answers()
     client.sendall(b"order")
-    until(lambda: proxy.lost == len(b"order"))
+    wait_until(lambda: proxy.lost == len(b"order"))
     assert echo.heard == b"helloorder"
     assert is_silent(client)
     proxy.heal()
@@ -211,7 +205,7 @@ def test_half_open_ends_the_server_and_tells_the_client_nothing(
     client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
 ) -> None:
     proxy.half_open()
-    until(lambda: echo.ends == ["closed"])
+    wait_until(lambda: echo.ends == ["closed"])
     client.sendall(b"into the void")
     assert is_silent(client)
     assert echo.heard == b"hello"
@@ -244,7 +238,7 @@ def test_a_frozen_link_does_not_tell_that_one_side_has_closed(
     time.sleep(NEVER)
     assert echo.ends == []
     proxy.thaw()
-    until(lambda: echo.ends == ["closed"])
+    wait_until(lambda: echo.ends == ["closed"])
 
 
 def test_what_is_held_up_is_bounded_and_the_sender_has_to_wait(client: socket.socket, proxy: FaultProxy) -> None:
@@ -260,7 +254,7 @@ def test_a_cut_ends_frozen_connections_at_once(client: socket.socket, proxy: Fau
     proxy.cut()
     with pytest.raises(ConnectionResetError):
         client.recv(1)
-    until(lambda: echo.ends == ["reset"])
+    wait_until(lambda: echo.ends == ["reset"])
 
 
 def test_a_delay_counts_in_both_directions(client: socket.socket, proxy: FaultProxy) -> None:
@@ -281,7 +275,7 @@ def test_a_black_hole_lets_nobody_connect_and_leaves_open_connections_alone(
     assert ask(client, b"still") == b"still"
     proxy.heal()
     assert ask(connect(), b"again") == b"again"
-    until(lambda: proxy.connections == 2)
+    wait_until(lambda: proxy.connections == 2)
 
 
 def test_refusing_resets_what_is_open_and_what_comes(
@@ -332,7 +326,7 @@ def test_many_threads_may_break_and_use_it_at_once(proxy: FaultProxy) -> None:
         proxy.lose_answers()
         proxy.half_open()
         proxy.heal()
-    until(lambda: proxy.connections == 0)
+    wait_until(lambda: proxy.connections == 0)
 
 
 @pytest.mark.parametrize("fault", ["freeze", "lose_answers", "half_open", "blackhole", "refuse", "cut"])
@@ -352,7 +346,7 @@ def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warn
             with suppress(OSError):
                 client.recv(1)
         gc.collect()
-    until(lambda: set(threading.enumerate()) <= threads)
+    wait_until(lambda: set(threading.enumerate()) <= threads)
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", proxy.port), SOON)
 

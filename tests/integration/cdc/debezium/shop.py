@@ -1,6 +1,5 @@
 """An outbox, its topic, and the commands on them."""
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
@@ -114,10 +113,3 @@ def records(kafka: str, topic: str) -> list[Message]:
 
 def event_id_of(record: Message) -> str:
     return str(dict(record.headers())["id"].decode())
-
-
-def until(condition: Callable[[], object], seconds: float = 120) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds} s"
-        time.sleep(0.3)

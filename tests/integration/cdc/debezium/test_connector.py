@@ -8,10 +8,11 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from sqlalchemy import create_engine
 
 from pillarbox import Event, Outbox, relay_for
-from tests.integration.cdc.debezium.shop import OpenShop, Shop, until
+from tests.integration.cdc.debezium.shop import OpenShop, Shop
 from tests.kafka_connect import delete_topics_of
 from tests.own_mysql import own_mysql
 from tests.own_postgres import own_postgres
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 BOTH = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
@@ -44,7 +45,7 @@ def test_from_polling_to_debezium_and_back_every_event_arrives_in_order(shop_on:
         assert [*shop.problems()] == ["not-registered"]
 
         shop.register()
-        until(lambda: len(shop.sent()) == 5)
+        wait_until(lambda: len(shop.sent()) == 5, seconds=120, interval=0.3)
         added += shop.add(4)
         assert shop.cdc("settle").json == {"settled": 7}
         assert (shop.sent(), shop.problems()) == (added, {})
@@ -153,7 +154,11 @@ def test_heartbeats_move_an_idle_slot_and_an_invalidated_one_is_found(shop_on: O
         shop.register()
         shop.cdc("settle")
         (end,) = shop.sql("SELECT pg_switch_wal()")
-        until(lambda: shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"))
+        wait_until(
+            lambda: shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{end}'"),
+            seconds=120,
+            interval=0.3,
+        )
         shop.connector.stop()
         added = []
         for _ in range(7):
@@ -172,7 +177,7 @@ def test_a_purged_binary_log_is_found(shop_on: OpenShop) -> None:
             server.execute(f"PURGE BINARY LOGS TO '{shop.sql('SHOW BINARY LOGS')[-1]}'")
             return len(shop.sql("SHOW BINARY LOGS")) == 1
 
-        until(purged)
+        wait_until(purged, seconds=120, interval=0.3)
         assert_a_snapshot_closes_the_gap(shop, added)
 
 
@@ -212,7 +217,7 @@ def test_events_of_a_session_that_logs_no_rows_get_no_receipt(shop: Shop, settin
     with application.begin() as connection:
         skipped = [str(event.id) for event in Outbox().add_all(connection, [Event({}, type="t")] * 2, shop.topic)]
     application.dispose()
-    until(lambda: "events-overdue" in shop.problems(), seconds=40)
+    wait_until(lambda: "events-overdue" in shop.problems(), seconds=40, interval=0.3)
     assert_skipped_events_are_reported_and_recovered(shop, skipped)
 
 
@@ -233,10 +238,12 @@ def test_events_that_a_publication_left_out_for_a_while_get_no_receipt(
 def test_events_from_before_a_re_created_slot_get_no_receipt(shop_on: OpenShop, postgres_url: str) -> None:
     with shop_on(postgres_url) as shop:
         added = settled_and_stopped(shop) + shop.add(2)
-        until(
+        wait_until(
             lambda: (
                 not shop.sql(f"SELECT 1 FROM pg_replication_slots WHERE active AND slot_name = '{shop.connector.name}'")
-            )
+            ),
+            seconds=120,
+            interval=0.3,
         )
         shop.sql(f"SELECT pg_drop_replication_slot('{shop.connector.name}')")
         shop.sql(f"SELECT pg_create_logical_replication_slot('{shop.connector.name}', 'pgoutput')")

@@ -24,9 +24,10 @@ from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_world import a_message
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.conformance.test_consumer_kafka import database as database
-from tests.integration.cdc.debezium.shop import captured, event_id_of, records, until
+from tests.integration.cdc.debezium.shop import captured, event_id_of, records
 from tests.servers import DATABASES, bootstrap_of, fresh_database
 from tests.services_fixtures import MakeTopic, _need
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -82,7 +83,7 @@ def first_records(kafka: str, topic: str, messages: Sequence[Message]) -> dict[s
     stored offset. Every repetition must equal the first record, and the first records of a key must be in order.
     """
     event_ids = {message.event_id for message in messages}
-    until(lambda: event_ids <= set(map(event_id_of, records(kafka, topic))))
+    wait_until(lambda: event_ids <= set(map(event_id_of, records(kafka, topic))), seconds=120, interval=0.3)
     first: dict[str, Record] = {}
     for record in records(kafka, topic):
         assert content_of(first.setdefault(event_id_of(record), record)) == content_of(record)
