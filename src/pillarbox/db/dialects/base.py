@@ -1,0 +1,158 @@
+"""The interface of a dialect, with default implementations for the SQL that two of the three databases share."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy import Connection, Executable, Table, exc, func
+
+from pillarbox.db.naming import Naming
+from pillarbox.db.raw import fetch
+
+Merge = Callable[[Any], Mapping[str, Any]]
+"""A function that takes the columns of the row being inserted and returns the new values for the existing row."""
+
+
+class AdvisoryLock(NamedTuple):
+    """The queries for an advisory lock that a session holds until it releases the lock or disconnects.
+
+    Attributes:
+        try_acquire: Returns true if it acquired the lock. It does not wait.
+        is_held: Returns true if this session, which acquired the lock earlier, still holds it.
+        release: Releases the lock.
+    """
+
+    try_acquire: str
+    is_held: str
+    release: str
+
+
+class Dialect(ABC):
+    """SQL fragments and capabilities of one kind of database.
+
+    The fragments work both in ``text()`` and in ``exec_driver_sql()``. Optional clauses start with a space, and are
+    empty if the database has no such clause.
+
+    Attributes:
+        name: ``postgresql``, ``mysql`` (also for MariaDB) or ``sqlite``.
+        now: The current time in UTC. It advances during a transaction.
+        placeholder: The parameter marker of the synchronous drivers.
+        straight_join: The SELECT modifier that joins tables in the order in which they are listed.
+        has_row_locks: False if a writer locks the whole database, so that there is only one writer at a time.
+        has_transactional_ddl: False if DDL statements commit the open transaction.
+        has_notify: Whether LISTEN and NOTIFY are available.
+        error_aborts_transaction: Whether any failed statement makes the rest of its transaction fail.
+    """
+
+    name: str
+    now: str
+    placeholder = "%s"
+    straight_join = ""
+    has_row_locks = True
+    has_transactional_ddl = True
+    has_notify = False
+    error_aborts_transaction = False
+
+    # Time
+
+    @abstractmethod
+    def now_plus(self, seconds: str) -> str:
+        """Return the current time plus ``seconds``, which is a SQL expression and may be negative or NULL."""
+
+    @abstractmethod
+    def seconds_since(self, timestamp: str) -> str:
+        """Return the number of seconds since ``timestamp``, which is a SQL expression."""
+
+    @abstractmethod
+    def timestamp_parameter(self, timestamp: datetime) -> object:
+        """Convert a UTC timestamp to the value that the driver needs as a parameter."""
+
+    @abstractmethod
+    def cast_to_timestamp(self, expression: str) -> str:
+        """Cast an expression to the type of Pillarbox's timestamp columns."""
+
+    # Expressions
+
+    def cast_to_text(self, expression: str) -> str:
+        """Cast an expression to text."""
+        return f"CAST({expression} AS text)"
+
+    def byte_length(self, column: str) -> str:
+        """Return the size of a binary column's value in bytes."""
+        return f"length({column})"
+
+    def greatest(self, *values: Any) -> Any:
+        """Return a SQLAlchemy Core expression for the largest of the values."""
+        return func.greatest(*values)
+
+    def id_in(self, ids: Iterable[int], column: str = "id") -> str:
+        """Return a condition that matches these IDs. Literals are faster than one parameter for each ID."""
+        return f"{column} IN ({','.join(f'{row_id:d}' for row_id in ids)})"
+
+    def force_index(self, index: str = "PRIMARY") -> str:
+        """Return the hint, placed after a table's name, that makes the server use this index.
+
+        Table statistics are often wrong for a queue. PostgreSQL has no hints, so ``relay_engine`` disables the
+        unwanted plan types there instead.
+        """
+        return ""
+
+    @abstractmethod
+    def estimate_row_count(self, table: str) -> str:
+        """Return a query for the approximate number of rows in a table. The result may be NULL or negative."""
+
+    # Upserts
+
+    def on_conflict_ignore(self, any_column: str) -> str:
+        """Return the clause that makes an INSERT skip rows whose key exists. MySQL needs the name of any column."""
+        return " ON CONFLICT DO NOTHING"
+
+    def on_conflict_update(self, key: str, columns: Iterable[str]) -> str:
+        """Return the clause that makes an INSERT overwrite ``columns`` in rows whose ``key`` exists."""
+        return f" ON CONFLICT ({key}) DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name in columns)
+
+    @abstractmethod
+    def upsert(self, table: Table, rows: Sequence[Mapping[str, Any]], merge: Merge) -> Executable:
+        """Return a SQLAlchemy Core INSERT that uses ``merge`` to update rows whose primary key exists."""
+
+    # Locks
+
+    def for_update(self, *, of: str = "", skip_locked: bool = False) -> str:
+        """Return the clause that locks the selected rows.
+
+        Args:
+            of: Lock only the rows of the table with this alias, if the database supports that.
+            skip_locked: Skip locked rows instead of waiting. Older MySQL and MariaDB servers do not support this, so
+                pass ``Capabilities.skip_locked``.
+        """
+        return " FOR UPDATE SKIP LOCKED" if skip_locked else " FOR UPDATE"
+
+    def advisory_lock(self, naming: Naming, *, number: int, name: str) -> AdvisoryLock | None:
+        """Return the queries for an advisory lock of one outbox, or None if the database has no advisory locks.
+
+        PostgreSQL identifies the lock by ``number``, and MySQL by ``name``.
+        """
+        return None
+
+    def describe_lock_holder(self, connection: Connection, table: str) -> str:
+        """Describe, for a log message, the session that has been idle longest while it holds row locks.
+
+        That session is usually a frozen process, an unreachable host or a person with an open transaction. The query
+        may fail, so do not call this in a transaction that has to commit.
+        """
+        sql = self.idle_lock_holder_query(table)
+        try:
+            rows = fetch(connection, sql) if sql else []
+        except exc.DBAPIError:  # MySQL and MariaDB require the PROCESS privilege.
+            rows = []
+        if not rows:
+            return "a transaction of another session"
+        session_id, user, host, seconds = rows[0]
+        return f"the transaction of session {session_id} ({user} from {host}), which has been silent for {seconds} s"
+
+    def idle_lock_holder_query(self, table: str) -> str | None:
+        """Return a query for the session ID, user, host and idle seconds that ``describe_lock_holder`` reports."""
+        return None

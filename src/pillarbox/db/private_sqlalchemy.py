@@ -1,0 +1,72 @@
+"""Every use of SQLAlchemy's private attributes.
+
+These attributes have no public equivalent. ``pyproject.toml`` has an upper bound on SQLAlchemy's version, and
+``tests/unit/db/test_private_attributes.py`` fails if one of them disappears.
+"""
+
+from __future__ import annotations
+
+from inspect import getclosurevars, isfunction
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import ClauseElement, Connection, Engine
+from sqlalchemy.pool import ConnectionPoolEntry
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import Session
+
+
+def get_engine_isolation_level(connection: Connection) -> str | None:
+    """Return the ``isolation_level`` that was passed to ``create_engine``."""
+    return getattr(connection.dialect, "_on_connect_isolation_level", None)
+
+
+def get_root_engine(engine: Engine) -> Engine:
+    """Return the original of an engine that may be a copy made by ``execution_options()``."""
+    while hasattr(engine, "_proxied"):
+        engine = engine._proxied
+    return engine
+
+
+def get_connect_arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | None:
+    """Return the arguments that the engine passes to the driver, or None if it has a custom ``creator``."""
+    creator: Any = engine.pool._creator
+    variables = getclosurevars(creator).nonlocals if isfunction(creator) else {}
+    positional = variables.get("cargs_tup", variables.get("cargs", ()))  # Renamed during SQLAlchemy 2.0.
+    return (list(positional), dict(variables["cparams"])) if "cparams" in variables else None
+
+
+def call_creator(engine: Engine, record: ConnectionPoolEntry) -> Any:
+    """Open a driver connection with the engine's ``creator``, outside its pool."""
+    return engine.pool._invoke_creator(record)
+
+
+def get_pool_entry(connection: Connection) -> ConnectionPoolEntry:
+    """Return the pool's entry for a connection. ``do_connect`` listeners expect it as an argument."""
+    record = connection.connection._connection_record
+    assert record is not None
+    return record
+
+
+def get_session_binds(session: Session) -> list[Engine | Connection]:
+    """Return the values of the session's ``binds`` argument. The attribute is public from SQLAlchemy 2.1."""
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+    return list(binds.values())
+
+
+def get_shards(session: Session) -> list[Engine | Connection]:
+    """Return the engines of a ``ShardedSession``."""
+    return list(vars(session)["_ShardedSession__shards"].values())
+
+
+def get_bind_during_flush(session: Session, statement: ClauseElement) -> Engine | Connection:
+    """Return the engine that the session would choose for a statement during a flush.
+
+    Sessions that follow SQLAlchemy's recipe for read replicas recognize a write by ``_flushing``. Outside a flush, they
+    send even an INSERT to the replica.
+    """
+    was_flushing, session._flushing = session._flushing, True
+    try:
+        return session.get_bind(clause=statement)
+    finally:
+        session._flushing = was_flushing
