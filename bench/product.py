@@ -16,6 +16,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.memory_limit import collecting_less_often
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay.loop import RelayLoop
 
 RELAY_ID: Final = "bench"
 
@@ -41,12 +42,12 @@ def make_relay(
 ) -> Relay:
     """A relay that is ready to run."""
     store: Any = LogStore(relay_engine(database), relay_id=relay_id, lease=settings.lease)
-    return Relay(
+    return RelayLoop(
         store if watch is None else TimedStore(store, watch),
         publisher,
         settings,
         journal=store.journal,
-        database_log=store,
+        transaction_log=store,
     )
 
 

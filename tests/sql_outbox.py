@@ -15,8 +15,8 @@ from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.ownership import Wanted
-from pillarbox.relay.polling.store import DatabaseStore
-from pillarbox.relay.store import Delivery, OrderingKey, WorkKey
+from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store_world import Owner, StoreCapabilities, StoredReceipt
 
 EARLIER = {
@@ -58,7 +58,7 @@ class SqlOutbox:
         self.engine: Engine = relay_engine(url, table_prefix=table_prefix)
         self.dialect = self.engine.dialect.name
         self._relays = relay_engine(url, pool_size=20, table_prefix=table_prefix)
-        self._stores: list[DatabaseStore] = []
+        self._stores: list[PollingStore] = []
         install(self.engine, ["outbox"])
         with self.engine.connect() as connection:
             server = detect(connection)
@@ -86,8 +86,8 @@ class SqlOutbox:
 
     # Relays -----------------------------------------------------------------------------------------------------------
 
-    def store(self, relay_id: str, *, lease: float = 60.0) -> DatabaseStore:
-        store = DatabaseStore(self._relays, relay_id=relay_id, lease=lease, host="here", version="1.2.3")
+    def store(self, relay_id: str, *, lease: float = 60.0) -> PollingStore:
+        store = PollingStore(self._relays, relay_id=relay_id, lease=lease, host="here", version="1.2.3")
         self._stores.append(store)
         return store
 
@@ -149,7 +149,7 @@ class SqlOutbox:
     def lose_event(self, number: int) -> None:
         self.run(f"DELETE FROM outbox_event WHERE id = {number}")
 
-    def lose_work(self, key: WorkKey) -> None:
+    def lose_work(self, key: DeliveryKey) -> None:
         self.run("DELETE FROM outbox_ready WHERE " + " AND ".join(f"{name} = {n}" for name, n in key._asdict().items()))
 
     def ready_again(self, delivery: Delivery) -> None:

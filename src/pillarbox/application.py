@@ -242,7 +242,7 @@ class Pillarbox:
         self._end_relay()
         relay = relay_for(database, self.publisher(), self._relay_settings, table_prefix=self._prefix)
         self.relay, self._served = self._relays.enter_context(relay.started()), url_of(database)
-        self.outbox.nudges(relay.nudge)
+        self.outbox.nudges(relay.wake)
 
     def _end_relay(self) -> None:
         self.outbox.nudges(None)

@@ -117,7 +117,7 @@ def prune_rules(config: Config, archive_function: HandOver | None = None) -> Pru
 
 
 @contextmanager
-def build_relay(config: Config, relay_id: str | None = None, *, patient: bool = True) -> Iterator[Relay]:
+def build_relay(config: Config, relay_id: str | None = None, *, wait_for_database: bool = True) -> Iterator[Relay]:
     """A relay that is ready to run, and waits for database, tables and broker by itself.
 
     ``relay_id`` is its name in leases and receipts; the default is a new one. Raises what is wrong with either URL; not
@@ -125,7 +125,7 @@ def build_relay(config: Config, relay_id: str | None = None, *, patient: bool = 
     """
     settings = relay_settings(config.relay)
     publisher = publisher_for(broker_of(config), settings)
-    with open_engine(config) if patient else open_checked_engine(config) as engine:
+    with open_engine(config) if wait_for_database else open_checked_engine(config) as engine:
         # What is archived goes by the pruner, which hands it over first.
         at_once = config.retention.by_relay and config.retention.keep == 0 and config.retention.archive is None
         yield _relay(engine, publisher, settings, relay_id, keep_sent=not at_once)
@@ -202,7 +202,7 @@ def _relay(
 ) -> Relay:
     from pillarbox.brokers.greenlets import beside_greenlets
     from pillarbox.cdc.store import LogStore
-    from pillarbox.relay import Relay
+    from pillarbox.relay.loop import RelayLoop
 
     if engine.dialect.name == "sqlite":
         event.listen(engine, "do_connect", lambda *_: refuse_missing_file(str(engine.url)))
@@ -216,8 +216,8 @@ def _relay(
         keep_sent=keep_sent,
     )
     publisher = beside_greenlets(publisher, engine.driver)
-    return Relay(
-        store, publisher, settings, journal=store.journal, database_log=store, broker_registry=store.broker_registry
+    return RelayLoop(
+        store, publisher, settings, journal=store.journal, transaction_log=store, broker_registry=store.broker_registry
     )
 
 

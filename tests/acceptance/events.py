@@ -11,7 +11,7 @@ from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import Owner, park
 
 
@@ -67,7 +67,7 @@ class Shop:
     def _relay(self) -> Iterator[Owner]:
         """A relay without its loop, which owns everything. What was replayed is ready again."""
         engine = relay_engine(self.database, table_prefix=self.table_prefix)
-        relay = Owner(DatabaseStore(engine, relay_id="by hand", lease=60.0)).enter()
+        relay = Owner(PollingStore(engine, relay_id="by hand", lease=60.0)).enter()
         relay.store.move_due(relay.leases, 10_000)
         yield relay
         relay.leave()

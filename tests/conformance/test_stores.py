@@ -9,7 +9,7 @@ import pytest
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.relay.store import Delivery, OrderingKey, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.conformance.store import StoreConformance
 from pillarbox_lab.conformance.store_world import StoreCapabilities, StoredReceipt
@@ -57,7 +57,7 @@ class InMemory:
     def lose_event(self, number: int) -> None:
         self.outbox.forget_event(number)
 
-    def lose_work(self, key: WorkKey) -> None:
+    def lose_work(self, key: DeliveryKey) -> None:
         del self.tables.ready[key]
 
     def ready_again(self, delivery: Delivery) -> None:

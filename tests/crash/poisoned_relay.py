@@ -18,7 +18,8 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings, crash_loop
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy
 
 
@@ -51,7 +52,7 @@ def relay(database: str, broker: str, lease: float, name: str, *, harmless: bool
     settings = RelaySettings(
         lease=lease, broker_deadline=lease / 3, retry=RetryPolicy(0.05, 0.1, 1_000), poll_max=0.1, due_interval=0.05
     )
-    return Relay(DatabaseStore(relay_engine(database), relay_id=name, lease=lease), poisoned, settings)
+    return RelayLoop(PollingStore(relay_engine(database), relay_id=name, lease=lease), poisoned, settings)
 
 
 def main(database: str, broker: str, lease: str, count: str) -> None:

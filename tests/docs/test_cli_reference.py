@@ -62,7 +62,7 @@ def test_the_help_of_relay_names_the_defaults_of_its_settings() -> None:
         shown = f"{default:g}" if isinstance(default, float) else str(default)
         assert re.search(rf"\bdefault {shown}\b|\b{shown}\b.*\(default\)", helps[name]), name
     usual = RelaySettings(batch=RelayConfig().batch)
-    assert f"default {usual.batch_of('polling')}; {usual.batch_of('log')} from the log" in helps["batch"]
+    assert f"default {usual.batch_size('polling')}; {usual.batch_size('log')} from the log" in helps["batch"]
 
 
 def test_no_section_describes_a_command_or_option_that_is_gone() -> None:

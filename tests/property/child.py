@@ -12,7 +12,8 @@ from pillarbox import faultpoints
 from pillarbox.cdc import reader
 from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay import Relay, housekeeping, rebalancing, watermark
+from pillarbox.relay import housekeeping, rebalancing, watermark
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.processes.child import LabConnection, Task
@@ -67,7 +68,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     fate = AtWork(task["relay"], broker, random)
     faultpoints.attach(fate.boundary)
     publisher = DicePublisher(broker, fate, odds_of(random), random)
-    found = Relay(store, publisher, settings, chance=random.random, database_log=store)
+    found = RelayLoop(store, publisher, settings, transaction_log=store)
     signal.signal(signal.SIGTERM, lambda *_: found.stop())
     lab.tell("up")
     found.run()

@@ -113,7 +113,7 @@ class FatefulStore:
             result = method(*args, **kwargs)
             if not self._fate.boundary():
                 raise DatabaseUnavailableError(f"{self._fate.name} died before it heard the answer")
-            if name in ("settle", "acquire", "move_due", "charge") and self._fate.answer_is_lost():
+            if name in ("settle", "acquire", "move_due", "increment_claims") and self._fate.answer_is_lost():
                 raise DatabaseUnavailableError("the answer was lost")
             return result
 

@@ -5,7 +5,7 @@ from collections import Counter
 from random import Random
 
 from pillarbox.cdc.store import LogStore
-from pillarbox.relay import Relay
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.settings import RelaySettings
 from tests.property.broker import Broker, DicePublisher, odds_of
 from tests.property.fate import Fate, FatefulStore, Sleeper
@@ -24,7 +24,7 @@ class Living:
         real = world.store(name, settings.lease)
         store, log = FatefulStore(real, self._fate), real if isinstance(real, LogStore) else None
         clock = Sleeper(self._fate) if self._suspends else None
-        self._relay = Relay(store, publisher, settings, clock=clock, chance=random.random, database_log=log)
+        self._relay = RelayLoop(store, publisher, settings, clock=clock, transaction_log=log)
         self._raised: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()

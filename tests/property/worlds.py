@@ -16,7 +16,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.ops.sql.replay import replay
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import OrderingKey, Store
 from pillarbox_lab.memory_store.outbox import MemoryOutbox, MemoryTransaction
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -216,7 +216,7 @@ class SqlWorld:
 
     def store(self, relay_id: str, lease: float) -> Store:
         self._relay_engines.append(relay_engine(self.url, pool_size=3))
-        return DatabaseStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
+        return PollingStore(self._relay_engines[-1], relay_id=relay_id, lease=lease)
 
     def cut(self) -> int:
         with self.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from pillarbox.brokers.outcomes import Outcome
 from pillarbox.events.message import Message
-from pillarbox.relay.store import Delivery, Sent, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey, Sent
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ class Columns(_Rows[Delivery]):
         return len(self.messages)
 
     def _make(self) -> list[Delivery]:
-        keys = [_new(WorkKey, (number, row, 0)) for number, rows in self.ids.items() for row in rows]
+        keys = [_new(DeliveryKey, (number, row, 0)) for number, rows in self.ids.items() for row in rows]
         each = zip(keys, self.key_hashes, self.messages, strict=True)
         return [_new(Delivery, (key, key_hash, 0, 0, message)) for key, key_hash, message in each]
 
@@ -86,7 +86,7 @@ def key_hashes_of(deliveries: Sequence[Delivery]) -> Sequence[int]:
 
 
 def ids_of(rows: Sequence[Any]) -> Mapping[int, Sequence[int]]:
-    """The row ids of whatever has a WorkKey as its ``key``, by partition."""
+    """The row ids of whatever has a DeliveryKey as its ``key``, by partition."""
     if isinstance(rows, AllSent):
         rows = rows.deliveries
     if isinstance(rows, Columns):

@@ -17,7 +17,7 @@ from pillarbox.cdc.feed import size_of
 from pillarbox.cdc.ranges import Range, joined, ranges_of
 from pillarbox.cdc.source import Logged
 from pillarbox.errors import LogPositionLostError
-from pillarbox.relay.store import Delivery, OrphanWork, Reading, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey, OrphanDelivery, ReadResult
 from pillarbox.retention.policy import within_bytes
 
 EVENTS: Final = 16_000
@@ -74,7 +74,7 @@ class Buffer:
         """Return all unconfirmed events of these partitions."""
         return [event for number in partitions for event in self._queues[number].values()]
 
-    def has(self, key: WorkKey) -> bool:
+    def has(self, key: DeliveryKey) -> bool:
         """Whether this delivery waits here."""
         return key.id in self._queues[key.partition_no]
 
@@ -111,7 +111,7 @@ class Buffer:
         for piece in self._pieces:
             piece.mark = None
 
-    def read(self, numbers: Iterable[int], limit: int, max_bytes: int) -> Reading:
+    def read(self, numbers: Iterable[int], limit: int, max_bytes: int) -> ReadResult:
         """The first events of these partitions; they stay until they are removed."""
         ids: dict[int, list[int]] = {}
         events: list[Logged] = []
@@ -123,11 +123,11 @@ class Buffer:
         if self._bytes > max_bytes:
             fit = within_bytes([len(one.payload) for one in found.messages], max_bytes)
             if fit < len(found):
-                return Reading(found[:fit], (), True)
+                return ReadResult(found[:fit], (), True)
         # With a backlog elsewhere, too: the relay then takes the partitions in turn.
-        return Reading(found, (), bool(found) and len(self) >= limit)
+        return ReadResult(found, (), bool(found) and len(self) >= limit)
 
-    def get(self, keys: Iterable[WorkKey]) -> list[Logged]:
+    def get(self, keys: Iterable[DeliveryKey]) -> list[Logged]:
         """Those of the deliveries that wait here."""
         return [self._queues[key.partition_no][key.id] for key in keys if self.has(key)]
 
@@ -189,16 +189,16 @@ class Buffer:
         self._finished += ranges_of(list(sent), lambda row: sent[row].message.event_id)
 
 
-def merged(table: Reading, memory: Reading, limit: int) -> Reading:
+def merged(table: ReadResult, memory: ReadResult, limit: int) -> ReadResult:
     """Both as one, by row id, as far as neither may have left out an earlier event of a key.
 
     Memory is in the order of commits, so it must be given whole: all that waits in the partitions that were read.
     """
-    of_table: list[Delivery | OrphanWork] = [*table.deliveries, *table.orphans]
+    of_table: list[Delivery | OrphanDelivery] = [*table.deliveries, *table.orphans]
     rows = sorted([*of_table, *memory.deliveries], key=lambda one: one.key)
     if table.more:
         last = max(one.key for one in of_table)
         rows = [one for one in rows if one.key <= last]
     deliveries = [one for one in rows[:limit] if isinstance(one, Delivery)]
     orphans = [one for one in rows[:limit] if not isinstance(one, Delivery)]
-    return Reading(deliveries, orphans, table.more or len(rows) > limit)
+    return ReadResult(deliveries, orphans, table.more or len(rows) > limit)

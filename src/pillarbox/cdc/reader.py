@@ -29,7 +29,7 @@ from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, Pil
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
 from pillarbox.relay.polling.connection import Database
-from pillarbox.relay.store import Reading
+from pillarbox.relay.store import ReadResult
 from pillarbox.retention.sql.dialect import PruneDialect
 
 log = get_logger("pillarbox.db")
@@ -121,7 +121,7 @@ class LogReader:
         faultpoints.reach("log.after-hand-over")
         self.buffer.remove(moving)
 
-    def drop_deleted(self, reading: Reading, partitions: Sequence[int]) -> bool:
+    def drop_deleted(self, reading: ReadResult, partitions: Sequence[int]) -> bool:
         """If an event in ``reading`` was deleted from the table, drop all deleted ones of these partitions from memory.
 
         Returns whether any were dropped. It asks the database only while the buffer has delayed events.

@@ -26,22 +26,22 @@ from pillarbox.ops.sql.in_log import in_log
 from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.ownership import Wanted
 from pillarbox.relay.polling.statements import Renewal
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import (
-    HasWork,
+    DeliveryKey,
     Lease,
     Members,
     Partition,
+    PendingWork,
     Progress,
-    Reading,
-    Settled,
+    ReadResult,
     Settlement,
+    SettleResult,
     Span,
-    WorkKey,
 )
 from pillarbox.retention.sql.dialect import dialect_of
 
-_NOTHING: Final = Reading((), (), False)
+_NOTHING: Final = ReadResult((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}
 _CATCH_UP: Final = 3.0  # seconds
 _QUEUED_FIRST: Final = 5.0
@@ -51,14 +51,14 @@ If the cause persists, reading the log ends the leases at once. No batch could t
 would publish the same events again."""
 
 
-class LogStore(DatabaseStore):
-    """A DatabaseStore that is a ports.Log, too. ``source`` polling or log: SourceMismatchError (PB-103) with the other one.
+class LogStore(PollingStore):
+    """A PollingStore that is a ports.Log, too. ``source`` polling or log: SourceMismatchError (PB-103) with the other one.
 
     While the log is the source, one relay owns all partitions and the others stand by. Calls may then raise LogMisconfiguredError
     (PB-101) and LogPositionLostError (PB-102) as well.
 
     >>> from pillarbox.db.engines import relay_engine
-    >>> LogStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0).is_read()
+    >>> LogStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0).is_active()
     False
     """
 
@@ -76,11 +76,11 @@ class LogStore(DatabaseStore):
 
     # ports.Log ------------------------------------------------------------------------------------------------------
 
-    def is_read(self) -> bool:
-        """See ports.Log.is_read."""
+    def is_active(self) -> bool:
+        """See ports.Log.is_active."""
         return self._by_log
 
-    def wakes(self, wake: Callable[[], None]) -> None:
+    def set_wake_callback(self, wake: Callable[[], None]) -> None:
         """See ports.Log.wakes."""
         self._wake = wake
 
@@ -139,7 +139,7 @@ class LogStore(DatabaseStore):
 
     # ports.Deliveries -----------------------------------------------------------------------------------------------
 
-    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> Reading:
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
         """See ports.Deliveries.read. What is in memory was read as the owner, as a batch under way was."""
         if not self._by_log:
             return super().read(spans, limit, max_bytes, held)
@@ -152,7 +152,7 @@ class LogStore(DatabaseStore):
                 return reading
         return _NOTHING
 
-    def has_work(self, spans: Sequence[Span]) -> HasWork:
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """See ports.Deliveries.has_work."""
         with self._fenced():
             found = super().has_work(spans)
@@ -172,21 +172,21 @@ class LogStore(DatabaseStore):
             return moved
         return {}
 
-    def charge(self, lease: Lease, key: WorkKey, parked: bool) -> int:
+    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
         """See ports.Deliveries.charge."""
         with self._fenced():
             if self._log is not None:
                 self._log.hand_over(self._log.buffer.get([key]))
-        return super().charge(lease, key, parked)
+        return super().increment_claims(lease, key, parked)
 
-    def settle(self, settlement: Settlement) -> Settled:
+    def settle(self, settlement: Settlement) -> SettleResult:
         """See ports.Deliveries.settle. A batch from the log that is all confirmed waits for the next checkpoint."""
         reader, leases = self._log, [one.lease for one in settlement.progress]
         if reader is None or reader.fence.leases.isdisjoint(leases):
             return super().settle(settlement)
         with self._fenced():
             return self._settle_both(reader, settlement)
-        return Settled(0, 0, lost=leases)
+        return SettleResult(0, 0, lost=leases)
 
     def close(self) -> None:
         """Hang up, too."""
@@ -262,7 +262,7 @@ class LogStore(DatabaseStore):
             self._recovery.start(fence, self._wake)
         return self._is_recovering
 
-    def _read_both(self, reader: LogReader, numbers: list[int], limit: int, max_bytes: int) -> Reading:
+    def _read_both(self, reader: LogReader, numbers: list[int], limit: int, max_bytes: int) -> ReadResult:
         if unread := [number for number in numbers if number in reader.unread]:
             table = super().read([Span(number, 0, reader.seen_id) for number in unread], limit, max_bytes, ())
             self._database.read(reader.fence.check)  # else it only seems that nothing is ready
@@ -272,7 +272,7 @@ class LogStore(DatabaseStore):
             reader.unread.difference_update(unread)
         return reader.buffer.read(numbers, limit, max_bytes)
 
-    def _settle_both(self, reader: LogReader, settlement: Settlement) -> Settled:
+    def _settle_both(self, reader: LogReader, settlement: Settlement) -> SettleResult:
         buffer, moving = reader.buffer, [one.key for one in settlement.parked]
         if any(one.crashes > 1 for one in settlement.progress):  # each step has to outlive the relay
             moving += [one.key for one in settlement.sent]
@@ -280,14 +280,14 @@ class LogStore(DatabaseStore):
         of_log = ids_of(settlement.sent)
         if of_log and buffer.has_all(of_log) and not (settlement.parked or settlement.holds):
             self._progress |= {one.lease.partition_no: one for one in settlement.progress}
-            settled = Settled(0, 0)
+            settled = SettleResult(0, 0)
         else:
             for one in settlement.progress:
                 self._progress.pop(one.lease.partition_no, None)
             of_log = ids_of([one for one in settlement.sent if buffer.has(one.key)])
             of_table = [one for one in settlement.sent if not buffer.has(one.key)]
             settled = super().settle(replace(settlement, sent=of_table))
-        for event in buffer.get([WorkKey(number, max(rows), 0) for number, rows in of_log.items() if rows]):
+        for event in buffer.get([DeliveryKey(number, max(rows), 0) for number, rows in of_log.items() if rows]):
             self._newest.note_published(event.id, event.message.event_id)
         buffer.confirm(of_log)
         return settled._replace(sent=settled.sent + sum(map(len, of_log.values())))

@@ -36,7 +36,7 @@ def wake(alias: str) -> None:
     """Events were committed: tell this process's relay, and on PostgreSQL those that listen. Others poll."""
     worker = _by_process.get(os.getpid())
     if worker is not None and alias in worker.relays:
-        worker.relays[alias].nudge()
+        worker.relays[alias].wake()
     if conf.current().values["RELAY"].get("listen") and connections[alias].vendor == "postgresql":
         try:
             with connections[alias].cursor() as cursor:
@@ -67,7 +67,7 @@ def _start(alias: str, running: ExitStack) -> Relay:
     config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
     relay = running.enter_context(build_relay(config))
     if config.relay.listen and connections[alias].vendor == "postgresql":
-        running.enter_context(listening(engines.login_of(alias), relay.nudge))
+        running.enter_context(listening(engines.login_of(alias), relay.wake))
     running.enter_context(pruning(config, PrunedCount()))
     return running.enter_context(relay.started())
 

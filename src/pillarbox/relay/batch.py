@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pillarbox.brokers.columns import ids_of, messages_of
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.owned import OrderingKeys, OwnedPartition
-from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanWork, Parked, Reading
+from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanDelivery, Parked, ReadResult
 
 
 @dataclass(slots=True)
@@ -77,7 +77,7 @@ class NeedsPayload(Exception):
 
 
 def fresh(
-    reading: Reading, read: Mapping[int, OwnedPartition], ordering_keys: OrderingKeys, held_hashes: frozenset[int]
+    reading: ReadResult, read: Mapping[int, OwnedPartition], ordering_keys: OrderingKeys, held_hashes: frozenset[int]
 ) -> Batch:
     """Sort what was read of the partitions ``read``, in order: what may go now, and what waits behind a hold.
 
@@ -96,7 +96,7 @@ def fresh(
     return Batch(owned, send, parked, _read_to(ids, read, more=reading.more), None, size)
 
 
-def ids_in(reading: Reading) -> Mapping[int, Sequence[int]]:
+def ids_in(reading: ReadResult) -> Mapping[int, Sequence[int]]:
     """Of its deliveries and orphans, by partition."""
     return ids_of([*reading.deliveries, *reading.orphans] if reading.orphans else reading.deliveries)
 
@@ -104,7 +104,7 @@ def ids_in(reading: Reading) -> Mapping[int, Sequence[int]]:
 ORPHAN = "orphan: the event row is missing (deleted by hand?); there is nothing to send"
 
 
-def orphan(work: OrphanWork, destination_hash: int = 0) -> Parked:
+def orphan(work: OrphanDelivery, destination_hash: int = 0) -> Parked:
     """Work without its event is dead. Nothing waits for it: there is nothing that could come before the others."""
     return Parked(
         work.key,

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from pillarbox.relay.owned import OwnedPartition
-from pillarbox.relay.store import SUSPICIOUS
+from pillarbox.relay.store import ISOLATION_THRESHOLD
 
 GROUPS: Final = (256, 64, 16, 4, 1)
 """Events sent together after one crash, two, …"""
@@ -43,7 +43,7 @@ def group_size(crashes: int, batch: int) -> int:
 
 def is_alone(crashes: int) -> bool:
     """True when each event is sent alone, and charged for it before."""
-    return crashes >= SUSPICIOUS
+    return crashes >= ISOLATION_THRESHOLD
 
 
 def is_given_up(claims: int, crashes: int) -> bool:

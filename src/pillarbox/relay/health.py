@@ -6,12 +6,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from pillarbox.clock import Clock
-from pillarbox.relay.health_rules import Health, Vitals, judge
+from pillarbox.relay.health_rules import Health, HealthInputs, judge
 
 __all__ = ["Health", "Pulse"]
 
 
-class Pulse:
+class LivenessTracker:
     """Noted by the relay's own threads, read by any: each note is one assignment.
 
     ``quiet``: seconds after which a loop that does not move counts as dead.
@@ -66,7 +66,7 @@ class Pulse:
     ) -> Health:
         """The verdict now. ``owned`` and ``entitled`` are numbers of partitions."""
         moved_ago = None if self._moved_at is None else max(0.0, self._clock.monotonic() - self._moved_at)
-        vitals = Vitals(self._running, moved_ago, self._database, broker_reachable, owned, entitled)
+        vitals = HealthInputs(self._running, moved_ago, self._database, broker_reachable, owned, entitled)
         shown = {
             "database_reachable": self._database,
             "broker_reachable": broker_reachable,

@@ -12,7 +12,7 @@ DEAD: Final = 60.0
 """Seconds without a move after which a loop counts as dead, at least. Each wait for a server has a shorter deadline."""
 
 
-class Vitals(NamedTuple):
+class HealthInputs(NamedTuple):
     """What a relay knows of itself at one moment.
 
     ``moved_ago``: seconds since its loop last went round, None before the first time. ``owned`` and ``entitled``:
@@ -36,7 +36,7 @@ class Health(NamedTuple):
     details: Mapping[str, object] = {}
 
 
-def judge(vitals: Vitals, quiet: float, details: Mapping[str, object] | None = None) -> Health:
+def judge(vitals: HealthInputs, quiet: float, details: Mapping[str, object] | None = None) -> Health:
     """Alive is a loop that moved within ``quiet`` seconds. Ready is one that moved just now, and has database, broker
     and a share of the work.
 

@@ -109,7 +109,7 @@ class Heartbeat:
     def _renew(self) -> bool:
         began, held = self._monotonic(), self._held
         try:
-            lost = self._store.stay(self._lease, held)
+            lost = self._store.renew(self._lease, held)
         except DatabaseUnavailableError as error:
             self._stats.database_errors += 1
             self.failing = True

@@ -10,7 +10,7 @@ from pillarbox.logs import get_logger
 from pillarbox.relay.owned import OwnedPartition, OwnedPartitions
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
-from pillarbox.relay.store import HasWork, Lease, Log, Span, Store
+from pillarbox.relay.store import Lease, PendingWork, Span, Store, TransactionLog
 from pillarbox.relay.watermark import Watermarks
 
 log = get_logger("pillarbox.relay")
@@ -29,14 +29,14 @@ class Housekeeping:
         owned: OwnedPartitions,
         settings: RelaySettings,
         stats: RelayStats,
-        database_log: Log | None = None,
+        transaction_log: TransactionLog | None = None,
     ) -> None:
-        self._log = database_log
+        self._log = transaction_log
         self._store = store
         self._owned = owned
         self._settings = settings
         self._stats = stats
-        self._marks = Watermarks(store.writers, settings.late_commit)
+        self._marks = Watermarks(store.open_transactions, settings.late_commit)
         self._marked: set[Lease] = set()  # under another lease a mark may be of ids that the database has lost
         self._next = dict.fromkeys(("due", "holds", "marks", "sweep"), 0.0)
 
@@ -54,7 +54,7 @@ class Housekeeping:
         if now >= self._next["sweep"]:
             self._sweep(now)
 
-    def look_for_work(self, now: float) -> HasWork:
+    def look_for_work(self, now: float) -> PendingWork:
         """Idle: one cheap statement tells whether there is anything to do."""
         if now >= self._next["sweep"]:
             self._sweep(now)
@@ -63,7 +63,7 @@ class Housekeeping:
             self._move_marks(now)
         return self._store.has_work(self._spans())
 
-    def follow(self, found: HasWork, now: float) -> bool:
+    def follow(self, found: PendingWork, now: float) -> bool:
         """Do what such a look has found to be due. Returns False when there is nothing to send."""
         if found.due:
             self._move_due(now)
@@ -91,7 +91,7 @@ class Housekeeping:
         free = [one for one in self._owned if one.is_free]
         try:
             moved = (
-                self._store.move_due([one.lease for one in free], self._settings.batch_of("polling")) if free else {}
+                self._store.move_due([one.lease for one in free], self._settings.batch_size("polling")) if free else {}
             )
         except DatabaseUnavailableError:
             for one in free:  # it may be committed: then rows are ready below the watermarks
@@ -113,7 +113,7 @@ class Housekeeping:
                 owned.holds.put(hold, now)
 
     def _move_marks(self, now: float) -> None:
-        if self._log is not None and self._log.is_read():
+        if self._log is not None and self._log.is_active():
             self._marks.forget()
             return
         for number, mark in self._marks.passed(now).items():
@@ -126,7 +126,7 @@ class Housekeeping:
     def _sweep(self, now: float) -> None:
         self._next["sweep"] = now + SWEEP_SECONDS
         spans = [Span(one.number, one.low_watermark) for one in self._owned if one.is_free]
-        if spans and (found := self._store.stragglers(spans)):
+        if spans and (found := self._store.find_stragglers(spans)):
             self.begin_anew(found[0])
 
     def begin_anew(self, number: int) -> None:

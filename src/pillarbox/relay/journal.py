@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, Protocol
 
-from pillarbox.relay.store import WorkKey
+from pillarbox.relay.store import DeliveryKey
 
 
 class RelayState(NamedTuple):
     """What a relay is doing. ``reason``: the server's own words. ``refused``: by the database."""
 
-    name: Literal["working", "broker-away", "database-away", "refused", "stalled", "wrong-broker"]
+    name: Literal["working", "broker-outage", "database-outage", "refused", "stalled", "wrong-broker"]
     reason: str = ""
 
 
 class Attempt(NamedTuple):
     """A send that was charged or got no answer."""
 
-    key: WorkKey
+    key: DeliveryKey
     outcome: Literal["rejected", "unknown"]
     error: str
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from pillarbox.events.partitions import hash_of
 from pillarbox.relay.holds import Holds
-from pillarbox.relay.store import Delivery, Lease, OrderingKey, Partition, Progress, Span, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey, Lease, OrderingKey, Partition, Progress, Span
 
 FIRST_IDS: Final = 1_000
 """A mark below is not worth having, and a look at so few ids costs nothing."""
@@ -51,7 +51,7 @@ class OwnedPartition:
     busy: bool = False
     drains: int = 0  # batches of parked events since fresh ones were looked for
     leaving: bool = False
-    charged: dict[WorkKey, int] = field(default_factory=dict)  # claims of events that this relay sends alone
+    charged: dict[DeliveryKey, int] = field(default_factory=dict)  # claims of events that this relay sends alone
     resting: bool = False  # all that is left from before the crash waits for its hold to come due
     quiet_until: float = 0.0  # before that, the relay has not lived for long enough to tell what kills it
     seen_after_crash: bool = False  # something of what was on its way at the crash is left

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from pillarbox.relay import crash_loop
 from pillarbox.relay.batch import Batch, NeedsPayload, fresh, ids_in, orphan
 from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions
-from pillarbox.relay.store import Deliveries, Delivery, Hold, OrderingKey, Parked, Reading
+from pillarbox.relay.store import Deliveries, Delivery, Hold, OrderingKey, Parked, ReadResult
 
 _HEADS_PER_BATCH: Final = 200
 _HASHES_PER_READ: Final = 1_000  # held keys whose payloads are left out
@@ -132,7 +132,7 @@ class Reader:
 
     def _read(
         self, partitions: Sequence[OwnedPartition], limit: int, budget: int, *, whole: bool = False
-    ) -> tuple[Reading, Batch]:
+    ) -> tuple[ReadResult, Batch]:
         """``whole``: also the payloads of keys that are held."""
         spans = [span for one in partitions for span in one.spans()]
         holding = () if whole else [one.holds for one in partitions if one.holds]

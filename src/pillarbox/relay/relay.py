@@ -1,437 +1,239 @@
-"""The relay: read, publish, settle, batch after batch.
-
-One thread reads and settles, a second one speaks to the broker, a third renews the leases. A partition has at most one
-batch under way, so that a read, which starts at the partition's watermark, finds exactly what is not sent yet, in one
-snapshot: an event that committed late is seen together with, or before, every later one of its key.
-"""
+"""Running, stopping, being woken, and waiting for whatever a relay cannot do without."""
 
 from __future__ import annotations
 
-import random
+import os
+import threading
 import time
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final, Self
 
-from pillarbox import faultpoints
-from pillarbox.brokers.outcomes import Confirmed, Outcome
-from pillarbox.brokers.publishing import BrokerRegistry, Publisher
-from pillarbox.clock import Clock
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError
+from pillarbox.brokers.publishing import Publisher
+from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.reconnect import Waiting, may_pass
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    DatabaseUnavailableError,
+    LogMisconfiguredError,
+    LogPositionLostError,
+    SchemaMismatchError,
+    SourceMismatchError,
+    TablesMissingError,
+    UnorderedIdsError,
+    UsedAfterForkError,
+)
 from pillarbox.logs import get_logger
-from pillarbox.relay import crash_loop
-from pillarbox.relay.batch import Batch
-from pillarbox.relay.broker_guard import BrokerGuard
-from pillarbox.relay.health import Health
-from pillarbox.relay.health_rules import SLOW
-from pillarbox.relay.heartbeat import Heartbeat
-from pillarbox.relay.housekeeping import Housekeeping
-from pillarbox.relay.journal import Journal, RelayState
-from pillarbox.relay.lifecycle import HURRY, Lifecycle
-from pillarbox.relay.outage import LONGEST, Outages
-from pillarbox.relay.outcomes import Decided, Rules, decide
-from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions
-from pillarbox.relay.reader import Reader
-from pillarbox.relay.rebalancing import Rebalancing
-from pillarbox.relay.reporter import Reporter
-from pillarbox.relay.sender import Finished, Sender
+from pillarbox.relay.breaker import Breaker
+from pillarbox.relay.health import LivenessTracker
+from pillarbox.relay.health_rules import DEAD, SLOW
 from pillarbox.relay.settings import RelaySettings
-from pillarbox.relay.settling import HANDED_AHEAD, Patience, Settler
-from pillarbox.relay.store import Log, Settlement, Store
+from pillarbox.relay.stats import RelayStats
 
 log = get_logger("pillarbox.relay")
 
-_BUSY_POLL: Final = 0.05  # seconds between looks for more while a batch is under way
-_RAMP: Final = 8  # after an outage the batches grow by this factor: 1, 8, 64, …
-_DELAYED: Final = 1.0  # seconds without an answer from the broker
-_ONE_AT_A_TIME: Final = 0.25
-"""Seconds that a trickle from the log waits for the batch before it. The log wakes the relay for single events; small
-batches would queue at the broker, each keeping its partitions from the next, and all would take twice as long."""
+HURRY: Final = 0.4
+"""Seconds that the host of a relay waits for its end while something is away."""
+
+_SETTLED: Final = 60.0  # seconds after which a new start counts as a success
 
 
-class Relay(Lifecycle):
-    """Brings committed events to the broker at least once, in order for each destination and key.
+class _WakeUp:
+    """Ends one wait. Not a threading.Event: setting that in a signal handler can deadlock with the wait."""
 
-    Several relays on the same tables share the partitions.
+    def __init__(self) -> None:
+        self._asleep = threading.Lock()
+        self._asleep.acquire()
 
-    >>> from pillarbox.brokers.memory.publisher import MemoryPublisher
-    >>> from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
-    >>> store = MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0)
-    >>> relay = Relay(store, MemoryPublisher())
-    >>> relay.run(until_empty=True)
-    >>> relay.stats.sent
-    0
-    """
+    def set(self) -> None:
+        with suppress(RuntimeError):  # it is set already
+            self._asleep.release()
 
-    def __init__(
-        self,
-        store: Store,
-        publisher: Publisher,
-        settings: RelaySettings | None = None,
-        *,
-        database_log: Log | None = None,
-        clock: Clock | None = None,
-        chance: Callable[[], float] = random.random,
-        journal: Journal | None = None,
-        broker_registry: BrokerRegistry | None = None,
-    ) -> None:
-        super().__init__(publisher, settings or RelaySettings(), clock)
-        self._log = database_log
-        self._store = store
-        self._broker_registry = broker_registry
-        self._chance = chance
-        self._reporter = Reporter(journal, self._state, lambda: 0 in self._owned.by_number)
-        self._holds_on_failure = self.settings.on_failure == "hold"
-        self._rules = Rules(
-            self.settings.retry, self.settings.on_failure, chance, self._pause, lambda name: self._outages.refused[name]
-        )
-        self._assemble()
-        if database_log is not None:
-            database_log.wakes(self._hear)
+    def wait(self, seconds: float) -> None:
+        self._asleep.acquire(timeout=max(0.0, seconds))
 
-    def _hear(self) -> None:
-        self._wake.set()
-        self._sender.wake()
 
-    def _has_begun_something(self) -> bool:
-        return any(one.busy for one in list(self._owned))
+class Relay:
+    """Base of the relay. ``run()`` blocks until ``stop()``; ``started()`` runs it on a thread of its own."""
 
-    def _assemble(self) -> None:
-        store, publisher = self._store, self._publisher
-        self._outages = Outages()
-        self._ordering_keys = OrderingKeys()
-        self._owned = OwnedPartitions()
-        self._guard = BrokerGuard(self._broker_registry, publisher, self.settings.probe_interval)
-        self._sender = Sender(publisher, self._guard.require_checked_broker)
-        self._heartbeat = Heartbeat(
-            store, self.settings.lease, self._clock.monotonic, self.stats, self._for_database, self._reporter.write
-        )
-        self._rebalancing = Rebalancing(store, self._owned, self._heartbeat, self.settings, self.stats)
-        self._housekeeping = Housekeeping(store, self._owned, self.settings, self.stats, self._log)
-        self._reader = Reader(
-            store,
-            self._owned,
-            self._ordering_keys,
-            self._housekeeping.begin_anew,
-            one_in_flight=publisher.capabilities.one_in_flight,
-        )
-        patience = Patience(self.settings.lease, self._clock.monotonic, self._await_database, lambda: self._stopping)
-        self._settling = Settler(store, self.stats, patience, self._rebalancing)
-        self._allowed = self.settings.batch_of("log")  # grows again after an outage
-        self._unsure_since: float | None = None  # the database was lost: the leases have to be confirmed
-        self._active_until = 0.0
-        self._looping: set[int] = set()  # partitions of which the database says that they crash relays
+    def __init__(self, publisher: Publisher, settings: RelaySettings, clock: Clock | None) -> None:
+        self.settings = settings
+        self.stats = RelayStats()
+        self._publisher = publisher
+        self._publisher_opened = False
+        self._clock = clock or SystemClock()
+        self._breaker = Breaker(settings.probe_interval)
+        self._wake = _WakeUp()
+        self._stopping = False
+        self._patience: float | None = None
+        self._is_drain = False
+        self._pulse = LivenessTracker(max(settings.lease, DEAD), self._clock)
+        self._for_database = Waiting(log, "the relay", "the database", self._clock.monotonic)
+        self._for_broker = Waiting(log, "the relay", "the broker, events are not charged", self._clock.monotonic)
+        self._anew = self._new_start()
+        self._pid = os.getpid()
 
-    def health(self) -> Health:
-        """Whether it lives, and whether it delivers now. Costs nothing and asks nobody; safe from other threads."""
+    def run(self, *, until_empty: bool = False, broker_timeout: float | None = None) -> None:
+        """Work until ``stop()`` is called; with ``until_empty``, until nothing is ready.
+
+        A broker or database that is away is waited for, and so are logins and tables that are not there yet: the log
+        says what is missing, and ``health()`` that the relay is not ready. An error that nobody expected is logged, and
+        the relay begins anew. It raises only what no waiting can cure, such as InvalidUrlError, MissingDependencyError or DuplicateRelayIdError.
+
+        A relay whose broker is not the one recorded for the outbox publishes nothing and waits for
+        ``pillarbox switch-broker``. With ``until_empty`` it raises BrokerMismatchError (PB-155) instead.
+
+        With ``until_empty`` it raises everything but outages: AccessDeniedError, TablesMissingError, SchemaMismatchError, too. A
+        broker is then waited for ``patience`` seconds at most, if given; after that it is BrokerUnavailableError (PB-005).
+        """
         self._check_process()
-        reasons = [one.reason for one in (self._anew, self._for_database, self._for_broker) if one.reason]
-        if refusal := self._guard.refusal:
-            reasons.append(str(refusal))
-        state = self._state()
-        return self._pulse.health(
-            broker_reachable=self.broker_reachable and state.name not in ("broker-away", "wrong-broker"),
-            owned=len(self._owned),
-            entitled=self._rebalancing.entitled,
-            details={
-                "held_keys": sum(len(one.holds) for one in list(self._owned)),
-                "waits_for": reasons,
-                "state": state.name,
-            },
-        )
+        self._patience = broker_timeout
+        self._is_drain = until_empty
+        with self._pulse.running():
+            while True:
+                began = self._clock.monotonic()
+                try:
+                    self._open_publisher()
+                    self._run(until_empty)
+                    return
+                except Exception as error:
+                    if until_empty or broker_timeout is not None or not may_pass(error):
+                        raise
+                    self._begin_anew(error, self._clock.monotonic() - began)
+                    if self._stopping:
+                        return
 
-    def _state(self) -> RelayState:
-        if reason := self._for_database.reason:
-            return RelayState("refused" if AccessDeniedError.code in reason else "database-away", reason)
-        if refusal := self._guard.refusal:
-            return RelayState("wrong-broker", refusal.message)
-        if reason := self._for_broker.reason:
-            return RelayState("broker-away", reason)
-        if self._sender.unanswered_for > SLOW:
-            return RelayState("broker-away", f"the broker has not confirmed a batch for more than {SLOW:.0f} s")
-        if self._pulse.is_silent(SLOW):
-            return RelayState("stalled", f"it has waited for the database for more than {SLOW:.0f} s")
-        return RelayState("working")
+    def stop(self) -> None:
+        """Ask for the end: what is in flight is finished (at most the broker deadline), nothing new is begun.
 
-    # The loop -----------------------------------------------------------------------------------------------------
+        Safe from signal handlers and other threads.
+        """
+        self._stopping = True
+        self._wake.set()
+
+    def wake(self) -> None:
+        """There is something new: look now instead of at the end of the pause. Safe from any thread."""
+        self._check_process()
+        self._wake.set()
+
+    @property
+    def broker_reachable(self) -> bool:
+        """False while the breaker is open."""
+        return not self._breaker.is_open
+
+    @contextmanager
+    def started(self) -> Iterator[Self]:
+        """Run on a thread for the length of a ``with`` block; leaving it stops and joins."""
+        self._check_process()
+        thread = threading.Thread(target=self.run, name="pillarbox-relay", daemon=True)
+        thread.start()
+        try:
+            yield self
+        finally:
+            self.stop()
+            self._await_end(thread)
+
+    # For the relay -----------------------------------------------------------------------------------------------
 
     def _run(self, until_empty: bool) -> None:
-        try:
-            self._guard.connected |= self._publisher_opened
-            if self._patiently(lambda: self._store.enter(self.settings.lease)):
-                self._heartbeat.start()
-                self._sender.start()
-                self._work(until_empty)
-        finally:
-            self._leave()
+        raise NotImplementedError
 
-    def _work(self, until_empty: bool) -> None:
-        pause = self.settings.poll_min
+    def _has_begun_something(self) -> bool:
+        """Events are on their way, or not settled."""
+        raise NotImplementedError
+
+    def _assemble(self) -> None:
+        """Make the parts that one run uses up."""
+        raise NotImplementedError
+
+    def _begin_anew(self, error: Exception, lived: float) -> None:
+        """What the last run knew is not trusted any more; its partitions were given up, or are with their leases."""
+        if lived > _SETTLED:
+            self._anew = self._new_start()
+        self.stats.restarts += 1
+        self._pulse.moved(database=False)
+        self._rest(self._anew.pause(error, self.settings.probe_interval))
+        self._anew.reason = ""
+        self._assemble()
+
+    def _new_start(self) -> Waiting:
+        return Waiting(log, "the relay", "a new start after an error that nobody expected", self._clock.monotonic)
+
+    def _await_end(self, thread: threading.Thread) -> None:
+        """What is in flight is waited for; what is away is not, or it would keep the host from ending. The thread goes
+        on by itself then, and lets go as soon as it can."""
+        asked = time.monotonic()
+        while thread.is_alive():
+            waited = time.monotonic() - asked
+            if waited > (HURRY if self._is_cut_off else self.settings.broker_deadline + 10):
+                log.warning("the relay is not waited for, something that it uses does not answer")
+                return
+            thread.join(0.05)
+
+    @property
+    def _is_cut_off(self) -> bool:
+        silence = SLOW if self._has_begun_something() else HURRY
+        return not self.broker_reachable or bool(self._for_database.reason) or self._pulse.is_silent(silence)
+
+    def _open_publisher(self) -> None:
+        self._publisher_opened = False
+        try:
+            self._publisher.open()
+            self._publisher_opened = True
+        except BrokerUnavailableError as error:
+            if self._is_drain and isinstance(error, AccessDeniedError):
+                raise
+            # An outage must not make relays crash in a loop: start, and let the breaker probe.
+            self._breaker.trouble(self._clock.monotonic())
+            self.stats.outages += 1
+            self._for_broker.pause(str(error), 0.0)
+
+    def _check_patience(self) -> None:
+        outage = self._breaker.away_for(self._clock.monotonic())
+        if self._patience is not None and outage >= self._patience:
+            raise BrokerUnavailableError(
+                f"The broker has been out of reach for {outage:.0f} s; what is left waits in the outbox, uncharged.",
+                fix="Check that it runs and that its URL is right, then run the command again.",
+            )
+
+    def _patiently(self, work: Callable[[], None]) -> bool:
+        """Repeat while the database is out of reach. Returns False when the relay was stopped before it worked."""
         while not self._stopping:
             try:
-                if self.step():
-                    pause = self.settings.poll_min
-                    self._active_until = self._clock.monotonic() + self.settings.linger
-                elif self._sender.under_way:
-                    # Nothing else to begin: look for more ever less often. The broker's answer ends each wait.
-                    self._settle(self._sender.take(pause if self._sender.has_room else 1.0))
-                    pause = min(pause * 2, _BUSY_POLL)
-                elif until_empty and self._is_done():
-                    return
-                else:
-                    self._check_patience()
-                    self._rest(max(pause, self._breaker.wait_for(self._clock.monotonic())))
-                    if self._clock.monotonic() > self._active_until:
-                        pause = min(pause * 2, self.settings.poll_max)
+                work()
             except DatabaseUnavailableError as error:
-                self._database_lost(error)
+                self._rest(self._note_outage(error))
             else:
-                # While it is not sure of its leases, it waits for the heartbeat to reach the database.
-                is_there = self._unsure_since is None and not self._heartbeat.failing
-                self._pulse.moved(database=is_there)
-                if is_there:
-                    self._for_database.over()
-
-    def _database_lost(self, error: DatabaseUnavailableError) -> None:
-        pause = self._note_outage(error)
-        self._unsure_since = self._clock.monotonic()
-        self._heartbeat.renew_now()
-        self._rest(pause)
-
-    def _await_database(self, error: DatabaseUnavailableError, seconds: float) -> None:
-        """While there is something to record, at a pace of its own."""
-        self._note_outage(error)
-        self._rest(seconds)
-
-    def step(self) -> bool:
-        """Settle what has finished, then begin one more batch. Returns False when there was nothing to begin."""
-        self._check_process()
-        settled = self._settle(self._sender.take(0))
-        self._rebalancing.forget_lost()
-        if not self._sure():
-            return settled
-        now = self._clock.monotonic()
-        if self._refuses_broker(now):
-            return settled
-        self._clear_suspects(now)
-        idle = not settled and not self._sender.under_way and now > self._active_until
-        if idle and self._owned and not self._breaker.is_open:
-            found = self._housekeeping.look_for_work(now)
-            self._rebalancing.when_idle(now, found.relays)
-            after_loop = self._looping or any(one.crashes > 1 for one in self._owned)
-            if not self._housekeeping.follow(found, now) and not after_loop:
-                return False
-        else:
-            self._rebalancing.at_work(now)
-            self._housekeeping.at_work(now)
-        if self._refuses_broker(now):  # again, because it may have just acquired partitions
-            return settled
-        self._end_crash_loops()
-        begun = self._begin_batch()
-        if idle and not begun:  # there is work, and none was read: the partitions may be ours no more
-            self._rebalancing.at_work(now)
-        return begun or settled
-
-    def _refuses_broker(self, now: float) -> bool:
-        """Return True, and release all partitions, if the relay's broker is not the outbox's broker."""
-        refusal = self._guard.check(self.stats.acquired, now)
-        if refusal is None:
-            return False
-        if self._is_drain:
-            raise refusal
-        self._rebalancing.give_up_share()
-        return True
-
-    def _sure(self) -> bool:
-        """May anything be handed out: are the leases ours beyond doubt?"""
-        if self._unsure_since is not None:
-            if not self._heartbeat.is_sure_since(self._unsure_since):
-                return False
-            self._unsure_since = None
-        if self._heartbeat.may_hand_out:
-            return True
-        self._heartbeat.renew_now()
+                self._pulse.moved()
+                return True
         return False
 
-    def _is_done(self) -> bool:
-        return not self._breaker.is_open and self._housekeeping.is_done(self._clock.monotonic())
+    def _note_outage(self, error: DatabaseUnavailableError) -> float:
+        """Seconds until the next attempt. A relay that is to end does not wait for tables or a login."""
+        if self._is_drain and isinstance(
+            error,
+            AccessDeniedError
+            | TablesMissingError
+            | SchemaMismatchError
+            | LogMisconfiguredError
+            | LogPositionLostError
+            | SourceMismatchError
+            | UnorderedIdsError,
+        ):
+            raise error
+        self.stats.database_errors += 1
+        self._pulse.moved(database=False)
+        return self._for_database.pause(error, self.settings.probe_interval)
 
-    # Beginning a batch --------------------------------------------------------------------------------------------
+    def _rest(self, seconds: float) -> None:
+        self._pulse.rest(seconds)
+        if not self._stopping:
+            self._wake.wait(seconds)
 
-    def _begin_batch(self) -> bool:
-        now = self._clock.monotonic()
-        permit = self._breaker.permit(now)
-        if permit == "wait" or self._stopping or not self._sender.has_room:
-            return False
-        if permit == "probe" and self._sender.under_way:
-            return False
-        by_log = self._log is not None and self._log.is_read()
-        if by_log and not self._reader.backlog and 0 < self._sender.unanswered_for < _ONE_AT_A_TIME:
-            return False
-        large = by_log and self._sender.is_quick  # else it would look like an outage, and hold up a stop
-        limit = 1 if permit == "probe" else min(self._allowed, self.settings.batch_of("log" if large else "polling"))
-        budget = self.settings.max_bytes - self._sender.bytes_under_way
-        batch = self._reader.next_batch(limit, budget, now, large=large) if budget > 0 else None
-        return batch is not None and self._hand_over(batch)
-
-    def _hand_over(self, batch: Batch) -> bool:
-        """From here on its events may be on their way."""
-        for owned in batch.owned.values():
-            owned.busy = True
-        try:
-            self._make_known(batch)
-        except DatabaseUnavailableError:
-            for owned in batch.owned.values():
-                owned.busy = False
-            raise
-        if batch.send:
-            faultpoints.reach("relay.after-claim")
-            self.stats.claimed += len(batch.send)
-            self._sender.submit(batch)
-        else:
-            self._finish(batch, decide(batch, (), self._ordering_keys, self._rules))
-        return True
-
-    def _make_known(self, batch: Batch) -> None:
-        """Before ids are handed out, the database has to know it; nearly always the settlement before said so."""
-        before = {number: one.in_flight_max_id for number, one in batch.owned.items()}
-        try:
-            self._tell_bounds(batch)
-        except DatabaseUnavailableError:
-            for number, in_flight_max_id in before.items():
-                batch.owned[number].in_flight_max_id = in_flight_max_id
-            raise
-
-    def _tell_bounds(self, batch: Batch) -> None:
-        progress = []
-        for number, highest in batch.highest().items():
-            owned = batch.owned[number]
-            if owned.after_crash:
-                if crash_loop.is_alone(owned.crashes):
-                    before = all(one.key in owned.charged for one in batch.send if one.key.partition_no == number)
-                    self._charge(owned, batch)
-                    if before:  # it was sent, and we live: it is not to blame any more
-                        continue
-                    owned.sent_alone_at = self._clock.monotonic()
-                owned.in_flight_max_id = max(highest, owned.low_watermark, 1)
-                progress.append(owned.progress())
-            elif max(highest, 1) > owned.in_flight_max_id:
-                owned.in_flight_max_id = highest + HANDED_AHEAD
-                progress.append(owned.progress())
-        if progress:
-            lost = self._store.settle(Settlement(progress)).lost
-            for lease in lost:
-                batch.drop(lease.partition_no)
-            self._rebalancing.lose(lost)
-
-    def _charge(self, owned: OwnedPartition, batch: Batch) -> None:
-        for delivery in batch.send:
-            claims = owned.charged.get(delivery.key)
-            if claims is None:
-                claims = owned.charged[delivery.key] = self._store.charge(owned.lease, delivery.key, batch.is_drain)
-            if crash_loop.is_given_up(claims, owned.crashes):
-                batch.give_up(
-                    delivery, self._ordering_keys.of(delivery), crash_loop.reason(), hold=self._holds_on_failure
-                )
-
-    def _clear_suspects(self, now: float) -> None:
-        """The database is to know when an event that is under way would not be to blame for our death any more."""
-        for one in self._owned:
-            if one.sent_alone_at is None or not crash_loop.is_cleared(now - one.sent_alone_at, self.settings.lease):
-                continue
-            one.sent_alone_at = None
-            if one.busy and one.in_flight_max_id:
-                one.in_flight_max_id = 0
-                self._store.settle(Settlement([one.progress()]))
-
-    def _end_crash_loops(self) -> None:
-        """Operators are to see that one is over, also when no later settlement of its partition says so."""
-        for one in self._owned:
-            if one.crashes > 1:
-                self._looping.add(one.number)
-            elif one.number in self._looping and not one.busy:
-                self._store.settle(Settlement([one.progress()]))
-                self._looping.remove(one.number)
-
-    # Ending a batch -----------------------------------------------------------------------------------------------
-
-    def _settle(self, finished: Sequence[Finished]) -> bool:
-        self._note_delay()
-        for at, (batch, outcomes) in enumerate(finished):
-            faultpoints.reach("relay.after-confirm")
-            decided = decide(batch, outcomes, self._ordering_keys, self._rules)
-            self._heed(decided, batch, outcomes)
-            self._note_delay()
-            self._reporter.note(batch, decided)
-            try:
-                self._finish(batch, decided)
-            except DatabaseUnavailableError:
-                for later in finished[at + 1 :]:
-                    self._settling.abandon(later.batch, len(later.batch.send))
-                raise
-            faultpoints.reach("relay.after-settle")
-        return bool(finished)
-
-    def _note_delay(self) -> None:
-        """Events from the log wait in memory, and an operator may delete their rows in the meantime."""
-        if self._log is not None and (self._breaker.is_open or self._sender.unanswered_for > _DELAYED):
-            self._log.note_delay()
-
-    def _finish(self, batch: Batch, decided: Decided) -> None:
-        self._settling.settle(batch, decided)
-        self._rebalancing.release_leaving()
-
-    def _heed(self, decided: Decided, batch: Batch, outcomes: Sequence[Outcome]) -> None:
-        """Open or close the breaker by what the broker said; remember which destinations are in trouble."""
-        now = self._clock.monotonic()
-        if decided.outage is not None:
-            self._allowed = 1
-            if self._breaker.trouble(now):
-                self.stats.outages += 1
-            self._for_broker.pause(decided.outage, 0.0)
-        elif decided.answered or decided.outages:
-            self._allowed = min(self.settings.batch_of("log"), self._allowed * _RAMP)
-            self._breaker.success()
-            self._for_broker.over()
-        self.stats.unknown += decided.unknown
-        self.stats.skipped += decided.skipped
-        self._outages.refused.update(decided.refused)
-        if self._outages:
-            sent = (d.message for d, outcome in zip(batch.send, outcomes, strict=True) if type(outcome) is Confirmed)
-            for place in self._outages.took(sent, now):
-                log.info("destination %r is back", place)
-                for owned in self._owned:
-                    owned.holds.hurry(LONGEST, now)
-        for place, reason in decided.outages.items():
-            if self._outages.trouble(place, now):
-                self.stats.outages += 1
-                log.warning("destination %r is in trouble, its events wait: %s", place, reason)
-        if decided.outages:
-            self._outages.keys = sum(len(one.holds) for one in self._owned)
-
-    def _pause(self, destination: str) -> float:
-        return self._outages.pause(destination, self._clock.monotonic(), self._chance())
-
-    # Leaving ------------------------------------------------------------------------------------------------------
-
-    def _leave(self) -> None:
-        """Finish what is under way, then let others have the partitions at once."""
-        began, most = time.monotonic(), self.settings.broker_deadline + 1.0
-        try:
-            # A broker that is known to be away gives no answer worth waiting for.
-            while self._sender.under_way and time.monotonic() < began + (most if self.broker_reachable else HURRY / 2):
-                self._settle(self._sender.take(min(HURRY / 2, self.settings.broker_deadline)))
-                self._pulse.moved(database=not self._for_database.reason)
-            self._sender.begin_no_more()
-            self._heartbeat.stop()  # a renewal after the end would register this relay again: a ghost that has a share
-            self._rebalancing.release_all()
-            self._store.leave()
-        except DatabaseUnavailableError as error:
-            if self._owned:
-                log.warning("the partitions could not be released, others wait for their leases: %s", error)
-        except BrokerUnavailableError as error:
-            log.warning("the last events under way are not known to have arrived: %s", error)
-        finally:
-            self._heartbeat.stop()
-            self._sender.stop(2.0)
-            self._publisher.close()
-            self._store.close()
+    def _check_process(self) -> None:
+        if os.getpid() != self._pid:
+            raise UsedAfterForkError(
+                f"This relay was made in process {self._pid}, this is process {os.getpid()}.",
+                fix="Make and start the relay in the worker, after the fork: each worker then runs one relay more.",
+            )

@@ -15,7 +15,7 @@ class RelaySettings:
 
     ``lease``: how long a claim holds without renewal, and so how long a dead relay's events wait at most.
     ``broker_deadline``: how long a publish may wait for its acknowledgements; must be below half the lease, so that a
-    slow send cannot outlive its claim. ``batch``: see :meth:`batch_of`. ``poll_min``/``poll_max``: pause after an empty
+    slow send cannot outlive its claim. ``batch``: see :meth:`batch_size`. ``poll_min``/``poll_max``: pause after an empty
     claim, growing from one to the other. ``due_interval``: how often parked events are looked at.
     ``probe_interval``: how often one event is tried while the broker is out of reach. ``linger``: how long after the
     last event the pause stays at ``poll_min``.
@@ -24,7 +24,7 @@ class RelaySettings:
     it. ``max_bytes``: payload bytes that may be under way. ``late_commit``: see :mod:`.watermark`.
     ``source`` auto follows the outbox (``init --source``); polling and log refuse to work with the other one.
 
-    >>> RelaySettings(lease=30, broker_deadline=10).batch_of("polling")
+    >>> RelaySettings(lease=30, broker_deadline=10).batch_size("polling")
     2000
     """
 
@@ -56,6 +56,6 @@ class RelaySettings:
         if self.source not in ("auto", "polling", "log"):
             raise ConfigError(f"The source is auto, polling or log, got {self.source!r}.")
 
-    def batch_of(self, source: Literal["polling", "log"]) -> int:
+    def batch_size(self, source: Literal["polling", "log"]) -> int:
         """Events read at once. From the log they are in memory already, and no transaction grows with their number."""
         return self.batch or (8_000 if source == "log" else 2_000)

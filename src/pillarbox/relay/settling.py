@@ -15,7 +15,7 @@ from pillarbox.relay.log_limit import LogLimit
 from pillarbox.relay.outcomes import Decided
 from pillarbox.relay.rebalancing import Rebalancing
 from pillarbox.relay.stats import RelayStats
-from pillarbox.relay.store import Lease, Parked, Progress, Sent, SentParked, Settled, Settlement, Store
+from pillarbox.relay.store import Lease, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
 
 log = get_logger("pillarbox.relay")
 
@@ -74,7 +74,7 @@ class Settler:
             one.busy = False
         self._rebalancing.forget([one.lease for one in batch.owned.values()])
 
-    def _record(self, settlement: Settlement) -> Settled:
+    def _record(self, settlement: Settlement) -> SettleResult:
         lease, monotonic, rest, stopping = self._patience
         until = monotonic() + lease
         while True:
@@ -108,7 +108,7 @@ class Settler:
                 owned.in_flight_max_id = max(owned.in_flight_max_id, gone[number] + HANDED_AHEAD)
         return [owned.progress() for owned in batch.owned.values()]
 
-    def _apply(self, batch: Batch, decided: Decided, settlement: Settlement, settled: Settled) -> None:
+    def _apply(self, batch: Batch, decided: Decided, settlement: Settlement, settled: SettleResult) -> None:
         now = self._patience.monotonic()
         for lease in settled.lost:
             self._count_lost(lease, settlement)
@@ -123,7 +123,7 @@ class Settler:
         parked = [one for one in (*settlement.parked, *settlement.parked_again) if one.key.partition_no not in lost]
         self._count(settled, parked, batch)
 
-    def _apply_drain(self, batch: Batch, decided: Decided, settled: Settled, now: float) -> None:
+    def _apply_drain(self, batch: Batch, decided: Decided, settled: SettleResult, now: float) -> None:
         freed = set(decided.freed) - set(settled.kept)
         for ordering_key in batch.draining or {}:
             owned = batch.owned[ordering_key.partition_no]
@@ -136,7 +136,7 @@ class Settler:
                 # Its head is through: the rest follows in batches.
                 owned.holds.put(waiting.hold._replace(mode="drain", due_in=0.0), now)
 
-    def _count(self, settled: Settled, parked: Sequence[Parked], batch: Batch) -> None:
+    def _count(self, settled: SettleResult, parked: Sequence[Parked], batch: Batch) -> None:
         stats = self._stats
         stats.sent += settled.sent
         stats.vanished += len(settled.vanished)

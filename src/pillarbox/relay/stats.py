@@ -19,7 +19,7 @@ class RelayStats:
     came_due: int = 0
     outages: int = 0
     database_errors: int = 0
-    new_starts: int = 0  # after errors that nobody expected
+    restarts: int = 0  # after errors that nobody expected
     renewed: int = 0
     held: int = 0  # parked behind a failed event of their key, or of a destination in trouble
     skipped: int = 0  # failed events that later ones of their key did not wait for, by choice

@@ -12,11 +12,11 @@ EVERY_KEY: Final = -1
 """The key hash of a hold on a whole destination."""
 
 
-SUSPICIOUS: Final = 5
+ISOLATION_THRESHOLD: Final = 5
 """Crashes in a row after which events are sent alone, and after which a relay that dies idle clears its partitions."""
 
 
-class WorkKey(NamedTuple):
+class DeliveryKey(NamedTuple):
     """A work row: one event (``id``) for one of its destinations (``destination_no`` counts from 0)."""
 
     partition_no: int
@@ -30,17 +30,17 @@ class Delivery(NamedTuple):
     ``attempts`` counts failures that were charged, ``claims`` how often it was sent alone after crashes.
     """
 
-    key: WorkKey
+    key: DeliveryKey
     key_hash: int
     attempts: int
     claims: int
     message: Message
 
 
-class OrphanWork(NamedTuple):
+class OrphanDelivery(NamedTuple):
     """A work row without its event: never skipped, always parked as dead with that reason."""
 
-    key: WorkKey
+    key: DeliveryKey
     key_hash: int
     attempts: int
     claims: int
@@ -49,7 +49,7 @@ class OrphanWork(NamedTuple):
 class Sent(NamedTuple):
     """To settle: the broker confirmed it. Partition and offset where the broker has them."""
 
-    key: WorkKey
+    key: DeliveryKey
     partition: int | None
     offset: int | None
 
@@ -123,7 +123,7 @@ class Span(NamedTuple):
     to: int = 2**63 - 1
 
 
-class Reading(NamedTuple):
+class ReadResult(NamedTuple):
     """Rows in order of partition, id, destination number.
 
     ``more`` is False when the spans hold nothing behind the last row. Where ``held`` keys were named, their deliveries
@@ -131,11 +131,11 @@ class Reading(NamedTuple):
     """
 
     deliveries: Sequence[Delivery]
-    orphans: Sequence[OrphanWork]
+    orphans: Sequence[OrphanDelivery]
     more: bool
 
 
-class HasWork(NamedTuple):
+class PendingWork(NamedTuple):
     """What one cheap look found: rows in the spans, parked rows that are due, holds set to drain, living relays."""
 
     ready: bool
@@ -158,7 +158,7 @@ class Progress(NamedTuple):
 class Parked(NamedTuple):
     """To settle: it leaves the queue, or changes its place among the parked. ``due_in`` seconds for RETRY."""
 
-    key: WorkKey
+    key: DeliveryKey
     ordering_key: OrderingKey
     state: Literal["RETRY", "HELD", "DEAD"]
     due_in: float | None
@@ -169,7 +169,7 @@ class Parked(NamedTuple):
 class SentParked(NamedTuple):
     """To settle: a parked one (of a key that drains) that the broker confirmed."""
 
-    key: WorkKey
+    key: DeliveryKey
     key_hash: int
     partition: int | None
     offset: int | None
@@ -193,7 +193,7 @@ class Settlement:
     freed: Sequence[OrderingKey] = ()
 
 
-class Settled(NamedTuple):
+class SettleResult(NamedTuple):
     """What really happened. Of a ``lost`` partition nothing was written.
 
     ``vanished`` rows were gone though the partition was ours: the receipts of sent ones are written all the same.
@@ -203,22 +203,22 @@ class Settled(NamedTuple):
     sent: int
     parked: int
     lost: Sequence[Lease] = ()
-    vanished: Sequence[WorkKey] = ()
+    vanished: Sequence[DeliveryKey] = ()
     kept: Sequence[OrderingKey] = ()
 
 
 class Ownership(Protocol):
     """Who owns which partition. All may raise DatabaseUnavailableError (PB-004), and may then be repeated."""
 
-    def enter(self, seconds: float) -> None:
+    def register(self, seconds: float) -> None:
         """Register as a living relay for ``seconds``."""
         ...
 
-    def stay(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
         """Register again and renew the leases; returns those that are lost. The one call for another thread."""
         ...
 
-    def leave(self) -> None:
+    def deregister(self) -> None:
         """Take the registration back."""
         ...
 
@@ -243,11 +243,11 @@ class Deliveries(Protocol):
     a prefix of the events of each key for ever.
     """
 
-    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> Reading:
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
         """Up to ``limit`` ready rows and ``max_bytes`` of payloads (but at least one), in one snapshot."""
         ...
 
-    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> Reading:
+    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
         """Parked HELD and RETRY rows, by id; with EVERY_KEY those of all keys that have no hold of their own."""
         ...
 
@@ -255,11 +255,11 @@ class Deliveries(Protocol):
         """The holds of owned partitions; an operator may have changed their mode."""
         ...
 
-    def has_work(self, spans: Sequence[Span]) -> HasWork:
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """One cheap look for an idle relay: one statement."""
         ...
 
-    def stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
+    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
         """Partitions with a ready row at or below ``after``, where none should be."""
         ...
 
@@ -267,15 +267,15 @@ class Deliveries(Protocol):
         """Move due RETRY and SCHEDULED rows without a hold to ready; the lowest id moved, by partition."""
         ...
 
-    def writers(self) -> frozenset[str] | None:
+    def open_transactions(self) -> frozenset[str] | None:
         """Transactions that are open now and may have drawn ids for events; None where that cannot be known."""
         ...
 
-    def charge(self, lease: Lease, key: WorkKey, parked: bool) -> int:
+    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
         """Add one to the row's ``claims`` and return it, committed, before a suspect is sent alone."""
         ...
 
-    def settle(self, settlement: Settlement) -> Settled:
+    def settle(self, settlement: Settlement) -> SettleResult:
         """Write all of it in one transaction, fenced by each partition's lease."""
         ...
 
@@ -290,14 +290,14 @@ class Store(Ownership, Deliveries, Protocol):
         ...
 
 
-class Log(Protocol):
+class TransactionLog(Protocol):
     """What a store adds that may take its events from the database's log."""
 
-    def is_read(self) -> bool:
+    def is_active(self) -> bool:
         """Whether it does now. Events then come in the order of their commits, and there are no watermarks."""
         ...
 
-    def wakes(self, wake: Callable[[], None]) -> None:
+    def set_wake_callback(self, wake: Callable[[], None]) -> None:
         """Call ``wake``, on any thread, when events have come."""
         ...
 

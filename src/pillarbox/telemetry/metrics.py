@@ -33,7 +33,7 @@ RELAY_COUNTERS: Final[Mapping[str, str]] = {
     "came_due": "Deliveries whose wait ended",
     "outages": "Times that the broker or a destination went away",
     "database_errors": "Database calls that failed",
-    "new_starts": "Times that a relay began anew after an error that nobody expected",
+    "restarts": "Times that a relay began anew after an error that nobody expected",
     "renewed": "Leases renewed",
     "vanished": "Deliveries that were gone from the database when they were settled",
     "stragglers": "Deliveries found below the mark where reading begins",

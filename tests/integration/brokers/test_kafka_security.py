@@ -137,7 +137,7 @@ def test_relay_and_consumer_ask_the_applications_function_for_a_token(broker: Ka
     with engine.begin() as connection:
         Outbox(bind=engine).add(connection, Event({}, type="order.created"), to=topic)
     relay = relay_for(engine, url, options=options)
-    relay.run(until_empty=True, patience=20)
+    relay.run(until_empty=True, broker_timeout=20)
     assert (relay.stats.sent, bool(asked)) == (1, True)
     asked.clear()
     consumer = Consumer("stock", database=engine, broker=url, sources=[topic], options=options)

@@ -10,7 +10,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.ops.sql.replay import replay
-from pillarbox.relay.store import Settled
+from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 
@@ -50,7 +50,7 @@ def carries_a_relay(outbox: SqlOutbox) -> None:
     assert {one.message.event_id: one.message for one in old if one.key.destination_no == 0} == {
         one.event_id: one for one in messages
     }
-    assert slow.store.stay(60.0, slow.leases) == []
+    assert slow.store.renew(60.0, slow.leases) == []
     outbox.pass_time(61)
     relay = outbox.relay("quick")
     assert len(slow.settle(sent=old).lost) == len({one.key.partition_no for one in old})
@@ -58,11 +58,11 @@ def carries_a_relay(outbox: SqlOutbox) -> None:
     settlement = relay.settlement(
         sent=[first, *rest], parked=[park(retry, "RETRY", 1.5, "100 %s\0 ☃"), park(dead, "DEAD")]
     )
-    assert relay.store.settle(settlement) == relay.store.settle(settlement) == Settled(4, 2)
+    assert relay.store.settle(settlement) == relay.store.settle(settlement) == SettleResult(4, 2)
     with outbox.engine.begin() as connection:
         assert replay(connection, DeadFilter(), by="ann", reason="☃") == 1
     outbox.pass_time(2)
     assert relay.store.move_due(relay.leases, 10)
     with outbox.engine.begin() as connection:
         assert overview(connection).counts == {"PENDING": 2, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 4}
-    assert relay.settle(sent=relay.read()) == Settled(2, 0)
+    assert relay.settle(sent=relay.read()) == SettleResult(2, 0)

@@ -19,7 +19,7 @@ from pillarbox.errors import (
     TablesMissingError,
     UsedAfterForkError,
 )
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import event, park
 from tests.deadlines import FOREVER
 from tests.sql_outbox import SqlOutbox
@@ -127,10 +127,10 @@ def test_the_tables_are_checked(outbox: SqlOutbox) -> None:
 
 
 def test_a_store_says_that_the_tables_are_missing(tmp_path: Path) -> None:
-    store = DatabaseStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
+    store = PollingStore(relay_engine(f"sqlite:///{tmp_path / 'empty.db'}"), relay_id="a", lease=60.0)
     for _ in range(2):
         with pytest.raises(TablesMissingError):
-            store.enter(60.0)
+            store.register(60.0)
 
 
 def test_an_engine_at_another_isolation_level_is_refused(outbox: SqlOutbox) -> None:
@@ -139,7 +139,7 @@ def test_an_engine_at_another_isolation_level_is_refused(outbox: SqlOutbox) -> N
         return  # one writer at a time, at every level
     engine = create_engine(outbox.url, isolation_level="REPEATABLE READ")
     with pytest.raises(ConfigError, match="REPEATABLE READ"):
-        DatabaseStore(engine, relay_id="a", lease=60.0).enter(60.0)
+        PollingStore(engine, relay_id="a", lease=60.0).register(60.0)
     engine.dispose()
 
 

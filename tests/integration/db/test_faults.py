@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.errors import DatabaseBusyError
-from pillarbox.relay.polling.store import DatabaseStore
-from pillarbox.relay.store import Delivery, Settled, Settlement, Span
+from pillarbox.relay.polling.store import PollingStore
+from pillarbox.relay.store import Delivery, Settlement, SettleResult, Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from pillarbox_lab.conformance.store_world import event as message
 from tests.servers import DATABASES
@@ -67,7 +67,7 @@ class Place:
     def __init__(self, outbox: SqlOutbox) -> None:
         self.outbox = outbox
         self.engine = relay_engine(outbox.url)
-        self.store = DatabaseStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
+        self.store = PollingStore(self.engine, relay_id="a", lease=60.0, pause=lambda _: None)
         self.relay = Owner(self.store).enter()
         self.faults = Faults(self.engine)
 
@@ -149,7 +149,7 @@ def test_a_settlement_that_fails_at_any_statement_is_whole_in_the_end(outbox: Sq
         act = place.kill if kind.startswith("kill") else place.conflict(kind)
         place.faults.arm(number, act, after=kind == "kill after")
         settled = place.relay.store.settle(settlement)
-        assert settled == Settled(len(settlement.sent), len(settlement.parked)), place.faults.heard
+        assert settled == SettleResult(len(settlement.sent), len(settlement.parked)), place.faults.heard
         expected = ["SENT"] * len(settlement.sent) + ["RETRY", "HELD"][: len(settlement.parked)]
         assert states_of(outbox, deliveries) == expected, place.faults.heard
         assert place.relay.read() == []
@@ -166,20 +166,20 @@ def test_whatever_else_is_called_survives_one_lost_connection_at_any_statement(o
     store, relay = place.relay.store, place.relay
     spans = [Span(number, 0) for number in range(16)]
     calls: dict[str, tuple[Callable[[], object], object]] = {
-        "enter": (lambda: store.enter(60.0), None),
+        "enter": (lambda: store.register(60.0), None),
         "release and acquire": (lambda: take_again(relay, [0, 1]), [0, 1]),
-        "stay": (lambda: list(store.stay(60.0, relay.leases[:2])), []),
+        "stay": (lambda: list(store.renew(60.0, relay.leases[:2])), []),
         "members": (lambda: list(store.members().relays), ["a"]),
         "read": (lambda: len(relay.read()), 4),
         "look for work": (lambda: store.has_work(spans), (True, False, False, 1)),
-        "writers": (lambda: store.writers() is not None, True),
-        "stragglers": (lambda: list(store.stragglers(spans)), []),
+        "writers": (lambda: store.open_transactions() is not None, True),
+        "stragglers": (lambda: list(store.find_stragglers(spans)), []),
         "holds": (lambda: list(store.holds(range(16), drain_only=False)), []),
         "move": (lambda: dict(store.move_due(relay.leases[:2], 10)), {}),
     }
     for name, (call, expected) in calls.items():
         for number in range(MOST_STATEMENTS):
-            store.members(), store.stay(60.0, [])  # whichever was killed last, after its last statement, is well again
+            store.members(), store.renew(60.0, [])  # whichever was killed last, after its last statement, is well again
             place.faults.arm(number, place.kill, after=number % 2 == 1)
             assert call() == expected, (name, number, place.faults.heard)
             if not place.faults.fired:
@@ -197,20 +197,20 @@ def take_again(relay: Owner, numbers: list[int]) -> list[int]:
 @each_server
 def test_a_lock_that_somebody_keeps_is_waited_for_and_then_told(outbox: SqlOutbox) -> None:
     engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
-    store = DatabaseStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
+    store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)
     outbox.add([message(key="k")])
     relay = Owner(store).enter()
     found = relay.read()
     with outbox.engine.connect() as other:
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
-        impatient = DatabaseStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
-        assert impatient.settle(relay.settlement(sent=found)) == Settled(1, 0)
+        impatient = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: other.rollback())
+        assert impatient.settle(relay.settlement(sent=found)) == SettleResult(1, 0)
         impatient._database.close()
         other.exec_driver_sql("UPDATE outbox_partition SET crashes = crashes")
         with pytest.raises(DatabaseBusyError):
-            store.stay(60.0, relay.leases)
+            store.renew(60.0, relay.leases)
         other.rollback()
-    assert list(store.stay(60.0, relay.leases)) == []
+    assert list(store.renew(60.0, relay.leases)) == []
     store.close()
 
 

@@ -18,7 +18,7 @@ from pillarbox.ops.sql import backlog, history, locks, orphan_watch
 from pillarbox.ops.status import QUICK, Monitor, acknowledge
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal
-from pillarbox.relay.store import WorkKey
+from pillarbox.relay.store import DeliveryKey
 from pillarbox.retention.sql.dialect import dialect_of
 from pillarbox.retention.sql.removal import remove_events
 from pillarbox_lab.conformance.store_world import event, park
@@ -47,9 +47,9 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
     outbox.add([event(key="a"), event(key="b")])
     assert (found(monitor)["no-relay"].events, found(monitor)["no-relay"].keys) == (2, 2)
     writes = outbox.relay().store.journal
-    writes.state(RelayState("broker-away", "no route"))
+    writes.state(RelayState("broker-outage", "no route"))
     first = found(monitor)["broker-away"]
-    writes.state(RelayState("broker-away", "100% \0 down: 拒绝"))
+    writes.state(RelayState("broker-outage", "100% \0 down: 拒绝"))
     Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-away", by="ada", reason="restarting it"))
     second = found(monitor)["broker-away"]
     assert (second.since, second.evidence[0][-2:], second.ack.noted_by) == (first.since, "拒绝", "ada")
@@ -108,7 +108,7 @@ def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
     outbox.add([event(key="k"), event(key="k")])
     relay, tables = outbox.relay(), Transactions(outbox.engine)
     goes, stays = (one.key for one in relay.read())
-    keys = [goes, goes, stays, WorkKey(0, stays.id + 1, 0)]
+    keys = [goes, goes, stays, DeliveryKey(0, stays.id + 1, 0)]
     assert relay.store.journal.attempts([(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)])
     tables.write(lambda connection: remove_events(connection, dialect_of(detect(connection)), [goes.id]))
     assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [stays.id, stays.id + 1]
@@ -177,7 +177,7 @@ def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
     outbox.run("ALTER TABLE outbox_stats RENAME TO elsewhere")
     try:
         assert not relay.store.journal.counts({"things": 1}, {})
-        assert relay.store.stay(60.0, relay.leases) == []
+        assert relay.store.renew(60.0, relay.leases) == []
         assert found(monitor)["partial-view"].commands == ["pillarbox init"]
     finally:
         outbox.run("ALTER TABLE elsewhere RENAME TO outbox_stats")

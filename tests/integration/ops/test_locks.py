@@ -9,8 +9,9 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.outbox.sql import insert
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay import RelaySettings
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import Owner, event, hold_on, park
 from tests.deadlines import FOREVER
 from tests.servers import DATABASES
@@ -48,7 +49,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
 
     outbox.add([event(key=f"key-{n}") for n in range(100)])
     sqlalchemy_event.listen(engine, "before_cursor_execute", add_before_commit)
-    relay = Owner(DatabaseStore(engine, relay_id="a", lease=60.0)).enter()
+    relay = Owner(PollingStore(engine, relay_id="a", lease=60.0)).enter()
     first, second, *sent = relay.read()
     relay.settle(
         sent=sent, parked=[park(first, "RETRY", 0.0), park(second, "HELD")], holds=[hold_on(second, "backoff", 9.0)]
@@ -63,7 +64,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
 def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutbox, business: Engine) -> None:
     """C015, C042: on a small table MySQL would rather scan it, and wait for each row that is locked."""
     publisher = MemoryPublisher()
-    store = DatabaseStore(
+    store = PollingStore(
         relay_engine(outbox.url, timeouts=Timeouts(lock=FOREVER, statement=FOREVER)), relay_id="r", lease=30.0
     )
     expected = 0
@@ -73,7 +74,7 @@ def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutb
             outbox.add([event(key=f"key-{n}") for n in range(count)])
             expected += count
             settings = RelaySettings(batch=max(5, count // 2), lease=30.0, broker_deadline=10.0)
-            Relay(store, publisher, settings).run(until_empty=True)
+            RelayLoop(store, publisher, settings).run(until_empty=True)
             assert len(publisher.arrived) == expected
         application.rollback()
 

@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.ops.sql.skip import skip
-from pillarbox.relay.store import Settled
+from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_world import event, hold_on, ordering_key_of, park
 from tests.sql_outbox import SqlOutbox
 
@@ -25,7 +25,7 @@ def test_what_fails_after_it_was_skipped_stays_buried_and_its_key_goes_on(outbox
         parked_again=[park(again, state, 5.0 if state == "RETRY" else None)],  # type: ignore[arg-type]
         holds=[hold_on(again, mode, 5.0)],  # type: ignore[arg-type]
     )
-    assert settled == Settled(0, 0, vanished=(head.key,))
+    assert settled == SettleResult(0, 0, vanished=(head.key,))
     assert outbox.states() == {(first, 0): "BURIED", (second, 0): "HELD", (third, 0): "HELD"}
     assert [one.mode for one in relay.store.holds(range(16), drain_only=True)] == ["drain"]
 
@@ -37,5 +37,5 @@ def test_what_arrives_after_it_was_skipped_has_its_receipt(outbox: SqlOutbox) ->
     relay.settle(parked=[park(head, "RETRY", 0.0)], holds=[hold_on(head, "backoff", 0.0)])
     with outbox.engine.begin() as connection:
         skip(connection, [ordering_key_of(head)], by="ann", reason="")
-    assert relay.settle(sent_parked=[head], freed=[ordering_key_of(head)]) == Settled(1, 0)
+    assert relay.settle(sent_parked=[head], freed=[ordering_key_of(head)]) == SettleResult(1, 0)
     assert list(outbox.states().values()) == ["SENT"]

@@ -29,7 +29,7 @@ from pillarbox.errors import (
     TablesMissingError,
 )
 from pillarbox.ops.sql.inspect import overview
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import TO_TABLE, Pruner, PruneRules, run
 from pillarbox.retention.sql.lock import turn
@@ -188,7 +188,7 @@ def test_each_is_claimed_counted_archived_and_pruned_by_itself(engine: Engine) -
     put(engine, SHOP, "a", "b", "c")
     put(engine, BILLING, "d")
     mine = prefixed(engine, "shop_")
-    relay = Owner(DatabaseStore(mine, relay_id="r", lease=60.0)).enter()
+    relay = Owner(PollingStore(mine, relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 3
     theirs, other = turn(prefixed(engine, "billing_")), turn(mine)
     assert theirs.take()
@@ -251,7 +251,7 @@ def test_a_name_as_long_as_can_be_works_from_init_to_prune(empty: Engine) -> Non
     prefix = "a" * 32
     install(empty, ["outbox"], table_prefix=prefix)
     put(empty, Outbox(table_prefix=prefix), "a", "b")
-    relay = Owner(DatabaseStore(prefixed(empty, prefix), relay_id="r", lease=60.0)).enter()
+    relay = Owner(PollingStore(prefixed(empty, prefix), relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 2
     pruner = Pruner(prefixed(empty, prefix), PruneRules(Keep(sent=0.0), archive=TO_TABLE))
     run(pruner, pause=partial(threading.Event().wait))

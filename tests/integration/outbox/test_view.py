@@ -12,7 +12,7 @@ from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.outbox import Outbox
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.shop import installed
@@ -93,7 +93,7 @@ def test_what_a_living_owner_has_handed_out_is_processing_and_the_rest_is_pendin
             for _ in range(4):
                 Outbox(engine).add(connection, Event({}, type="t", key="one"), to="orders")
         assert shown() == ["PENDING"] * 4
-        relay = Owner(DatabaseStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
+        relay = Owner(PollingStore(relay_engine(database_url), relay_id="relay-1", lease=60.0)).enter()
         _, second, *_ = relay.read()
         assert shown() == ["PENDING"] * 4, "owned, and nothing handed out"
         relay.store.settle(Settlement(relay.progress([second.key.partition_no], in_flight_max_id=second.key.id)))

@@ -17,8 +17,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.relay import Relay
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import running, settings, wrong
 from tests.waiting import wait_until
@@ -67,7 +67,7 @@ def test_a_connection_killed_at_each_statement_loses_nothing(lab: Lab, broker: M
     broker.answer = busy_now_and_then()
     engine = relay_engine(lab.world.url)
     killer = Killer(lab, engine)
-    one = Relay(DatabaseStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
+    one = RelayLoop(PollingStore(engine, relay_id="a", lease=LEASE), broker, settings(LEASE))
     with running(one, "a"):
         with lab.load():
             wait_until(lambda: len(killer.killed) >= MOST, 20, f"{MOST} kills; so far: {killer.killed}")

@@ -15,8 +15,8 @@ from pillarbox.brokers.outcomes import Rejected
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert
-from pillarbox.relay import Relay
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import event
 from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay, settings, wrong
@@ -128,7 +128,7 @@ def test_a_thousand_events_are_parked_by_few_statements_and_long_reasons_by_smal
     sqlalchemy_event.listen(
         engine, "after_cursor_execute", lambda c, cursor, sql, *rest: parked.extend(sizes(cursor, sql))
     )
-    Relay(DatabaseStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
+    RelayLoop(PollingStore(engine, relay_id="a", lease=3.0), broker, settings()).run(until_empty=True)
     states = dict(lab.rows("SELECT state, COUNT(*) FROM outbox_parked GROUP BY state"))
     assert states == {"DEAD": LONG + 1, "HELD": EVENTS - LONG - 1}
     assert lab.one("SELECT MAX(CHAR_LENGTH(error)) FROM outbox_parked") >= 1_900

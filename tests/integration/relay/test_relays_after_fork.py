@@ -60,11 +60,11 @@ def test_a_relay_that_runs_is_refused_in_the_child_and_goes_on_in_the_parent(url
     relay = relay_for(*urls)
     engine = relay_engine(urls[0])
     with relay.started():
-        for use in (relay.run, relay.nudge, relay.health, lambda: relay.started().__enter__()):
+        for use in (relay.run, relay.wake, relay.health, lambda: relay.started().__enter__()):
             assert in_child(use) == REFUSED
         with engine.begin() as connection:
             Outbox().add(connection, Event({}, type="t", aggregate=("a", 1)), to="orders")
-        relay.nudge()
+        relay.wake()
         deadline = time.monotonic() + 20
         while relay.stats.sent == 0 and time.monotonic() < deadline:
             time.sleep(0.02)

@@ -9,8 +9,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.relay import Relay
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import Owner
 from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay, settings
@@ -19,8 +19,8 @@ from tests.waiting import wait_until
 LEASE = 2.0
 
 
-def store(lab: Lab, name: str, lease: float = 60.0) -> DatabaseStore:
-    return DatabaseStore(relay_engine(lab.world.url, pool_size=2), relay_id=name, lease=lease)
+def store(lab: Lab, name: str, lease: float = 60.0) -> PollingStore:
+    return PollingStore(relay_engine(lab.world.url, pool_size=2), relay_id=name, lease=lease)
 
 
 def test_a_relay_started_again_under_its_name_takes_over_when_the_leases_end(lab: Lab, broker: MemoryPublisher) -> None:
@@ -58,7 +58,7 @@ def test_a_relay_without_a_partition_ends_when_the_whole_outbox_is_empty(lab: La
             f" SELECT 'b{number:02d}', seen_until, lease, version, host, started_at FROM outbox_relay"
             " WHERE relay_id = 'a'"
         )
-    last = Relay(store(lab, "z"), broker, settings(60.0))
+    last = RelayLoop(store(lab, "z"), broker, settings(60.0))
     thread = threading.Thread(target=lambda: last.run(until_empty=True), daemon=True)
     thread.start()
     wait_until(

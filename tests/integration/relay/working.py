@@ -13,7 +13,8 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.message import Message
 from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy
 from tests.crash.relay_lab import Lab
 
@@ -34,8 +35,8 @@ def relay(
 ) -> Iterator[Relay]:
     """A relay at work."""
     chosen = settings(lease, **given)
-    store = DatabaseStore(relay_engine(url, timeouts=Timeouts(lock=locks)), relay_id=name, lease=lease)
-    with running(Relay(store, publisher, chosen, journal=store.journal), name) as one:
+    store = PollingStore(relay_engine(url, timeouts=Timeouts(lock=locks)), relay_id=name, lease=lease)
+    with running(RelayLoop(store, publisher, chosen, journal=store.journal), name) as one:
         yield one
 
 

@@ -9,8 +9,9 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.server import detect
 from pillarbox.events.destination import Topic
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay import RelaySettings
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.sql.dialect import dialect_of
 from pillarbox.retention.sql.with_settlement import remove_sent
 from pillarbox_lab.conformance.store_world import event
@@ -109,7 +110,7 @@ def test_a_relay_that_keeps_nothing_leaves_the_highest_id_alone(outbox: SqlOutbo
     """Through the relay itself: events with one destination and with several go with their settlement."""
     ids = add(outbox, *[1] * 20, 2, 3, 1)
     publisher = MemoryPublisher()
-    store = DatabaseStore(relay_engine(outbox.url), relay_id="keeps-nothing", lease=10.0, keep_sent=False)
-    Relay(store, publisher, RelaySettings(lease=10.0, broker_deadline=2.0)).run(until_empty=True)
+    store = PollingStore(relay_engine(outbox.url), relay_id="keeps-nothing", lease=10.0, keep_sent=False)
+    RelayLoop(store, publisher, RelaySettings(lease=10.0, broker_deadline=2.0)).run(until_empty=True)
     assert len(publisher.arrived) == 26
     assert event_ids(outbox) == receipt_ids(outbox) == {ids[-1]}

@@ -19,7 +19,7 @@ from pillarbox.cdc.source import Logged, Piece
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
-from pillarbox.relay.store import Delivery, Sent, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey, Sent
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 START = Mark("0", 0)
@@ -92,7 +92,7 @@ def test_columns_are_rows_to_whoever_asks() -> None:
     buffer.add([logged(1), logged(2)], START)
     read = buffer.read([0, 1], 9, 99).deliveries
 
-    assert read == [Delivery(WorkKey(row % 2, row, 0), row, 0, 0, logged(row).message) for row in (2, 1)]
+    assert read == [Delivery(DeliveryKey(row % 2, row, 0), row, 0, 0, logged(row).message) for row in (2, 1)]
     assert AllSent(read, [Confirmed(3, 4), Confirmed(5, 6)]) == [Sent(read[0].key, 3, 4), Sent(read[1].key, 5, 6)]
     with pytest.raises(ValueError, match="1 outcomes for 2 messages"):
         AllSent(read, [Confirmed(3, 4)])

@@ -7,7 +7,7 @@ import pytest
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.db.server import of_version
 from pillarbox.errors import ConfigError, InvalidUrlError
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.testing.clock import FakeClock
 
 
@@ -46,13 +46,13 @@ def test_a_server_that_is_too_old_is_refused(server: str, text: str) -> None:
 @pytest.mark.parametrize("relay_id", ["", "x" * 65, "ünï", "a\nb"])
 def test_a_relay_id_that_cannot_be_stored_is_refused(relay_id: str) -> None:
     with pytest.raises(ConfigError, match="relay id"):
-        DatabaseStore(sqlite_engine("sqlite://"), relay_id=relay_id, lease=60.0)
+        PollingStore(sqlite_engine("sqlite://"), relay_id=relay_id, lease=60.0)
 
 
 @pytest.mark.parametrize("lease", [0.0, -1.0, 86_401.0, float("nan")])
 def test_a_lease_without_sense_is_refused(lease: float) -> None:
     with pytest.raises(ConfigError, match="lease"):
-        DatabaseStore(sqlite_engine("sqlite://"), relay_id="a", lease=lease)
+        PollingStore(sqlite_engine("sqlite://"), relay_id="a", lease=lease)
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ def outbox(clock: FakeClock) -> MemoryOutbox:
 
 def entered(outbox: MemoryOutbox, relay_id: str = "a", lease: float = 10.0) -> MemoryStore:
     store = MemoryStore(outbox, relay_id=relay_id, lease=lease)
-    store.enter(lease)
+    store.register(lease)
     return store
 
 
@@ -92,14 +92,14 @@ def test_a_partition_has_one_owner_until_its_lease_ends_and_the_old_one_settles_
 
     assert (settled.sent, settled.lost) == (0, (old,))
     assert outbox.states() == {(1, 0): "PENDING"}
-    assert first.stay(10, [old]) == [old]
+    assert first.renew(10, [old]) == [old]
 
 
 def test_renewal_and_settlement_both_prolong_the_lease(outbox: MemoryOutbox, clock: FakeClock) -> None:
     first, second = entered(outbox), entered(outbox, "b")
     lease = acquired(first).lease
     clock.advance(9)
-    assert first.stay(10, [lease]) == []
+    assert first.renew(10, [lease]) == []
     clock.advance(9)
     assert first.settle(Settlement([going_on(lease)])).lost == ()
     clock.advance(9)
@@ -140,13 +140,13 @@ def test_reading_is_by_id_and_sees_committed_rows_only(outbox: MemoryOutbox) -> 
     assert late.add([message(1)]) == [1]
     outbox.add([message(2)])
     other.add([message(3)])
-    assert len(store.writers() or ()) == 2
+    assert len(store.open_transactions() or ()) == 2
     assert [one.key.id for one in read(store)] == [2]
     late.commit()
     other.rollback()
     assert [one.key.id for one in read(store)] == [1, 2]
-    assert store.stragglers([Span(0, 1)]) == [0]
-    assert store.writers() == frozenset()
+    assert store.find_stragglers([Span(0, 1)]) == [0]
+    assert store.open_transactions() == frozenset()
 
 
 def test_reading_stops_at_the_bytes_but_after_at_least_one_row(outbox: MemoryOutbox) -> None:
@@ -298,10 +298,10 @@ def test_a_suspect_is_charged_until_an_outcome_is_settled(outbox: MemoryOutbox) 
     store = entered(outbox)
     lease = acquired(store).lease
     (delivery,) = read(store)
-    assert [store.charge(lease, delivery.key, parked=False) for _ in range(2)] == [1, 2]
-    assert store.charge(lease._replace(nonce=-1), delivery.key, parked=False) == 0
+    assert [store.increment_claims(lease, delivery.key, parked=False) for _ in range(2)] == [1, 2]
+    assert store.increment_claims(lease._replace(nonce=-1), delivery.key, parked=False) == 0
     store.settle(Settlement([going_on(lease)], parked=[parked(delivery, "RETRY", due_in=0)]))
-    assert store.charge(lease, delivery.key, parked=True) == 1
+    assert store.increment_claims(lease, delivery.key, parked=True) == 1
 
 
 def test_an_operator_lets_a_key_drain(outbox: MemoryOutbox) -> None:

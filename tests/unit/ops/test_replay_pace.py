@@ -12,7 +12,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import DeadFilter
 from pillarbox.ops.replay import BATCH, count, replay
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import Owner, park
 
 
@@ -42,7 +42,7 @@ def graveyard(tmp_path: Path) -> Iterator[Graveyard]:
     engine = relay_engine(f"sqlite:///{tmp_path / 'a.db'}")
     install(engine)
     outbox = Outbox(bind=engine)
-    relay = Owner(DatabaseStore(engine, relay_id="r", lease=60)).enter()
+    relay = Owner(PollingStore(engine, relay_id="r", lease=60)).enter()
 
     def die() -> None:
         relay.store.move_due(relay.leases, 1_000)

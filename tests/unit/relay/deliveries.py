@@ -3,7 +3,7 @@
 from datetime import UTC, datetime
 
 from pillarbox.events.message import Message
-from pillarbox.relay.store import Delivery, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey
 
 MESSAGE = Message(
     "0198-…",
@@ -23,4 +23,4 @@ MESSAGE = Message(
 
 def delivery(number: int, *, claims: int = 1, attempts: int = 0) -> Delivery:
     """One delivery with row id ``number``."""
-    return Delivery(WorkKey(0, number, 0), 0, attempts, claims, MESSAGE)
+    return Delivery(DeliveryKey(0, number, 0), 0, attempts, claims, MESSAGE)

@@ -14,6 +14,7 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.conformance.store_world import event
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -42,7 +43,7 @@ def crashed(outbox: MemoryOutbox, times: int, key: str = "k") -> None:
 
 
 def relay(outbox: MemoryOutbox, publisher: MemoryPublisher, fault: Callable[[str, str], None] | None = None) -> Relay:
-    return Relay(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
+    return RelayLoop(MemoryStore(outbox, relay_id="a", lease=6.0, fault=fault), publisher, SETTINGS)
 
 
 def states(outbox: MemoryOutbox) -> list[str]:
@@ -102,7 +103,7 @@ def test_a_relay_that_leaves_is_not_registered_again_by_its_own_renewals() -> No
     outbox = MemoryOutbox()
 
     def fault(name: str, when: str) -> None:
-        if name == "leave" and when == "after":
+        if name == "deregister" and when == "after":
             one._heartbeat.renew_now()
             time.sleep(0.1)  # long enough for a renewal, if there still was one
 
@@ -142,7 +143,7 @@ def test_care_ends_when_so_many_were_sent_alone_that_none_of_them_can_be_the_cul
     outbox, publisher = MemoryOutbox(), MemoryPublisher()
     outbox.add(of_key(900))
     crashed(outbox, 6)
-    Relay(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
+    RelayLoop(MemoryStore(outbox, relay_id="a", lease=6.0), publisher, SETTINGS).run(until_empty=True)
     assert len(publisher.arrived) == 900
     assert 500 <= publisher.calls <= 510
 

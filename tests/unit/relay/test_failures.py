@@ -19,6 +19,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings, crash_loop
 from pillarbox.relay.batch import Batch
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.sender import Sender
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -67,7 +68,7 @@ def test_a_hold_whose_settlement_was_never_heard_of_is_found_again_before_anythi
         return None
 
     publisher = MemoryPublisher(answer)
-    relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost), publisher, SETTINGS)
+    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost), publisher, SETTINGS)
     with relay.started():
         outbox.add([message(1)])
         wait_until(lambda: relay.stats.unrecorded > 0)  # tried for as long as the lease, and given up
@@ -85,7 +86,7 @@ def test_answers_that_are_lost_for_longer_than_the_lease_end_neither_the_run_nor
         return None
 
     publisher = MemoryPublisher(answer)
-    relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost), publisher, SETTINGS)
+    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost), publisher, SETTINGS)
     with relay.started():
         outbox.add([message(number, f"k{number}") for number in range(40)])
         wait_until(lambda: relay.stats.unrecorded > 0)
@@ -99,7 +100,7 @@ def test_what_came_due_without_the_relay_hearing_of_it_is_read_below_the_waterma
     failures = iter([Rejected("not now", permanent=False)])
     publisher = MemoryPublisher(lambda one: next(failures, None) if one.event_id == "e-1" else None)
     store = MemoryStore(outbox, relay_id="a", lease=0.5, fault=lost)
-    relay = Relay(store, publisher, replace(SETTINGS, on_failure="skip", retry=LATER))
+    relay = RelayLoop(store, publisher, replace(SETTINGS, on_failure="skip", retry=LATER))
     with relay.started():
         outbox.add([message(1), message(2), message(3)])
         numbers = itertools.count(4)
@@ -123,7 +124,7 @@ def test_an_outage_while_events_are_sent_alone_after_crashes_gives_nobody_up() -
         row.leased_until, row.lease = datetime.now(UTC) - timedelta(seconds=1), 0.5
         row.crashes, row.recovery_max_id = len(crash_loop.GROUPS), 1
     publisher.down = True
-    relay = Relay(MemoryStore(outbox, relay_id="a", lease=0.5), publisher, SETTINGS)
+    relay = RelayLoop(MemoryStore(outbox, relay_id="a", lease=0.5), publisher, SETTINGS)
     with relay.started():
         wait_until(lambda: publisher.calls > 3 * crash_loop.MAX_ALONE)
         assert outbox.states() == {(1, 0): "PENDING"}
@@ -152,7 +153,7 @@ def raises(error: Exception) -> Callable[[], None]:
 
 
 def relay_on(outbox: MemoryOutbox, publisher: MemoryPublisher, calls: Calls, name: str = "a") -> Relay:
-    return Relay(MemoryStore(outbox, relay_id=name, lease=0.5, fault=calls), publisher, SETTINGS)
+    return RelayLoop(MemoryStore(outbox, relay_id=name, lease=0.5, fault=calls), publisher, SETTINGS)
 
 
 def dead_head(outbox: MemoryOutbox) -> None:
@@ -191,7 +192,7 @@ def test_a_partition_lost_before_its_parked_events_are_sent_ends_no_relay() -> N
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
 
 
-@pytest.mark.parametrize("call", ["enter", "stay", "has_work", "read", "settle"])
+@pytest.mark.parametrize("call", ["register", "renew", "has_work", "read", "settle"])
 @pytest.mark.parametrize("error", [SchemaMismatchError("migrated"), RuntimeError("a bug")], ids=["migrated", "bug"])
 def test_no_error_ends_a_relay_that_can_go_on_once_it_is_over(
     error: Exception, call: str, caplog: pytest.LogCaptureFixture
@@ -208,7 +209,7 @@ def test_no_error_ends_a_relay_that_can_go_on_once_it_is_over(
     assert sum(str(error) in one.getMessage() for one in caplog.records) == 1
 
 
-@pytest.mark.parametrize("call", ["open", "enter", "has_work"])
+@pytest.mark.parametrize("call", ["open", "register", "has_work"])
 def test_an_application_ends_without_waiting_for_a_server_that_does_not_answer(call: str) -> None:
     asked, answers = threading.Event(), threading.Event()
 
@@ -233,7 +234,7 @@ def test_an_application_ends_without_waiting_for_a_server_that_does_not_answer(c
 
 def test_wrong_usage_ends_a_relay() -> None:
     calls = Calls()
-    calls.before["enter"] = raises(InvalidUrlError("nonsense"))
+    calls.before["register"] = raises(InvalidUrlError("nonsense"))
     with pytest.raises(InvalidUrlError):
         relay_on(MemoryOutbox(), MemoryPublisher(), calls).run()
 
@@ -244,7 +245,7 @@ def test_a_relay_is_not_ready_for_as_long_as_the_database_is_away() -> None:
     with relay.started():
         wait_until(lambda: relay.health().ready)
         calls.before.update(
-            dict.fromkeys(("stay", "has_work", "members", "read"), raises(DatabaseUnavailableError("away")))
+            dict.fromkeys(("renew", "has_work", "members", "read"), raises(DatabaseUnavailableError("away")))
         )
         wait_until(lambda: not relay.health().ready)
         for _ in range(40):
@@ -282,7 +283,7 @@ def test_a_relay_that_has_left_sends_nothing_of_what_waited_behind_a_broker_that
 
     outbox.add([message(1, key_of(0)), message(2, key_of(1))])
     store = MemoryStore(outbox, relay_id="a", lease=SETTINGS.lease)
-    relay = Relay(store, MemoryPublisher(answer), replace(SETTINGS, batch=1))
+    relay = RelayLoop(store, MemoryPublisher(answer), replace(SETTINGS, batch=1))
     with relay.started():
         wait_until(lambda: relay._sender.under_way == 2)
     assert not any(row.owner for row in outbox.tables.partitions.values()), "it has given them up"
@@ -354,7 +355,7 @@ def test_attempts_keep_their_distance_while_a_destination_recovers_though_failed
 
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
     slow = replace(SETTINGS, on_failure="skip", retry=replace(LATER, base=0.2, cap=0.2))
-    with Relay(store, MemoryPublisher(answer), slow).started():
+    with RelayLoop(store, MemoryPublisher(answer), slow).started():
         outbox.add([message(1), message(2)])
         wait_until(lambda: bool(outbox.tables.holds))
         well.set()
@@ -371,9 +372,9 @@ def test_a_transaction_that_stays_open_costs_an_idle_relay_hardly_anything() -> 
         wait_until(lambda: relay._housekeeping._marks.waiting or not outbox.add([message(next(numbers))]))
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
         time.sleep(0.1)
-        before, looks = calls.count["writers"], calls.count["has_work"]
+        before, looks = calls.count["open_transactions"], calls.count["has_work"]
         wait_until(lambda: calls.count["has_work"] > looks + 20)
-        assert calls.count["writers"] <= before + 1
+        assert calls.count["open_transactions"] <= before + 1
         late.commit()
 
 
@@ -394,7 +395,7 @@ def test_partitions_take_turns_when_parked_events_of_several_go_again() -> None:
     outbox.replay(short)
     outbox.add([message(number, key_of(2)) for number in range(2_000, 3_000)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
-    with Relay(store, publisher, replace(SETTINGS, batch=10)).started():
+    with RelayLoop(store, publisher, replace(SETTINGS, batch=10)).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     arrived = [one.event_id for one in publisher.arrived]
     assert arrived.index("e-1000") < arrived.index("e-250")
@@ -416,7 +417,7 @@ def test_a_long_tail_that_is_sent_keeps_no_other_key_of_its_partition_waiting() 
     outbox.add([message(2_000, head)])
     store = MemoryStore(outbox, relay_id="a", lease=5.0)
     quick = replace(SETTINGS, batch=10, retry=replace(LATER, base=0.001, cap=0.001))
-    with Relay(store, publisher, quick).started():
+    with RelayLoop(store, publisher, quick).started():
         wait_until(lambda: set(outbox.states().values()) == {"SENT"})
     arrived = [one.event_id for one in publisher.arrived]
     for other in ("e-0", "e-1000", "e-2000"):

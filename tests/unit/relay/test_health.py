@@ -6,14 +6,14 @@ import time
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.relay import Relay
-from pillarbox.relay.health import Pulse
-from pillarbox.relay.health_rules import Vitals, judge
+from pillarbox.relay.health import LivenessTracker
+from pillarbox.relay.health_rules import HealthInputs, judge
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 
-WELL = Vitals(True, 0.1, True, True, owned=4, entitled=4)
+WELL = HealthInputs(True, 0.1, True, True, owned=4, entitled=4)
 
 
 def test_a_relay_that_works_is_live_and_ready() -> None:
@@ -32,7 +32,9 @@ def test_a_relay_that_works_is_live_and_ready() -> None:
         (WELL._replace(owned=0, entitled=None), True),
     ],
 )
-def test_only_a_loop_that_stands_still_is_dead_and_everything_else_is_not_ready(vitals: Vitals, live: bool) -> None:
+def test_only_a_loop_that_stands_still_is_dead_and_everything_else_is_not_ready(
+    vitals: HealthInputs, live: bool
+) -> None:
     found = judge(vitals, quiet=60)
     assert (found.live, found.ready, len(found.problems)) == (live, False, 1)
 
@@ -44,7 +46,7 @@ def test_a_relay_in_excess_is_ready_to_step_in() -> None:
 
 def test_a_pulse_tells_how_long_the_loop_stood_still() -> None:
     clock = FakeClock()
-    pulse = Pulse(60, clock)
+    pulse = LivenessTracker(60, clock)
     with pulse.running():
         pulse.moved()
         clock.advance(4)
@@ -60,7 +62,7 @@ def test_a_pulse_tells_how_long_the_loop_stood_still() -> None:
 
 
 def test_a_relay_is_ready_while_it_runs_and_not_live_afterwards() -> None:
-    relay = Relay(MemoryStore(MemoryOutbox()), MemoryPublisher())
+    relay = RelayLoop(MemoryStore(MemoryOutbox()), MemoryPublisher())
     assert not relay.health().live
     with relay.started():
         deadline = time.monotonic() + 10

@@ -16,7 +16,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
-from pillarbox.relay import Relay, crash_loop
+from pillarbox.relay import crash_loop
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
@@ -44,7 +45,7 @@ class Life:
         self._poison = poison
         self._dead = False
         store = MemoryStore(outbox, relay_id="a", lease=6.0, fault=self._fault)
-        self._relay = Relay(store, self.publisher, PATIENT)
+        self._relay = RelayLoop(store, self.publisher, PATIENT)
 
     def survived(self, settled: Callable[[], bool]) -> bool:
         """Run until all is settled, or, False, until the poison has ended it."""

@@ -17,14 +17,14 @@ from pillarbox.relay.owned import Holds, OrderingKeys, OwnedPartition, OwnedPart
 from pillarbox.relay.store import (
     EVERY_KEY,
     Delivery,
+    DeliveryKey,
     Hold,
     Lease,
     Members,
     OrderingKey,
     Partition,
     PartitionState,
-    Reading,
-    WorkKey,
+    ReadResult,
 )
 from pillarbox.relay.watermark import Watermarks
 from pillarbox.retry import RetryPolicy
@@ -100,7 +100,7 @@ def delivery(
     row: int, key_hash: int = 1, *, partition: int = 0, destination: str = "orders", attempts: int = 0
 ) -> Delivery:
     message = MESSAGE._replace(destination=destination, key=f"key-{key_hash}")
-    return Delivery(WorkKey(partition, row, 0), key_hash, attempts, 0, message)
+    return Delivery(DeliveryKey(partition, row, 0), key_hash, attempts, 0, message)
 
 
 def owned(number: int = 0, holds: tuple[Hold, ...] = (), passed: int = 0) -> OwnedPartition:
@@ -119,14 +119,14 @@ def hold_on(key_hash: int, destination: str = "orders", mode: str = "dead") -> H
 def test_what_waits_behind_a_hold_is_parked_and_the_rest_goes() -> None:
     one = owned(holds=(hold_on(1), hold_on(EVERY_KEY, "sick")))
     rows = [delivery(1), delivery(2, 2), delivery(3, 2, destination="sick"), delivery(4, 3)]
-    found = fresh(Reading(rows, [], False), {0: one}, STREAMS, frozenset())
+    found = fresh(ReadResult(rows, [], False), {0: one}, STREAMS, frozenset())
     assert [d.key.id for d in found.send] == [2, 4]
     assert [(a.key.id, a.state) for a in found.parked] == [(1, "HELD"), (3, "HELD")]
 
 
 def test_a_held_key_that_is_free_for_another_destination_is_read_again_with_its_payload() -> None:
     one = owned(holds=(hold_on(1),))
-    reading = Reading([delivery(1, destination="other")], [], False)
+    reading = ReadResult([delivery(1, destination="other")], [], False)
     with pytest.raises(NeedsPayload):
         fresh(reading, {0: one}, STREAMS, frozenset({1}))
 
@@ -134,8 +134,8 @@ def test_a_held_key_that_is_free_for_another_destination_is_read_again_with_its_
 def test_a_reading_that_was_cut_off_says_how_far_each_partition_was_read() -> None:
     read = {0: owned(0, passed=90), 1: owned(1, passed=90), 2: owned(2, passed=90)}
     rows = [delivery(5), delivery(30, partition=1)]
-    assert fresh(Reading(rows, [], True), read, STREAMS, frozenset()).read_to == {0: 90, 1: 29}
-    assert fresh(Reading(rows, [], False), read, STREAMS, frozenset()).read_to == {0: 90, 1: 90, 2: 90}
+    assert fresh(ReadResult(rows, [], True), read, STREAMS, frozenset()).read_to == {0: 90, 1: 29}
+    assert fresh(ReadResult(rows, [], False), read, STREAMS, frozenset()).read_to == {0: 90, 1: 90, 2: 90}
 
 
 # Holds ------------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.outage import MOST_DEAD
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
@@ -48,7 +49,7 @@ def messages(keys: int, each: int) -> list[Message]:
 
 def relay(outbox: MemoryOutbox, publisher: MemoryPublisher, name: str = "a", **given: object) -> Relay:
     chosen = settings(**given)
-    return Relay(MemoryStore(outbox, relay_id=name, lease=chosen.lease), publisher, chosen)
+    return RelayLoop(MemoryStore(outbox, relay_id=name, lease=chosen.lease), publisher, chosen)
 
 
 @contextmanager
@@ -320,7 +321,7 @@ def test_a_database_that_goes_away_is_waited_for_and_outcomes_are_recorded_then(
             raise DatabaseUnavailableError("away")
 
     store = MemoryStore(outbox, relay_id="a", lease=3.0, fault=fault)
-    one = Relay(store, publisher, settings())
+    one = RelayLoop(store, publisher, settings())
     with running(one):
         outbox.add(messages(5, 5))
         wait_until(lambda: all_sent(outbox))
@@ -384,8 +385,8 @@ def test_a_relay_that_fails_at_each_new_start_can_be_stopped() -> None:
     class Broken(MemoryPublisher):
         def open(self) -> None:
             one.stop()
-            raise KeyError("nobody expected it") if one.stats.new_starts < 5 else SystemExit
+            raise KeyError("nobody expected it") if one.stats.restarts < 5 else SystemExit
 
     one = relay(MemoryOutbox(), Broken())
     one.run()
-    assert one.stats.new_starts == 1
+    assert one.stats.restarts == 1

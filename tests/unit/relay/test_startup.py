@@ -12,6 +12,7 @@ from pillarbox.brokers.outcomes import Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import Relay
 from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit
+from pillarbox.relay.loop import RelayLoop
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 from tests.unit.relay.test_relay import message, messages, running, settings
@@ -22,7 +23,7 @@ from tests.waiting import wait_until
 def draining(publisher: MemoryPublisher) -> Relay:
     outbox = MemoryOutbox()
     outbox.add(messages(3, 1))
-    return Relay(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
+    return RelayLoop(MemoryStore(outbox, relay_id="a", lease=3.0), publisher, settings())
 
 
 def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over() -> None:
@@ -30,7 +31,7 @@ def test_a_drain_without_its_broker_ends_with_an_error_when_its_patience_is_over
     publisher.down = True
     relay = draining(publisher)
     with pytest.raises(BrokerUnavailableError, match="out of reach for 0 s; what is left waits in the outbox"):
-        relay.run(until_empty=True, patience=0.3)
+        relay.run(until_empty=True, broker_timeout=0.3)
     assert relay.stats.outages == 1
     assert relay.stats.dead == 0
 
@@ -41,7 +42,7 @@ def test_a_broker_that_comes_back_in_time_is_all_that_is_needed() -> None:
     relay = draining(publisher)
     back = threading.Timer(0.2, lambda: setattr(publisher, "down", False))
     back.start()
-    relay.run(until_empty=True, patience=20)
+    relay.run(until_empty=True, broker_timeout=20)
     back.join()
     assert len(publisher.arrived) == 3
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.relay import Relay
+from pillarbox.relay.loop import RelayLoop
 from pillarbox_lab.memory_store.store import MemoryOutbox, MemoryStore
 
 
 @pytest.mark.parametrize("line", range(0, 40, 4))
 def test_stop_does_not_wait_for_the_pause_that_it_interrupts(line: int) -> None:
-    relay = Relay(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
+    relay = RelayLoop(MemoryStore(MemoryOutbox(), relay_id="relay-1", lease=60.0), MemoryPublisher())
     lines = itertools.count()
 
     def interrupt(*_: object) -> Any:

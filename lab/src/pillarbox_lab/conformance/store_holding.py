@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pillarbox.relay.store import EVERY_KEY, Settled
+from pillarbox.relay.store import EVERY_KEY, SettleResult
 from pillarbox_lab.conformance.store_world import Owner, StoreWorld, event, hold_on, ordering_key_of, park
 
 
@@ -18,8 +18,8 @@ class HoldingConformance:
             holds=[hold_on(head, "backoff", 5.0)],
         )
         settled = relay.settle(sent_parked=[head, second], freed=[ordering_key])
-        assert settled == Settled(2, 0, kept=(ordering_key,))
-        assert relay.settle(sent_parked=[third], freed=[ordering_key]) == Settled(1, 0)
+        assert settled == SettleResult(2, 0, kept=(ordering_key,))
+        assert relay.settle(sent_parked=[third], freed=[ordering_key]) == SettleResult(1, 0)
         assert list(relay.store.holds(range(16), drain_only=False)) == []
         assert world.states() == ["SENT"] * 3
 
@@ -37,7 +37,7 @@ class HoldingConformance:
     def test_freeing_what_is_not_held_is_no_error(self, world: StoreWorld) -> None:
         relay = owner_of_three(world)
         head, *_ = relay.read()
-        assert relay.settle(freed=[ordering_key_of(head), ordering_key_of(head)]) == Settled(0, 0)
+        assert relay.settle(freed=[ordering_key_of(head), ordering_key_of(head)]) == SettleResult(0, 0)
 
     def test_a_hold_is_replaced_by_a_later_one(self, world: StoreWorld) -> None:
         relay = owner_of_three(world)
@@ -65,7 +65,7 @@ class HoldingConformance:
         found = relay.read()
         relay.settle(parked=[park(one, "HELD") for one in found], holds=[hold_on(found[0], "backoff", 5.0)])
         settlement = relay.settlement(sent_parked=found, freed=[ordering_key_of(found[0])])
-        assert relay.store.settle(settlement) == relay.store.settle(settlement) == Settled(3, 0)
+        assert relay.store.settle(settlement) == relay.store.settle(settlement) == SettleResult(3, 0)
 
     def test_the_same_key_of_another_destination_is_held_by_itself(self, world: StoreWorld) -> None:
         world.under_test.add([event(key="k", destination=where) for where in ("one", "two")])

@@ -14,11 +14,11 @@ class OwningConformance:
     def test_living_relays_are_seen_until_they_leave_or_their_time_is_over(self, world: StoreWorld) -> None:
         first, second = world.relay("b"), world.relay("a")
         assert list(first.store.members().relays) == ["a", "b"]
-        second.store.leave()
+        second.store.deregister()
         assert list(first.store.members().relays) == ["b"]
         world.under_test.pass_time(61)
         assert list(second.store.members().relays) == []
-        first.store.stay(60.0, [])
+        first.store.renew(60.0, [])
         assert list(second.store.members().relays) == ["b"]
 
     def test_a_partition_has_one_owner(self, world: StoreWorld) -> None:
@@ -76,10 +76,10 @@ class OwningConformance:
         first, second = world.relay("a"), world.relay("b")
         first.acquire([0, 1])
         world.under_test.pass_time(50)
-        assert list(first.store.stay(60.0, [first.lease(0)])) == []
+        assert list(first.store.renew(60.0, [first.lease(0)])) == []
         world.under_test.pass_time(50)
         assert [one.lease.partition_no for one in second.acquire([0, 1])] == [1]
-        assert list(first.store.stay(60.0, first.leases)) == [first.lease(1)]
+        assert list(first.store.renew(60.0, first.leases)) == [first.lease(1)]
 
     def test_a_lease_that_no_clock_can_have_written_is_over(self, world: StoreWorld) -> None:
         first, second = world.relay("a"), world.relay("b")
@@ -104,7 +104,7 @@ class OwningConformance:
         second.acquire([0])
         first.store.release([Progress(first.lease(0), 99, 0, 0, 0)])
         assert second.store.members().partitions[0].owner == "b"
-        assert list(second.store.stay(60.0, second.leases)) == []
+        assert list(second.store.renew(60.0, second.leases)) == []
 
     def test_a_crash_with_events_on_their_way_is_counted_and_bounded(self, world: StoreWorld) -> None:
         numbers = world.add(3)
@@ -154,8 +154,8 @@ class OwningConformance:
         relay = world.relay()
         relay.acquire()
         world.under_test.empty_partitions()
-        assert len(relay.store.stay(60.0, relay.leases)) == PARTITIONS
-        relay.store.enter(60.0)
+        assert len(relay.store.renew(60.0, relay.leases)) == PARTITIONS
+        relay.store.register(60.0)
         assert len(relay.store.members().partitions) == PARTITIONS
         assert len(relay.acquire()) == PARTITIONS
 
@@ -163,7 +163,7 @@ class OwningConformance:
         relay = world.relay()
         assert relay.acquire([]) == []
         relay.store.release([])
-        assert list(relay.store.stay(60.0, [Lease(0, 1, 1)])) == [Lease(0, 1, 1)]
+        assert list(relay.store.renew(60.0, [Lease(0, 1, 1)])) == [Lease(0, 1, 1)]
 
 
 def _moved(owner: Owner, number: int, *, in_flight_max_id: int, crashes: int) -> Settlement:

@@ -120,19 +120,19 @@ class ReadingConformance:
         needs(world.under_test.capabilities.sees_open_writers, "sees_open_writers")
         relay = world.relay()
         relay.acquire()
-        if relay.store.writers() is None:
+        if relay.store.open_transactions() is None:
             pytest.skip("this database does not tell")
         for end in ("commit", "rollback"):
-            others = relay.store.writers() or frozenset()  # of whoever else works on this server
+            others = relay.store.open_transactions() or frozenset()  # of whoever else works on this server
             named: frozenset[str] = frozenset()
             while not named:  # a name may stand for several: until ours stands for no older one
                 writer = world.under_test.begin()
                 writer.add([event()])
-                named = _eventually(lambda: relay.store.writers(), bool) - others
+                named = _eventually(lambda: relay.store.open_transactions(), bool) - others
                 if not named:
                     writer.rollback()
             getattr(writer, end)()
-            _eventually(lambda: relay.store.writers(), named.isdisjoint)
+            _eventually(lambda: relay.store.open_transactions(), named.isdisjoint)
 
     def test_a_look_tells_what_there_is_to_do(self, world: StoreWorld) -> None:
         relay = world.relay()
@@ -173,9 +173,9 @@ class ReadingConformance:
         relay = world.relay()
         relay.acquire()
         marks = [Span(n, numbers[0] - (n == number)) for n in range(16)]
-        assert list(relay.store.stragglers(marks)) == []
-        assert list(relay.store.stragglers([Span(n, numbers[0]) for n in range(16)])) == [number]
-        assert list(relay.store.stragglers([])) == []
+        assert list(relay.store.find_stragglers(marks)) == []
+        assert list(relay.store.find_stragglers([Span(n, numbers[0]) for n in range(16)])) == [number]
+        assert list(relay.store.find_stragglers([])) == []
 
     # Due rows ---------------------------------------------------------------------------------------------------------
 

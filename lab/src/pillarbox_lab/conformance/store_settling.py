@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from pillarbox.errors import PillarboxError
-from pillarbox.relay.store import Sent, Settled, Settlement
+from pillarbox.relay.store import Sent, Settlement, SettleResult
 from pillarbox_lab.conformance.store_world import StoredReceipt, StoreWorld, hold_on, ordering_key_of, park
 
 
@@ -20,7 +20,7 @@ class SettlingConformance:
         relay = world.relay("a")
         relay.acquire()
         found = relay.read()
-        assert relay.settle(sent=found) == Settled(40, 0)
+        assert relay.settle(sent=found) == SettleResult(40, 0)
         assert world.states() == ["SENT"] * 40
         tokens = {one.key.id: relay.lease(one.key.partition_no).token for one in found}
         assert set(tokens.values()) == {1, 2}
@@ -51,7 +51,7 @@ class SettlingConformance:
             ],
             holds=[hold_on(retry, "backoff", 30.0)],
         )
-        assert settled == Settled(1, 3)
+        assert settled == SettleResult(1, 3)
         assert world.states() == ["SENT", "RETRY", "HELD", "DEAD"]
         assert list(world.under_test.parked().values()) == [
             ("RETRY", 1, "nack"),
@@ -65,7 +65,9 @@ class SettlingConformance:
         relay, other = world.relay("a"), world.relay("b")
         relay.acquire([0, 1])
         world.under_test.pass_time(50)
-        assert relay.store.settle(Settlement(relay.progress([0], low_watermark=3, in_flight_max_id=9))) == Settled(0, 0)
+        assert relay.store.settle(Settlement(relay.progress([0], low_watermark=3, in_flight_max_id=9))) == SettleResult(
+            0, 0
+        )
         world.under_test.pass_time(50)
         assert [one.lease.partition_no for one in other.acquire([0, 1])] == [1]
         world.under_test.pass_time(61)
@@ -84,7 +86,7 @@ class SettlingConformance:
     def test_an_empty_settlement_changes_nothing(self, world: StoreWorld) -> None:
         world.add()
         relay = world.relay()
-        assert relay.store.settle(Settlement([])) == Settled(0, 0)
+        assert relay.store.settle(Settlement([])) == SettleResult(0, 0)
         assert world.states() == ["PENDING"]
 
     # Fences -----------------------------------------------------------------------------------------------------------
@@ -113,12 +115,12 @@ class SettlingConformance:
         found = stale.read()
         lost = found[0].key.partition_no
         world.under_test.pass_time(50)
-        stale.store.stay(60.0, [one for one in stale.leases if one.partition_no != lost])
+        stale.store.renew(60.0, [one for one in stale.leases if one.partition_no != lost])
         world.under_test.pass_time(50)
         assert [one.lease.partition_no for one in owner.acquire()] == [lost]
         rest = [one for one in found if one.key.partition_no != lost]
         settled = stale.settle(sent=found[:-1], parked=[park(found[-1], "DEAD")])
-        assert settled == Settled(len(rest) - 1, 1, (stale.lease(lost),))
+        assert settled == SettleResult(len(rest) - 1, 1, (stale.lease(lost),))
         pending = {key for key, state in world.under_test.states().items() if state == "PENDING"}
         assert pending == {(one.key.id, 0) for one in found if one.key.partition_no == lost}
 
@@ -143,9 +145,9 @@ class SettlingConformance:
             "holds": [hold_on(retry, "backoff", 30.0)],
         }
         first = relay.settle(**arguments)  # type: ignore[arg-type]
-        assert relay.settle(**arguments) == first == Settled(1, 2)  # type: ignore[arg-type]
+        assert relay.settle(**arguments) == first == SettleResult(1, 2)  # type: ignore[arg-type]
         assert world.states() == ["SENT", "RETRY", "DEAD"]
-        assert relay.settle(sent=[sent]) == Settled(1, 0)
+        assert relay.settle(sent=[sent]) == SettleResult(1, 0)
 
     def test_rows_that_vanished_have_their_receipts_all_the_same(self, world: StoreWorld) -> None:
         world.add(4, key="k")
@@ -155,7 +157,7 @@ class SettlingConformance:
         world.under_test.lose_work(found[0].key)
         world.under_test.lose_work(found[2].key)
         settled = relay.settle(sent=found[:2], parked=[park(one, "DEAD") for one in found[2:]])
-        assert settled == Settled(1, 1, (), (found[0].key, found[2].key))
+        assert settled == SettleResult(1, 1, (), (found[0].key, found[2].key))
         states = world.under_test.states()
         assert [states.get((one.key.id, 0)) for one in found] == ["SENT", "SENT", None, "DEAD"]
 
@@ -171,7 +173,7 @@ class SettlingConformance:
         world.under_test.pass_time(61)
         other = world.relay("b")
         other.acquire()
-        assert other.settle(sent=other.read()) == Settled(2, 0)
+        assert other.settle(sent=other.read()) == SettleResult(2, 0)
         token = other.lease(found[0].key.partition_no).token
         assert world.under_test.receipts() == {
             (found[0].key.id, 0): StoredReceipt("b", token, 1, found[0].key.id),
@@ -195,7 +197,7 @@ class SettlingConformance:
             relay.settle(**arguments)  # type: ignore[arg-type]
         assert world.states() == ["PENDING"] * 3
         assert list(relay.store.holds(range(16), drain_only=False)) == []
-        assert relay.settle(**arguments) == Settled(1, 2)  # type: ignore[arg-type]
+        assert relay.settle(**arguments) == SettleResult(1, 2)  # type: ignore[arg-type]
 
     @pytest.mark.parametrize(
         ("error", "stored"),
@@ -228,14 +230,14 @@ class SettlingConformance:
             parked=[*(park(one, "RETRY", 5.0) for one in parts[1]), *(park(one, "HELD") for one in parts[2])],
             holds=[hold_on(one, "backoff", 5.0) for one in parts[1]],
         )
-        assert settled == Settled(len(parts[0]), len(parts[1]) + len(parts[2]))
+        assert settled == SettleResult(len(parts[0]), len(parts[1]) + len(parts[2]))
         assert len(relay.store.holds(range(16), drain_only=False)) == len(parts[1])
         again = relay.settle(
             sent_parked=parts[1],
             parked_again=[park(one, "DEAD") for one in parts[2]],
             freed=[ordering_key_of(one) for one in parts[1]],
         )
-        assert again == Settled(len(parts[1]), len(parts[2]))
+        assert again == SettleResult(len(parts[1]), len(parts[2]))
         assert set(world.states()) == {"SENT", "DEAD"}
         assert list(relay.store.holds(range(16), drain_only=False)) == []
 
@@ -247,12 +249,12 @@ class SettlingConformance:
         relay.acquire()
         (one,) = relay.read()
         lease = relay.lease(one.key.partition_no)
-        assert [relay.store.charge(lease, one.key, parked=False) for _ in range(2)] == [1, 2]
+        assert [relay.store.increment_claims(lease, one.key, parked=False) for _ in range(2)] == [1, 2]
         assert relay.read()[0].claims == 2
         relay.settle(parked=[park(one, "RETRY", 5.0)], holds=[hold_on(one, "backoff", 5.0)])
         (parked,) = relay.store.read_parked(ordering_key_of(one), 10, 10**6).deliveries
         assert parked.claims == 0
-        assert relay.store.charge(lease, one.key, parked=True) == 1
+        assert relay.store.increment_claims(lease, one.key, parked=True) == 1
         assert relay.store.read_parked(ordering_key_of(one), 10, 10**6).deliveries[0].claims == 1
 
     def test_nobody_charges_what_is_gone_or_not_his(self, world: StoreWorld) -> None:
@@ -261,9 +263,9 @@ class SettlingConformance:
         relay.acquire()
         (one,) = relay.read()
         lease = relay.lease(one.key.partition_no)
-        assert relay.store.charge(lease, one.key._replace(destination_no=5), parked=False) == 0
-        assert relay.store.charge(lease, one.key, parked=True) == 0
+        assert relay.store.increment_claims(lease, one.key._replace(destination_no=5), parked=False) == 0
+        assert relay.store.increment_claims(lease, one.key, parked=True) == 0
         world.under_test.pass_time(61)
         other.acquire()
-        assert relay.store.charge(lease, one.key, parked=False) == 0
+        assert relay.store.increment_claims(lease, one.key, parked=False) == 0
         assert other.read()[0].claims == 0

@@ -17,6 +17,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of
 from pillarbox.relay.store import (
     Delivery,
+    DeliveryKey,
     Hold,
     Lease,
     OrderingKey,
@@ -25,11 +26,10 @@ from pillarbox.relay.store import (
     Progress,
     Sent,
     SentParked,
-    Settled,
     Settlement,
+    SettleResult,
     Span,
     Store,
-    WorkKey,
 )
 
 PARTITIONS = 16
@@ -109,7 +109,7 @@ class StoreUnderTest(Protocol):
         """Delete the event with this row id, but not its work rows."""
         ...
 
-    def lose_work(self, key: WorkKey) -> None:
+    def lose_work(self, key: DeliveryKey) -> None:
         """Delete a ready row by hand."""
         ...
 
@@ -155,7 +155,7 @@ class StoreWorld:
     def relay(self, relay_id: str = "a", *, lease: float = 60.0) -> Owner:
         """A relay that has entered."""
         store = self.under_test.store(relay_id, lease=lease)
-        store.enter(lease)
+        store.register(lease)
         return Owner(store, lease)
 
     def states(self) -> list[str]:
@@ -182,14 +182,14 @@ class Owner:
 
     def enter(self) -> Owner:
         """Register, and take all partitions that are free."""
-        self.store.enter(self.seconds)
+        self.store.register(self.seconds)
         self.acquire()
         return self
 
     def leave(self) -> None:
         """Give everything up, for others to take at once."""
         self.store.release(self.progress(self.owned))
-        self.store.leave()
+        self.store.deregister()
         self.owned.clear()
 
     def acquire(self, numbers: Sequence[int] = range(PARTITIONS)) -> list[Partition]:
@@ -232,7 +232,7 @@ class Owner:
         parked_again: Sequence[Parked] = (),
         holds: Sequence[Hold] = (),
         freed: Sequence[OrderingKey] = (),
-    ) -> Settled:
+    ) -> SettleResult:
         """Settle; confirmed ones at partition 1 and offsets equal to their row ids."""
         return self.store.settle(
             self.settlement(

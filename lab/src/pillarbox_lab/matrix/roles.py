@@ -19,8 +19,9 @@ from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox import Outbox
-from pillarbox.relay import Relay, RelaySettings
-from pillarbox.relay.store import Reading
+from pillarbox.relay import RelaySettings
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.store import ReadResult
 from pillarbox.relay_factory import new_relay_id
 from pillarbox.retry import RetryPolicy
 from pillarbox.testing.faults import reach
@@ -80,7 +81,7 @@ def relay(task: Task, lab: LabConnection) -> None:
     engine, host = relay_engine(task["shop_url"]), socket.gethostname()
     kind = _CaughtUp if task["waits_at"] else LogStore
     store = kind(engine, relay_id=new_relay_id(), lease=settings.lease, host=host, version=__version__)
-    working = Relay(store, publisher, settings, database_log=store)
+    working = RelayLoop(store, publisher, settings, transaction_log=store)
     lab.when_told(working.stop)
     working.run()
 
@@ -88,7 +89,7 @@ def relay(task: Task, lab: LabConnection) -> None:
 class _CaughtUp(LogStore):
     """Reads the log to its end before each batch, so that a fault meets all events that wait, as with polling."""
 
-    def read(self, *asked: Any, **named: Any) -> Reading:
+    def read(self, *asked: Any, **named: Any) -> ReadResult:
         self.is_drained()
         return super().read(*asked, **named)
 

@@ -18,7 +18,7 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
-from pillarbox.relay.store import EVERY_KEY, OrderingKey, WorkKey
+from pillarbox.relay.store import EVERY_KEY, DeliveryKey, OrderingKey
 
 NEVER: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -93,19 +93,19 @@ class Tables:
     ids: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
     nonces: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
     events: dict[int, tuple[Message, ...]] = field(default_factory=dict)
-    ready: dict[WorkKey, ReadyRow] = field(default_factory=dict)
-    parked: dict[WorkKey, ParkedRow] = field(default_factory=dict)
+    ready: dict[DeliveryKey, ReadyRow] = field(default_factory=dict)
+    parked: dict[DeliveryKey, ParkedRow] = field(default_factory=dict)
     holds: dict[OrderingKey, HoldRow] = field(default_factory=dict)
     partitions: dict[int, PartitionRow] = field(default_factory=dict)
     relays: dict[str, datetime] = field(default_factory=dict)  # until when each counts as living
-    receipts: dict[WorkKey, MemoryReceipt] = field(default_factory=dict)
+    receipts: dict[DeliveryKey, MemoryReceipt] = field(default_factory=dict)
     open: dict[str, int] = field(default_factory=dict)  # transactions that drew ids and have not ended
 
     def hold_on(self, ordering_key: OrderingKey) -> HoldRow | None:
         """The hold of a key: its own, or that of its whole destination."""
         return self.holds.get(ordering_key) or self.holds.get(ordering_key._replace(key_hash=EVERY_KEY))
 
-    def waiting(self, ordering_key: OrderingKey) -> list[tuple[WorkKey, ParkedRow]]:
+    def waiting(self, ordering_key: OrderingKey) -> list[tuple[DeliveryKey, ParkedRow]]:
         """What is parked under a hold as HELD or RETRY; under EVERY_KEY, of keys that have no hold of their own."""
         found = [(key, row) for key, row in self.parked.items() if row.state in ("HELD", "RETRY")]
         if ordering_key.key_hash != EVERY_KEY:
@@ -117,7 +117,7 @@ class Tables:
         ]
         return sorted(mine, key=lambda one: (one[1].ordering_key.key_hash, one[0]))
 
-    def due(self, partition_nos: Collection[int], now: datetime) -> list[tuple[WorkKey, ParkedRow]]:
+    def due(self, partition_nos: Collection[int], now: datetime) -> list[tuple[DeliveryKey, ParkedRow]]:
         """What may leave the parked table now, the longest due first: nothing holds it."""
         found = [
             (row.due_at, key, row)
@@ -127,7 +127,7 @@ class Tables:
         ]
         return [(key, row) for _, key, row in sorted(found, key=lambda one: one[:2])]
 
-    def message(self, key: WorkKey) -> Message | None:
+    def message(self, key: DeliveryKey) -> Message | None:
         """The message of a work row; None for an orphan."""
         messages = self.events.get(key.id, ())
         return messages[key.destination_no] if key.destination_no < len(messages) else None
@@ -180,7 +180,7 @@ class MemoryTransaction:
         partition_no = partition_of(key_hash, self._partitions)
         self._tables.events[number] = messages
         for destination_no, message in enumerate(messages):
-            key = WorkKey(partition_no, number, destination_no)
+            key = DeliveryKey(partition_no, number, destination_no)
             if available_in is None:
                 self._tables.ready[key] = ReadyRow(key_hash)
                 continue
@@ -268,7 +268,7 @@ class MemoryOutbox:
         if hold is not None and hold.head_id == head_id:
             hold.mode, hold.due_at = "drain", None
 
-    def _dead(self, number: int, destination_no: int) -> tuple[WorkKey, ParkedRow]:
+    def _dead(self, number: int, destination_no: int) -> tuple[DeliveryKey, ParkedRow]:
         return next(
             (key, row)
             for key, row in self.tables.parked.items()

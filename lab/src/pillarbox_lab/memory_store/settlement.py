@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
-from pillarbox.relay.store import Hold, OrderingKey, Parked, Sent, SentParked, Settled, Settlement, WorkKey
+from pillarbox.relay.store import DeliveryKey, Hold, OrderingKey, Parked, Sent, SentParked, Settlement, SettleResult
 from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
 
 
@@ -19,10 +19,10 @@ class MemorySettlement:
     relay_id: str
     ours: Mapping[int, int]
     now: datetime
-    vanished: list[WorkKey] = field(default_factory=list)
+    vanished: list[DeliveryKey] = field(default_factory=list)
     gone: set[tuple[int, int]] = field(default_factory=set)  # heads that are not there: their holds are old news
 
-    def write(self, settlement: Settlement) -> Settled:
+    def write(self, settlement: Settlement) -> SettleResult:
         """Write what belongs to partitions that are ours."""
         ready, waiting = self.tables.ready, self.tables.parked
         sent = sum([self._sent(one, ready) for one in settlement.sent if self._mine(one.key)])
@@ -36,12 +36,12 @@ class MemorySettlement:
             ):
                 self._hold(hold)
         kept = [one for one in settlement.freed if one.partition_no in self.ours and not self._free(one)]
-        return Settled(sent, parked, (), tuple(sorted(self.vanished)), tuple(kept))
+        return SettleResult(sent, parked, (), tuple(sorted(self.vanished)), tuple(kept))
 
-    def _mine(self, key: WorkKey) -> bool:
+    def _mine(self, key: DeliveryKey) -> bool:
         return key.partition_no in self.ours
 
-    def _sent(self, one: Sent | SentParked, rows: dict[WorkKey, ReadyRow] | dict[WorkKey, ParkedRow]) -> bool:
+    def _sent(self, one: Sent | SentParked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
         """True when it counts as sent: its row was there, or our own receipt tells of an earlier attempt."""
         token = self.ours[one.key.partition_no]
         there = rows.pop(one.key, None) is not None
@@ -53,7 +53,7 @@ class MemorySettlement:
             self.vanished.append(one.key)
         return there
 
-    def _park(self, one: Parked, rows: dict[WorkKey, ReadyRow] | dict[WorkKey, ParkedRow]) -> bool:
+    def _park(self, one: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
         """True when it lies where it should: moved there now, or by an earlier attempt."""
         due_at = None if one.due_in is None else self.now + timedelta(seconds=one.due_in)
         row = ParkedRow(one.ordering_key, one.state, due_at, min(one.attempts, MAX_ATTEMPTS), storable_error(one.error))

@@ -10,22 +10,22 @@ from datetime import timedelta
 from typing import Literal, TypeVar
 
 from pillarbox.relay.store import (
-    SUSPICIOUS,
+    ISOLATION_THRESHOLD,
     Delivery,
-    HasWork,
+    DeliveryKey,
     Hold,
     Lease,
     Members,
     OrderingKey,
-    OrphanWork,
+    OrphanDelivery,
     Partition,
     PartitionState,
+    PendingWork,
     Progress,
-    Reading,
-    Settled,
+    ReadResult,
     Settlement,
+    SettleResult,
     Span,
-    WorkKey,
 )
 from pillarbox_lab.memory_store.outbox import NEVER, MemoryOutbox, PartitionRow, ReadyRow
 from pillarbox_lab.memory_store.settlement import MemorySettlement
@@ -34,7 +34,7 @@ Fault = Callable[[str, Literal["before", "after"]], None]
 """Called with the name of each method before and after its transaction; what it raises, the method raises."""
 
 R = TypeVar("R")
-_Row = tuple[WorkKey, int, int, int]  # key, key_hash, attempts, claims
+_Row = tuple[DeliveryKey, int, int, int]  # key, key_hash, attempts, claims
 
 
 class MemoryStore:
@@ -44,7 +44,7 @@ class MemoryStore:
     ``knows_writers`` False: as on a server where the relay may not see the transactions of others.
 
     >>> store = MemoryStore(MemoryOutbox(), relay_id="a")
-    >>> store.enter(10.0)
+    >>> store.register(10.0)
     >>> [partition.low_watermark for partition in store.acquire([0, 1])]
     [0, 0]
     """
@@ -76,17 +76,17 @@ class MemoryStore:
 
     # ports.Ownership ----------------------------------------------------------------------------------------------
 
-    def enter(self, seconds: float) -> None:
+    def register(self, seconds: float) -> None:
         """See ports.Ownership.enter."""
-        self._call("enter", lambda: self._enter(seconds))
+        self._call("register", lambda: self._enter(seconds))
 
-    def stay(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
         """See ports.Ownership.stay."""
-        return self._call("stay", lambda: self._stay(seconds, leases))
+        return self._call("renew", lambda: self._stay(seconds, leases))
 
-    def leave(self) -> None:
+    def deregister(self) -> None:
         """See ports.Ownership.leave."""
-        self._call("leave", lambda: self._tables.relays.pop(self.relay_id, None))
+        self._call("deregister", lambda: self._tables.relays.pop(self.relay_id, None))
 
     def members(self) -> Members:
         """See ports.Ownership.members."""
@@ -102,7 +102,7 @@ class MemoryStore:
             at_work = {row.owner for row in rows.values() if row.in_flight_max_id}
             for _, row in free:
                 # Its owner died with nothing on its way: no event kills relays.
-                if row.crashes >= SUSPICIOUS and row.owner and row.owner not in at_work:
+                if row.crashes >= ISOLATION_THRESHOLD and row.owner and row.owner not in at_work:
                     row.crashes = row.recovery_max_id = 0
             return [self._take(number, row) for number, row in free]
 
@@ -114,7 +114,7 @@ class MemoryStore:
 
     # ports.Deliveries -------------------------------------------------------------------------------------------
 
-    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> Reading:
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
         """See ports.Deliveries.read."""
 
         def rows() -> list[_Row]:
@@ -124,7 +124,7 @@ class MemoryStore:
 
         return self._call("read", lambda: self._reading(rows(), limit, max_bytes, frozenset(held)))
 
-    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> Reading:
+    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
         """See ports.Deliveries.read_parked."""
 
         def rows() -> Iterator[_Row]:
@@ -140,34 +140,34 @@ class MemoryStore:
             "holds", lambda: [hold for hold in self._holds(wanted) if hold.mode == "drain" or not drain_only]
         )
 
-    def has_work(self, spans: Sequence[Span]) -> HasWork:
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """See ports.Deliveries.has_work."""
 
-        def look() -> HasWork:
+        def look() -> PendingWork:
             numbers, now = {span.partition_no for span in spans}, self.outbox.clock.now()
             ready = any(_ready_in(self._tables.ready, spans))
             drain = any(hold.mode == "drain" for hold in self._holds(numbers))
-            return HasWork(ready, bool(self._tables.due(numbers, now)), drain, len(self._living()))
+            return PendingWork(ready, bool(self._tables.due(numbers, now)), drain, len(self._living()))
 
         return self._call("has_work", look)
 
-    def stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
+    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
         """See ports.Deliveries.stragglers."""
         low = {span.partition_no: span.after for span in spans}
         ready = self._tables.ready
         return self._call(
-            "stragglers", lambda: sorted({k.partition_no for k in ready if k.id <= low.get(k.partition_no, -1)})
+            "find_stragglers", lambda: sorted({k.partition_no for k in ready if k.id <= low.get(k.partition_no, -1)})
         )
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
         """See ports.Deliveries.move_due. The partition's ``low_watermark`` falls below what is moved at once."""
         return self._call("move_due", lambda: self._move_due(leases, limit))
 
-    def writers(self) -> frozenset[str] | None:
+    def open_transactions(self) -> frozenset[str] | None:
         """See ports.Deliveries.writers."""
-        return self._call("writers", lambda: frozenset(self._tables.open) if self.knows_writers else None)
+        return self._call("open_transactions", lambda: frozenset(self._tables.open) if self.knows_writers else None)
 
-    def charge(self, lease: Lease, key: WorkKey, parked: bool) -> int:
+    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
         """See ports.Deliveries.charge. 0 when the partition is lost or the row is gone: then it must not be sent."""
 
         def add_one() -> int:
@@ -177,12 +177,12 @@ class MemoryStore:
             row.claims += 1
             return row.claims
 
-        return self._call("charge", add_one)
+        return self._call("increment_claims", add_one)
 
-    def settle(self, settlement: Settlement) -> Settled:
+    def settle(self, settlement: Settlement) -> SettleResult:
         """See ports.Deliveries.settle."""
 
-        def write() -> Settled:
+        def write() -> SettleResult:
             lost = [one.lease for one in settlement.progress if not self._is_ours(one.lease)]
             kept = [one for one in settlement.progress if one.lease not in lost]
             for progress in kept:
@@ -262,9 +262,9 @@ class MemoryStore:
 
     # Under the lock: the queue ------------------------------------------------------------------------------------
 
-    def _reading(self, rows: list[_Row], limit: int, max_bytes: int, held: frozenset[int]) -> Reading:
+    def _reading(self, rows: list[_Row], limit: int, max_bytes: int, held: frozenset[int]) -> ReadResult:
         deliveries: list[Delivery] = []
-        orphans: list[OrphanWork] = []
+        orphans: list[OrphanDelivery] = []
         taken = size = 0
         for key, key_hash, attempts, claims in rows[:limit]:
             message = self._tables.message(key)
@@ -275,10 +275,10 @@ class MemoryStore:
                 break
             taken += 1
             if message is None:
-                orphans.append(OrphanWork(key, key_hash, attempts, claims))
+                orphans.append(OrphanDelivery(key, key_hash, attempts, claims))
             else:
                 deliveries.append(Delivery(key, key_hash, attempts, claims, message))
-        return Reading(deliveries, orphans, taken < len(rows))
+        return ReadResult(deliveries, orphans, taken < len(rows))
 
     def _holds(self, partition_nos: Collection[int]) -> Iterable[Hold]:
         now = self.outbox.clock.now()
@@ -300,7 +300,7 @@ class MemoryStore:
         return lowest
 
 
-def _ready_in(ready: Iterable[WorkKey], spans: Sequence[Span]) -> Iterator[WorkKey]:
+def _ready_in(ready: Iterable[DeliveryKey], spans: Sequence[Span]) -> Iterator[DeliveryKey]:
     ranges: dict[int, list[Span]] = {}
     for span in spans:
         ranges.setdefault(span.partition_no, []).append(span)

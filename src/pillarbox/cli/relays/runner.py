@@ -93,18 +93,18 @@ class RelayRunner:
 
     def _run_once(self, until_empty: bool, patience: float | None) -> None:
         config, name = self.planned.config, self.planned.relay_id
-        with build_relay(config, name, patient=not until_empty) as relay, self._known(relay):
+        with build_relay(config, name, wait_for_database=not until_empty) as relay, self._known(relay):
             prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
             place = mask_whole_url(database_url(config)) + prefix
             log.info("relay %s: %s to %s", name, place, mask_whole_url(broker_url(config)))
             give_back_large_blocks()
             waking = (
-                listening(database_of(config), relay.nudge, table_prefix=config.table_prefix)
+                listening(database_of(config), relay.wake, table_prefix=config.table_prefix)
                 if config.relay.listen
                 else nullcontext()
             )
             with collecting_less_often(), waking, nullcontext() if until_empty else pruning(config, self._pruned):
-                relay.run(until_empty=until_empty, patience=patience)
+                relay.run(until_empty=until_empty, broker_timeout=patience)
 
     @contextmanager
     def _known(self, relay: Any) -> Iterator[None]:

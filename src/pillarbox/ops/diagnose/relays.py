@@ -51,7 +51,7 @@ def in_trouble(facts: Facts) -> Iterator[Finding]:
             groups["wrong-broker"].append(one)
         elif REFUSED.search(one.reason):
             groups["access-refused"].append(one)
-        elif one.state == "broker-away":
+        elif one.state == "broker-outage":
             groups["broker-away"].append(one)
         elif one.state != "working" and not facts.locks:
             groups["relay-stalled"].append(one)

@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
-from pillarbox.relay.store import WorkKey
+from pillarbox.relay.store import DeliveryKey
 
 _COLUMNS: Final = (
     "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, {moment}, headers, content_type,"
@@ -66,7 +66,7 @@ def message_of(event: Sequence[Any], destination_no: int) -> Message | None:
     )
 
 
-def one(connection: Connection, key: WorkKey) -> tuple[int, Message | None]:
+def one(connection: Connection, key: DeliveryKey) -> tuple[int, Message | None]:
     """The size and message of one work row, column by column; the payload is None, to be fetched."""
     size = f"{_LENGTH[connection.dialect.name]}(payload)"
     mysql = connection.dialect.name in {"mysql", "mariadb"}

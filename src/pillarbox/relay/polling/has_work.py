@@ -9,12 +9,12 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db.clock import now
 from pillarbox.db.raw import fetch
-from pillarbox.relay.store import HasWork, Span
+from pillarbox.relay.store import PendingWork, Span
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 
 
-def look(connection: Connection, spans: Sequence[Span], also: str = "0") -> tuple[HasWork, bool]:
+def look(connection: Connection, spans: Sequence[Span], also: str = "0") -> tuple[PendingWork, bool]:
     """One statement: each part stops at the first row it finds. ``also``: SQL for one more truth value."""
     ready = " OR ".join(f"EXISTS ({_ready(connection, *span)})" for span in spans) or "1 = 0"
     numbers = sorted({span.partition_no for span in spans})
@@ -27,10 +27,10 @@ def look(connection: Connection, spans: Sequence[Span], also: str = "0") -> tupl
             f" {also}"
         )
     ).one()
-    return HasWork(bool(row[0]), bool(row[1]), bool(row[2]), row[3]), bool(row[4])
+    return PendingWork(bool(row[0]), bool(row[1]), bool(row[2]), row[3]), bool(row[4])
 
 
-def stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
+def find_stragglers(connection: Connection, spans: Sequence[Span]) -> list[int]:
     """One statement; a range of the primary key for each span, up to its first row."""
     if not spans:
         return []

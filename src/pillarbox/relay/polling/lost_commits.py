@@ -20,7 +20,7 @@ from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling import ownership
 from pillarbox.relay.polling.connection import Run
-from pillarbox.relay.store import Reading, WorkKey
+from pillarbox.relay.store import DeliveryKey, ReadResult
 
 log = get_logger("pillarbox.db")
 
@@ -41,12 +41,12 @@ class NewestRead:
         self._keep_sent = keep_sent
         self.newest = Landmark()
         self._published = Landmark()  # like ``newest``, but without the events that only wait in the log's buffer
-        self.receipt: WorkKey | None = None
+        self.receipt: DeliveryKey | None = None
         """The delivery that was last settled as sent."""
         self.lost: Landmark | None = None
         """The newest when the database last went back."""
 
-    def note(self, reading: Reading) -> Reading:
+    def note(self, reading: ReadResult) -> ReadResult:
         """These were read; returns them."""
         row, event_id, _ = self._published
         for one in reading.deliveries:

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, text
 from pillarbox.db.limits import MAX_ATTEMPTS
 from pillarbox.relay.polling.has_work import due_rows
 from pillarbox.relay.polling.statements import PARKED, Statements
-from pillarbox.relay.store import Lease, WorkKey
+from pillarbox.relay.store import DeliveryKey, Lease
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
 _LOCK: Final = {"postgresql": " FOR UPDATE", "sqlite": ""}
@@ -55,7 +55,7 @@ def low_watermarks(connection: Connection, partition_nos: Sequence[int]) -> dict
     return {row[0]: row[1] for row in connection.execute(text(sql))}
 
 
-def charge(connection: Connection, owner: str, lease: Lease, key: WorkKey, *, parked: bool) -> int:
+def charge(connection: Connection, owner: str, lease: Lease, key: DeliveryKey, *, parked: bool) -> int:
     """Add one to ``claims``; 0 when the partition is lost or the row is gone."""
     if not is_ours(connection, owner, lease):
         return 0
@@ -108,7 +108,7 @@ def _make_ready(connection: Connection, rows: Sequence[tuple[int, ...]]) -> None
         connection.execute(text(sql), [dict(zip(names, row, strict=True)) for row in sorted(rows)])
 
 
-def _key_hash_of_parked(connection: Connection, key: WorkKey) -> int:
+def _key_hash_of_parked(connection: Connection, key: DeliveryKey) -> int:
     """By the index (state, id): a key does not tell the key_hash, which is part of the primary key."""
     hint = " FORCE INDEX (outbox_parked_state)" if connection.dialect.name in {"mysql", "mariadb"} else ""
     sql = (

@@ -20,7 +20,7 @@ from sqlalchemy.exc import OperationalError
 from pillarbox.db.clock import after, age, now
 from pillarbox.db.engines import check_schema
 from pillarbox.relay.polling import holds
-from pillarbox.relay.store import SUSPICIOUS, Lease, Members, Partition, PartitionState, Progress
+from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Members, Partition, PartitionState, Progress
 
 FORGOTTEN_AFTER: Final = 86_400.0  # seconds after its end that a registration is deleted
 
@@ -141,7 +141,7 @@ def acquire(connection: Connection, wanted: Wanted, locked: set[int], *, skip_lo
     """
     last_event = connection.execute(text("SELECT MAX(id) FROM outbox_event")).scalar() or 0
     rows = _free_ones(connection, wanted, " FOR UPDATE SKIP LOCKED" if skip_locked else "")
-    if any(row.crashes >= SUSPICIOUS for row in rows):
+    if any(row.crashes >= ISOLATION_THRESHOLD for row in rows):
         at_work = set(connection.scalars(text("SELECT owner FROM outbox_partition WHERE in_flight_max_id > 0")))
         rows = [row if row.owner in at_work else _cleared(row) for row in rows]
     if skip_locked or connection.dialect.name == "sqlite":
@@ -276,7 +276,7 @@ def _free_ones(connection: Connection, wanted: Wanted, lock: str) -> Sequence[An
 
 def _cleared(row: Any) -> Any:
     """Its owner died, or left, while nothing of any partition was on its way: no event kills relays here."""
-    return (*row[:6], 0, 0) if row.owner and row.crashes >= SUSPICIOUS else row
+    return (*row[:6], 0, 0) if row.owner and row.crashes >= ISOLATION_THRESHOLD else row
 
 
 def _take(connection: Connection, wanted: Wanted, row: Any, last_event: int) -> Partition | None:

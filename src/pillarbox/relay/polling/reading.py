@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 
 from pillarbox.relay.polling import events
 from pillarbox.relay.polling.rows import Found, Rows, fit, rows_of
-from pillarbox.relay.store import EVERY_KEY, OrderingKey, Reading, Span
+from pillarbox.relay.store import EVERY_KEY, OrderingKey, ReadResult, Span
 
 _FIRST_GUESS: Final = 65_536  # bytes of an average payload, before any was read
 _WAITING: Final = "('HELD', 'RETRY')"
@@ -46,11 +46,11 @@ class RowReader:
 
     def read(
         self, connection: Connection, spans: Sequence[Span], limit: int, budget: int, held_hashes: Collection[int]
-    ) -> Reading:
+    ) -> ReadResult:
         """See ports.Deliveries.read."""
         at_most, spans = self._at_most(limit, budget), sorted(spans)
         if not spans or at_most < 1:
-            return Reading((), (), False)
+            return ReadResult((), (), False)
         found = Found([], [], True)
         for together in [spans] if self._one_statement else [[span] for span in spans]:
             source, parameters = self._spans.source(together, at_most - len(found.rows), self._owner)
@@ -59,11 +59,11 @@ class RowReader:
                 break
         return self._reading(connection, found, at_most, budget)
 
-    def read_parked(self, connection: Connection, ordering_key: OrderingKey, limit: int, budget: int) -> Reading:
+    def read_parked(self, connection: Connection, ordering_key: OrderingKey, limit: int, budget: int) -> ReadResult:
         """See ports.Deliveries.read_parked."""
         at_most = self._at_most(limit, budget)
         if at_most < 1:
-            return Reading((), (), False)
+            return ReadResult((), (), False)
         source = (self._of_destination if ordering_key.key_hash == EVERY_KEY else self._of_key)(ordering_key)
         order = f"ORDER BY r.partition_no, r.key_hash, r.id, r.destination_no LIMIT {at_most:d}"
         fenced = f"{source} AND {self._mine.format(number=ordering_key.partition_no)} {order}"
@@ -73,11 +73,11 @@ class RowReader:
     def _at_most(self, limit: int, budget: int) -> int:
         return min(limit, max(1, int(budget / max(self._mean, 1.0) * 1.25)))
 
-    def _reading(self, connection: Connection, found: Found, at_most: int, budget: int) -> Reading:
+    def _reading(self, connection: Connection, found: Found, at_most: int, budget: int) -> ReadResult:
         fitting = fit(found, budget, lambda number: events.payload_of(connection, number))
         if found.rows:
             self._mean = max(fitting.bytes / len(found.rows), self._mean / 4)
-        return Reading(fitting.deliveries, fitting.orphans, bool(fitting.left) or len(found.rows) >= at_most)
+        return ReadResult(fitting.deliveries, fitting.orphans, bool(fitting.left) or len(found.rows) >= at_most)
 
     def _of_key(self, ordering_key: OrderingKey) -> str:
         """A range of the primary key (partition_no, key_hash, id, destination_no)."""

@@ -14,7 +14,7 @@ from pillarbox.db.raw import fetch
 from pillarbox.events.message import Message
 from pillarbox.relay.polling import events
 from pillarbox.relay.polling.events import SEPARATOR, packed, part_count, unpacked_message
-from pillarbox.relay.store import Delivery, OrphanWork, WorkKey
+from pillarbox.relay.store import Delivery, DeliveryKey, OrphanDelivery
 
 INLINE: Final = 16_384
 _new: Any = tuple.__new__  # quicker than the constructors of named tuples
@@ -23,7 +23,7 @@ _new: Any = tuple.__new__  # quicker than the constructors of named tuples
 class Incomplete(NamedTuple):
     """A Delivery that lacks its event, or only the payload (None), which is still to be fetched."""
 
-    key: WorkKey
+    key: DeliveryKey
     key_hash: int
     attempts: int
     claims: int
@@ -51,7 +51,7 @@ class Fitting(NamedTuple):
     """What fits. ``left`` rows do not: nothing overtakes the first of them. ``bytes`` is what all rows came to."""
 
     deliveries: list[Delivery]
-    orphans: list[OrphanWork]
+    orphans: list[OrphanDelivery]
     left: list[Row]
     bytes: int
 
@@ -80,7 +80,7 @@ def _one_by_one(found: Found, budget: int, fetch: Fetch) -> Fitting:
             payload = fetch(row.key.id)
             message = None if payload is None else message._replace(payload=payload)
         if message is None:
-            fitting.orphans.append(OrphanWork(*row[:4]))
+            fitting.orphans.append(OrphanDelivery(*row[:4]))
             continue
         spent += size
         fitting.deliveries.append(Delivery(*row[:4], message))
@@ -136,7 +136,7 @@ def _plain(row: Sequence[Any]) -> tuple[Row, int]:
     kind = Incomplete if message is None or size is not None else Delivery
     if size is None:
         size = 0 if message is None else len(message.payload)
-    key = _new(WorkKey, (partition_no, number, destination_no))
+    key = _new(DeliveryKey, (partition_no, number, destination_no))
     return _new(kind, (key, key_hash, attempts, claims, message)), size
 
 
@@ -159,7 +159,7 @@ class PackedRows:
         self, connection: Connection, source: str, parameters: tuple[Any, ...], held_hashes: Collection[int]
     ) -> Iterator[tuple[Row, int]]:
         for row in fetch(connection, f"SELECT STRAIGHT_JOIN {_WORK} FROM {source}", parameters):
-            key, (key_hash, attempts, claims) = WorkKey(*row[:3]), row[3:]
+            key, (key_hash, attempts, claims) = DeliveryKey(*row[:3]), row[3:]
             size, message = events.one(connection, key)
             if message is not None and key_hash in held_hashes:
                 size, message = 0, message._replace(payload=b"")
@@ -171,7 +171,7 @@ def _unpacked(row: bytes) -> tuple[Row, int]:
     number, event, destination_no, key_hash, attempts, claims = parts[:_WORK_COLUMNS]
     place = 0 if destination_no == _ZERO else int(destination_no)
     size, message = unpacked_message(parts[_WORK_COLUMNS:], place) if len(parts) == _PARTS else (0, None)
-    key = _new(WorkKey, (int(number), int(event), place))
+    key = _new(DeliveryKey, (int(number), int(event), place))
     # Nearly always 0, and comparing is quicker than int().
     failed, taken = 0 if attempts == _ZERO else int(attempts), 0 if claims == _ZERO else int(claims)
     kind = Incomplete if message is None or message.payload is None else Delivery

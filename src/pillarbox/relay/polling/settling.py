@@ -20,6 +20,7 @@ from pillarbox.relay.polling import holds
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
 from pillarbox.relay.store import (
+    DeliveryKey,
     Hold,
     Lease,
     OrderingKey,
@@ -27,9 +28,8 @@ from pillarbox.relay.store import (
     Progress,
     Sent,
     SentParked,
-    Settled,
     Settlement,
-    WorkKey,
+    SettleResult,
 )
 from pillarbox.retention.sql.with_settlement import AtOnce
 
@@ -51,7 +51,7 @@ class Settling:
     lease: float
     at_once: AtOnce | None = None
 
-    def settle(self, database: Database, settlement: Settlement) -> Settled:
+    def settle(self, database: Database, settlement: Settlement) -> SettleResult:
         """See ports.Deliveries.settle."""
         batch = _Batch.of(settlement)
         try:
@@ -60,7 +60,7 @@ class Settling:
                 and self.at_once is None
                 and database.read(_as_expected(lambda connection: self._in_one_statement(connection, batch)))
             ):
-                return Settled(len(batch.sent), 0)
+                return SettleResult(len(batch.sent), 0)
             return database.write(_as_expected(lambda connection: self._all(connection, batch)))
         except _NotAsExpected:
             return database.write(lambda connection: self._what_is_ours(connection, batch))
@@ -72,7 +72,7 @@ class Settling:
     def _in_one_statement(self, connection: Connection, batch: _Batch) -> bool:
         return self.statements.settle_sent(connection, self._renewal, batch.progress, batch.sent)
 
-    def _all(self, connection: Connection, batch: _Batch) -> Settled:
+    def _all(self, connection: Connection, batch: _Batch) -> SettleResult:
         do = self.statements
         _expect(do.advance(connection, self._renewal, batch.progress), len(batch.progress))
         self._write_holds(connection, batch)
@@ -84,9 +84,9 @@ class Settling:
         do.add_receipts(connection, self.owner, self._needed(connection, batch.receipts()), again=False)
         kept = holds.remove_empty(connection, do, batch.freed)
         sent, parked = len(batch.sent) + len(batch.sent_parked), len(batch.parked) + len(batch.parked_again)
-        return Settled(sent, parked, kept=tuple(kept))
+        return SettleResult(sent, parked, kept=tuple(kept))
 
-    def _what_is_ours(self, connection: Connection, batch: _Batch) -> Settled:
+    def _what_is_ours(self, connection: Connection, batch: _Batch) -> SettleResult:
         do = self.statements
         lost = self._lost(connection, batch.progress)
         ours = batch.without({one.partition_no for one in lost})
@@ -241,20 +241,20 @@ class _Batch:
 
 def _report(
     batch: _Batch, there: _There, before: set[tuple[int, int]], lost: Sequence[Lease], kept: Sequence[OrderingKey]
-) -> Settled:
+) -> SettleResult:
     sent = [(one.key, there.ready_row(one)) for one in batch.sent]
     sent += [(one.key, there.parked_sent(one)) for one in batch.sent_parked]
     parked = [(one.key, there.ready_row(one)) for one in batch.parked]
     parked += [(one.key, there.again(one)) for one in batch.parked_again]
 
-    def done(rows: list[tuple[WorkKey, bool]]) -> int:
+    def done(rows: list[tuple[DeliveryKey, bool]]) -> int:
         return sum(found or (key.id, key.destination_no) in before for key, found in rows)
 
     vanished = [key for key, found in [*sent, *parked] if not found and (key.id, key.destination_no) not in before]
-    return Settled(done(sent), done(parked), tuple(lost), tuple(sorted(vanished)), tuple(kept))
+    return SettleResult(done(sent), done(parked), tuple(lost), tuple(sorted(vanished)), tuple(kept))
 
 
-def _by_ids(connection: Connection, sql: str, keys: Sequence[WorkKey]) -> set[tuple[Any, ...]]:
+def _by_ids(connection: Connection, sql: str, keys: Sequence[DeliveryKey]) -> set[tuple[Any, ...]]:
     """The rows that the query ``sql`` gives for the events of these keys."""
     found: set[tuple[Any, ...]] = set()
     for part in in_parts(sorted({key.id for key in keys}), _IDS_PER_STATEMENT):
@@ -262,7 +262,7 @@ def _by_ids(connection: Connection, sql: str, keys: Sequence[WorkKey]) -> set[tu
     return found
 
 
-def _parked_key(key: WorkKey, key_hash: int) -> Key:
+def _parked_key(key: DeliveryKey, key_hash: int) -> Key:
     return (key.partition_no, key_hash, key.id, key.destination_no)
 
 

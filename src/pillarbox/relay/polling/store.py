@@ -31,22 +31,22 @@ from pillarbox.relay.polling.settling import Settling
 from pillarbox.relay.polling.sqlite import SqliteStatements
 from pillarbox.relay.polling.statements import Statements
 from pillarbox.relay.store import (
-    HasWork,
+    DeliveryKey,
     Hold,
     Lease,
     Members,
     OrderingKey,
     Partition,
+    PendingWork,
     Progress,
-    Reading,
-    Settled,
+    ReadResult,
     Settlement,
+    SettleResult,
     Span,
-    WorkKey,
 )
 from pillarbox.retention.sql.with_settlement import AtOnce
 
-__all__ = ["DatabaseStore"]
+__all__ = ["PollingStore"]
 
 log = get_logger("pillarbox.db")
 T = TypeVar("T")
@@ -60,7 +60,7 @@ _STATEMENTS: Final[dict[str, Callable[[], Statements]]] = {
 _MAX_RELAY_ID: Final = 64
 
 
-class DatabaseStore:
+class PollingStore:
     """A ports.Store on a database, for one relay.
 
     ``relay_id`` (1 to 64 printable ASCII characters) must differ between living relays. ``lease`` in seconds, judged by
@@ -72,7 +72,7 @@ class DatabaseStore:
     DatabaseBusyError (PB-031) or AccessDeniedError (PB-008), and may then be repeated with the same arguments.
 
     >>> from pillarbox.db.engines import relay_engine
-    >>> store = DatabaseStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
+    >>> store = PollingStore(relay_engine("sqlite:///outbox.db"), relay_id="relay-1", lease=60.0)
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class DatabaseStore:
 
     # ports.Ownership --------------------------------------------------------------------------------------------------
 
-    def enter(self, seconds: float) -> None:
+    def register(self, seconds: float) -> None:
         """See ports.Ownership.enter."""
         self._look()
         self._renewals.read(_nothing)  # that no second connection is to be had shows now, not at the first renewal
@@ -121,7 +121,7 @@ class DatabaseStore:
         self._entered = True
         self.journal.forget_state()
 
-    def stay(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
+    def renew(self, seconds: float, leases: Sequence[Lease]) -> Sequence[Lease]:
         """See ports.Ownership.stay."""
 
         def renew(connection: Connection) -> list[Lease]:
@@ -140,7 +140,7 @@ class DatabaseStore:
         self._tell_of_loss(self._renewals, lost, "its lease was not renewed")
         return lost
 
-    def leave(self) -> None:
+    def deregister(self) -> None:
         """See ports.Ownership.leave."""
         self._entered = False
         self._database.write(self._registration.leave)
@@ -173,11 +173,11 @@ class DatabaseStore:
 
     # ports.Deliveries -----------------------------------------------------------------------------------------------
 
-    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> Reading:
+    def read(self, spans: Sequence[Span], limit: int, max_bytes: int, held: Collection[int]) -> ReadResult:
         """See ports.Deliveries.read."""
         return self._newest.note(self._database.read(lambda c: self._reader.read(c, spans, limit, max_bytes, held)))
 
-    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> Reading:
+    def read_parked(self, ordering_key: OrderingKey, limit: int, max_bytes: int) -> ReadResult:
         """See ports.Deliveries.read_parked."""
         return self._database.read(lambda c: self._reader.read_parked(c, ordering_key, limit, max_bytes))
 
@@ -187,7 +187,7 @@ class DatabaseStore:
             lambda connection: holds.of_partitions(connection, partition_nos, drain_only=drain_only)
         )
 
-    def has_work(self, spans: Sequence[Span]) -> HasWork:
+    def has_work(self, spans: Sequence[Span]) -> PendingWork:
         """See ports.Deliveries.signs."""
         found, went_back = self._database.read(lambda connection: has_work.look(connection, spans, self._newest.sql))
         if went_back:
@@ -200,14 +200,14 @@ class DatabaseStore:
             )
         return found
 
-    def stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
+    def find_stragglers(self, spans: Sequence[Span]) -> Sequence[int]:
         """See ports.Deliveries.stragglers. Held rows whose hold is gone come due, too, some pages at a time."""
         numbers = [span.partition_no for span in spans]
         places: list[Place] = self._database.read(lambda connection: self._unheld.look(connection, numbers))
         if places:
             freed = self._database.write(lambda connection: holds.release(connection, places))
             log.warning("%d held rows had no hold any more (deleted by hand?); they are sent", freed)
-        return self._database.read(lambda connection: has_work.stragglers(connection, spans))
+        return self._database.read(lambda connection: has_work.find_stragglers(connection, spans))
 
     def move_due(self, leases: Sequence[Lease], limit: int) -> Mapping[int, int]:
         """See ports.Deliveries.move_due."""
@@ -227,20 +227,20 @@ class DatabaseStore:
 
         return self._database.write(move)
 
-    def writers(self) -> frozenset[str] | None:
+    def open_transactions(self) -> frozenset[str] | None:
         """See ports.Deliveries.writers."""
         return self._writers.look(self._database, self._engine.dialect.name)
 
-    def charge(self, lease: Lease, key: WorkKey, parked: bool) -> int:
+    def increment_claims(self, lease: Lease, key: DeliveryKey, parked: bool) -> int:
         """See ports.Deliveries.charge. 0 when the partition is lost or the row is gone: then it must not be sent."""
         return self._database.write(
             lambda connection: moving.charge(connection, self.relay_id, lease, key, parked=parked)
         )
 
-    def settle(self, settlement: Settlement) -> Settled:
+    def settle(self, settlement: Settlement) -> SettleResult:
         """See ports.Deliveries.settle. May be repeated after an error: what the first call did is recognised."""
         if not settlement.progress:
-            return Settled(0, 0)
+            return SettleResult(0, 0)
         settled = self._settling.settle(self._database, settlement)
         if settlement.sent and not settled.lost:
             self._newest.receipt = settlement.sent[-1].key

@@ -25,8 +25,8 @@ from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.outbox import Outbox
-from pillarbox.relay import Relay
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from tests.integration.db.migrations.test_install import on, run_script
 
@@ -145,7 +145,7 @@ def states(engine: Engine) -> dict[str, set[str]]:
 def sent(engine: Engine) -> list[str]:
     """The ids of what a relay of this release sends now."""
     publisher = MemoryPublisher()
-    Relay(DatabaseStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
+    RelayLoop(PollingStore(engine, relay_id="new", lease=60.0), publisher).run(until_empty=True)
     return sorted(one.event_id for one in publisher.arrived)
 
 
@@ -233,7 +233,7 @@ def test_a_living_relay_that_owns_partitions_goes_on_working_through_the_upgrade
     run(engine, f"UPDATE outbox_ready SET key_hash = {hash_of('dead')}, partition_no = {partition_of(hash_of('dead'))}")
     park_as(engine, "scheduled", "SCHEDULED", LATER[engine.dialect.name])
     monkeypatch.setattr(engines, "SCHEMA_VERSION", 2)
-    old = Owner(DatabaseStore(relay_engine(engine.url), relay_id="old", lease=60.0)).enter()
+    old = Owner(PollingStore(relay_engine(engine.url), relay_id="old", lease=60.0)).enter()
     monkeypatch.undo()
     dead, behind, retry, ready, later = old.read()
     old.settle(
@@ -244,7 +244,7 @@ def test_a_living_relay_that_owns_partitions_goes_on_working_through_the_upgrade
     assert install(engine, ["outbox"]) == ["Migrated the outbox from 0002 to 0006."]
     assert states(engine) == before
     assert one(engine, "SELECT MIN(low_watermark) FROM outbox_partition") == 1, "its marks are right"
-    assert list(old.store.stay(60.0, old.leases)) == []
+    assert list(old.store.renew(60.0, old.leases)) == []
     put(engine, "from an old writer")
     assert old.settle(sent=[ready]).sent == 1
     assert {one.message.event_id for one in old.read()} == {"later", "from an old writer"}

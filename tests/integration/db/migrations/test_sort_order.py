@@ -17,7 +17,7 @@ from pillarbox.db.migrations import bytewise
 from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.inbox.inbox import Inbox
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from tests.integration.db.migrations.test_migration import old_schema, one, put, run, sent, states
 
 MARKS = [str(uuid.uuid4()) for _ in range(100)] + [f"order-{n}-{s}" for n in range(100) for s in ("paid", "Paid2")]
@@ -50,8 +50,8 @@ def apply(engine: Engine, *consumers: str) -> int:
 
 
 def enter(engine: Engine, relay_id: str) -> None:
-    store = DatabaseStore(relay_engine(engine.url), relay_id=relay_id, lease=60.0)
-    store.enter(60.0)
+    store = PollingStore(relay_engine(engine.url), relay_id=relay_id, lease=60.0)
+    store.register(60.0)
     store.close()
 
 

@@ -5,7 +5,7 @@ from random import Random
 from unittest.mock import patch
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import PARTITIONS, Owner
 
@@ -21,12 +21,12 @@ def drain(url: str, name: str, skew: float) -> list[str]:
 
     This process's clock is ``skew`` seconds wrong.
     """
-    store = DatabaseStore(relay_engine(url), relay_id=name, lease=60.0)
+    store = PollingStore(relay_engine(url), relay_id=name, lease=60.0)
     dice, taken, right = Random(name), list[str](), time.time
     with patch("time.time", lambda: right() + skew):
         while store.has_work(EVERYTHING).ready:
             relay = Owner(store)
-            store.enter(60.0)
+            store.register(60.0)
             relay.acquire(dice.sample(range(PARTITIONS), 3))
             spans = [Span(number, 0) for number in relay.owned]
             found = store.read(spans, 50, 10**7, ()).deliveries

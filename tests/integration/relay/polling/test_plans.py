@@ -12,7 +12,7 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of
 from pillarbox.relay.polling.holds import PAGE
-from pillarbox.relay.polling.store import DatabaseStore
+from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park
 from pillarbox_lab.conformance.store_world import event as message
@@ -36,7 +36,7 @@ class Crowded:
         self.engine = relay_engine(url)
         with self.outbox.engine.begin() as connection:
             crowd(connection)
-        self.store = DatabaseStore(self.engine, relay_id="a", lease=600.0)
+        self.store = PollingStore(self.engine, relay_id="a", lease=600.0)
         self.relay = Owner(self.store, 600.0).enter()
         self.spans = [Span(number, 0) for number in range(16)]
         self.store.read(self.spans, BATCH, 10**7, ())
@@ -104,14 +104,14 @@ def actions(place: Crowded) -> Iterator[tuple[str, Action, int]]:
     """Name, what to do, and how many rows it may examine beyond a fixed few."""
     store, relay, spans = place.store, place.relay, place.spans
     yield "claim", lambda: (store.release(relay.progress(relay.owned)), relay.acquire()), 6 * 16 + 1_000
-    yield "renew", lambda: store.stay(600.0, relay.leases), 3 * 16
+    yield "renew", lambda: store.renew(600.0, relay.leases), 3 * 16
     yield "read", lambda: store.read(spans, BATCH, 10**7, ()), 2 * BATCH
     yield "read far on", lambda: store.read([Span(n, CROWD - 640) for n in range(16)], BATCH, 10**7, ()), 2 * BATCH
     yield "look", lambda: store.has_work(spans), 16
     yield "look at nothing", lambda: store.has_work([Span(n, 10**9) for n in range(16)]), 0
     pages = 16 * PAGE * 5  # rows, twice through MySQL's temporary tables, and two looks for the hold of each
-    yield "stragglers", lambda: store.stragglers([Span(n, 50) for n in range(16)]), 16 + pages
-    yield "stragglers of nothing", lambda: store.stragglers(spans), pages
+    yield "stragglers", lambda: store.find_stragglers([Span(n, 50) for n in range(16)]), 16 + pages
+    yield "stragglers of nothing", lambda: store.find_stragglers(spans), pages
     yield "nothing due", lambda: store.move_due(relay.leases, MOST), 0
     place.outbox.add([message(key="one") for _ in range(MOST)])
     own = list(store.read([Span(n, 3 * CROWD) for n in range(16)], BATCH, 10**7, ()).deliveries)

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Engine
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, DatabaseUnavailableError
-from pillarbox.relay.store import Settled
+from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_world import event, park
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
@@ -109,7 +109,7 @@ def test_a_lost_answer_to_commit_is_no_loss(outbox: SqlOutbox, monkeypatch: pyte
             raise error
 
     monkeypatch.setattr(relay.store._engine.dialect, "do_commit", commit_unheard)  # type: ignore[attr-defined]
-    assert relay.settle(sent=[sent], parked=[park(retry, "RETRY", 5.0), park(dead, "DEAD")]) == Settled(1, 2)
+    assert relay.settle(sent=[sent], parked=[park(retry, "RETRY", 5.0), park(dead, "DEAD")]) == SettleResult(1, 2)
     assert next(answers, None) is None
     assert sorted(outbox.states().values()) == ["DEAD", "RETRY", "SENT"]
 

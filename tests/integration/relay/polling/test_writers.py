@@ -33,7 +33,7 @@ def test_a_transaction_that_only_reads_is_no_writer(outbox: SqlOutbox) -> None:
     with outbox.engine.connect() as other:
         other.execute(text("SELECT COUNT(*) FROM outbox_event")).all()
         other.execute(text("INSERT INTO business VALUES (1)"))
-        assert relay.store.writers() == frozenset()
+        assert relay.store.open_transactions() == frozenset()
 
 
 def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(outbox: SqlOutbox) -> None:
@@ -47,12 +47,12 @@ def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(out
         else (["XA START 'late'"], ["XA END 'late'"], "XA PREPARE 'late'", "XA COMMIT 'late'")
     )
     with engine.connect() as writer:
-        others = relay.store.writers() or frozenset()
+        others = relay.store.open_transactions() or frozenset()
         time.sleep(0 if postgres else 1.1)  # MySQL names a transaction by the second in which it began
         for sql in begin:
             writer.exec_driver_sql(sql)
         insert.insert(writer, [insert.row_of(event(key="k"))])
-        named = eventually(relay.store.writers, lambda found: (found or frozenset()) - others) - others
+        named = eventually(relay.store.open_transactions, lambda found: (found or frozenset()) - others) - others
         for sql in end:
             writer.exec_driver_sql(sql)
         try:
@@ -60,11 +60,11 @@ def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(out
         except DBAPIError as error:
             engine.dispose()
             pytest.skip(f"this server prepares no transactions: {error.orig}")
-        assert eventually(relay.store.writers, lambda found: (found or frozenset()) & named)
+        assert eventually(relay.store.open_transactions, lambda found: (found or frozenset()) & named)
         assert relay.read() == []
         writer.exec_driver_sql(commit)
     engine.dispose()
-    eventually(relay.store.writers, lambda found: found is not None and named.isdisjoint(found))
+    eventually(relay.store.open_transactions, lambda found: found is not None and named.isdisjoint(found))
     assert len(relay.read()) == 1
 
 
@@ -80,6 +80,6 @@ def test_a_list_of_transactions_that_others_keep_stale_is_not_believed(outbox: S
         other.execute(look).all()
         insert.insert(writer, [insert.row_of(event(key="k"))])
         other.execute(look).all()
-        found = store.writers()
+        found = store.open_transactions()
         assert found is None or found
         writer.rollback()
