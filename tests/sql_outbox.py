@@ -13,8 +13,8 @@ from pillarbox.db.server import detect
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
-from pillarbox.relay.polling import ownership
-from pillarbox.relay.polling.ownership import Wanted
+from pillarbox.relay.polling import leases as ownership
+from pillarbox.relay.polling.leases import Wanted
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Delivery, DeliveryKey, OrderingKey
 from pillarbox_lab.conformance.store_world import Owner, StoreCapabilities, StoredReceipt

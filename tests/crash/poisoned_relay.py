@@ -17,7 +17,8 @@ from pillarbox.brokers.outcomes import Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.relay import Relay, RelaySettings, crash_loop
+from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retry import RetryPolicy

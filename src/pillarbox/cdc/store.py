@@ -23,8 +23,8 @@ from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
 from pillarbox.ops.sql.in_log import in_log
-from pillarbox.relay.polling import ownership
-from pillarbox.relay.polling.ownership import Wanted
+from pillarbox.relay.polling import leases as ownership
+from pillarbox.relay.polling.leases import Wanted
 from pillarbox.relay.polling.statements import Renewal
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import (

@@ -37,7 +37,7 @@ from pillarbox.db.reconnect import Waiting, may_pass
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, PillarboxError
 from pillarbox.events.limits import check_name
 from pillarbox.logs import get_logger
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.retry import RetryPolicy
 
 _log = get_logger("pillarbox.consumer")

@@ -13,7 +13,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.inbox.sql.effect_admin import in_doubt
 from pillarbox.inbox.sql.effects import IN_DOUBT
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.consumers import ConsumerPages
 from pillarbox.telemetry.server import ListenAddress, serving_pages
 

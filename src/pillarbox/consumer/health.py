@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 
 # A single worker runs handlers in the loop itself, so both are far longer than a relay's.
 SLOW: Final = 60.0

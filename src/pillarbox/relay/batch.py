@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from pillarbox.brokers.columns import ids_of, messages_of
 from pillarbox.events.partitions import is_ordered
-from pillarbox.relay.owned import OrderingKeys, OwnedPartition
+from pillarbox.relay.partitions import OrderingKeys, OwnedPartition
 from pillarbox.relay.store import Delivery, Hold, OrderingKey, OrphanDelivery, Parked, ReadResult
 
 

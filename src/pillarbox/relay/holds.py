@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import NamedTuple
 
-from pillarbox.relay.outage import LONGEST
+from pillarbox.relay.outages import LONGEST
 from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 

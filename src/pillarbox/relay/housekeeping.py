@@ -7,7 +7,7 @@ from typing import Final
 
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox.relay.owned import OwnedPartition, OwnedPartitions
+from pillarbox.relay.partitions import OwnedPartition, OwnedPartitions
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
 from pillarbox.relay.store import Lease, PendingWork, Span, Store, TransactionLog

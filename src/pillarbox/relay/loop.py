@@ -18,21 +18,20 @@ from pillarbox.brokers.publishing import BrokerRegistry, Publisher
 from pillarbox.clock import Clock
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.broker_guard import BrokerGuard
-from pillarbox.relay.health import Health
-from pillarbox.relay.health_rules import SLOW
-from pillarbox.relay.heartbeat import Heartbeat
+from pillarbox.relay.health import SLOW, Health
 from pillarbox.relay.housekeeping import Housekeeping
 from pillarbox.relay.journal import Journal, RelayState
-from pillarbox.relay.outage import LONGEST, Outages
-from pillarbox.relay.outcomes import Decided, Rules, decide
-from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.leases import Heartbeat
+from pillarbox.relay.outages import LONGEST, Outages
+from pillarbox.relay.partitions import OrderingKeys, OwnedPartition, OwnedPartitions
 from pillarbox.relay.reader import Reader
 from pillarbox.relay.rebalancing import Rebalancing
 from pillarbox.relay.relay import HURRY, Relay
 from pillarbox.relay.reporter import Reporter
+from pillarbox.relay.retries import Decided, Rules, decide
 from pillarbox.relay.sender import Finished, Sender
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.settling import HANDED_AHEAD, Patience, Settler

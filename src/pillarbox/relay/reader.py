@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.batch import Batch, NeedsPayload, fresh, ids_in, orphan
-from pillarbox.relay.owned import OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.partitions import OrderingKeys, OwnedPartition, OwnedPartitions
 from pillarbox.relay.store import Deliveries, Delivery, Hold, OrderingKey, Parked, ReadResult
 
 _HEADS_PER_BATCH: Final = 200

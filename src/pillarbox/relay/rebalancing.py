@@ -7,11 +7,11 @@ from typing import Final
 
 from pillarbox.errors import DuplicateRelayIdError
 from pillarbox.logs import get_logger
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.assignment import assign, next_look, quota
 from pillarbox.relay.duplicate_id import DuplicateId
-from pillarbox.relay.heartbeat import Heartbeat
-from pillarbox.relay.owned import OwnedPartitions
+from pillarbox.relay.leases import Heartbeat
+from pillarbox.relay.partitions import OwnedPartitions
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
 from pillarbox.relay.store import Lease, Members, Store

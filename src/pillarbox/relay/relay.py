@@ -26,8 +26,7 @@ from pillarbox.errors import (
 )
 from pillarbox.logs import get_logger
 from pillarbox.relay.breaker import Breaker
-from pillarbox.relay.health import LivenessTracker
-from pillarbox.relay.health_rules import DEAD, SLOW
+from pillarbox.relay.health import DEAD, SLOW, LivenessTracker
 from pillarbox.relay.settings import RelaySettings
 from pillarbox.relay.stats import RelayStats
 

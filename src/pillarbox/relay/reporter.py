@@ -14,7 +14,7 @@ from pillarbox.logs import get_logger
 from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.journal import Attempt, Journal, RelayState
-from pillarbox.relay.outcomes import Decided
+from pillarbox.relay.retries import Decided
 
 log = get_logger("pillarbox.relay")
 

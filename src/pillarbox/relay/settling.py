@@ -12,8 +12,8 @@ from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.log_limit import LogLimit
-from pillarbox.relay.outcomes import Decided
 from pillarbox.relay.rebalancing import Rebalancing
+from pillarbox.relay.retries import Decided
 from pillarbox.relay.stats import RelayStats
 from pillarbox.relay.store import Lease, Parked, Progress, Sent, SentParked, Settlement, SettleResult, Store
 

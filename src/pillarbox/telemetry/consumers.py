@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, CONSUMER_GAUGES, OTHERS, build_info, renderer_of
 from pillarbox.telemetry.server import Answer, metrics_page, verdict_of
 

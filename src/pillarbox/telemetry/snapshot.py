@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogReading
 
 

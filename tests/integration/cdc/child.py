@@ -16,7 +16,7 @@ from pillarbox import RelaySettings, faultpoints, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Confirmed, Outcome
 from pillarbox.events.message import Message
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 
 
 class ToFile(MemoryPublisher):

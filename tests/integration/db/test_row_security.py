@@ -11,7 +11,7 @@ from sqlalchemy import Engine, make_url, text
 from pillarbox import Event, Outbox, install
 from pillarbox.db.engines import check_schema, relay_engine
 from pillarbox.errors import AccessDeniedError
-from pillarbox.relay.polling.ownership import add_missing_partitions
+from pillarbox.relay.polling.leases import add_missing_partitions
 
 
 @pytest.fixture

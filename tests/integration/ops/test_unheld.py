@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import Connection
 
-from pillarbox.relay.polling.holds import PAGE, Unheld, release
+from pillarbox.relay.polling.parked import PAGE, Unheld, release
 from tests.sql_outbox import SqlOutbox
 
 LONG, GONE, LAST = 5, PAGE + 30, 2 * PAGE + 50

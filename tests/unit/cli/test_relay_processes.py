@@ -16,7 +16,7 @@ from pillarbox.cli.relays.supervisor import Supervisor, worst
 from pillarbox.cli.relays.worker_handle import SILENT, WorkerHandle
 from pillarbox.config import Config, OutboxConfig, RelayConfig
 from pillarbox.errors import ConfigError, InvalidUrlError
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.snapshot import Snapshot
 from pillarbox.testing.clock import FakeClock
 from tests.waiting import wait_until

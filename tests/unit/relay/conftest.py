@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 
 
 @pytest.fixture(autouse=True)

@@ -17,7 +17,8 @@ from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable
 from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, SchemaMismatchError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.relay import Relay, RelaySettings, crash_loop
+from pillarbox.relay import Relay, RelaySettings
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.sender import Sender

@@ -6,8 +6,7 @@ import time
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.relay.health import LivenessTracker
-from pillarbox.relay.health_rules import HealthInputs, judge
+from pillarbox.relay.health import HealthInputs, LivenessTracker, judge
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

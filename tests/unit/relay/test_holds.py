@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 
-from pillarbox.relay.owned import Holds
+from pillarbox.relay.partitions import Holds
 from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
 TARGET = 1234567890123456789

@@ -16,7 +16,7 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome, Rejected
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.relay import crash_loop
+from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.assignment import assign, next_look, quota
 from pillarbox.relay.batch import Batch, NeedsPayload, fresh
-from pillarbox.relay.outcomes import Decided, Rules, decide
-from pillarbox.relay.owned import Holds, OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.partitions import Holds, OrderingKeys, OwnedPartition, OwnedPartitions
+from pillarbox.relay.retries import Decided, Rules, decide
 from pillarbox.relay.store import (
     EVERY_KEY,
     Delivery,

@@ -19,7 +19,7 @@ from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
-from pillarbox.relay.outage import MOST_DEAD
+from pillarbox.relay.outages import MOST_DEAD
 from pillarbox.retry import RetryPolicy
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore

@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.facts import Backlog
 from pillarbox.relay import RelayStats
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
 from pillarbox.telemetry.snapshot import Snapshot, not_running

@@ -12,7 +12,7 @@ from typing import IO, Any, Final
 from pillarbox.cli.relays.restarts import Restarts
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.logs import get_logger
-from pillarbox.relay.health_rules import Health
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.snapshot import Snapshot, not_running
 
 log = get_logger("pillarbox.cli")

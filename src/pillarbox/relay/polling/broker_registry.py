@@ -17,7 +17,7 @@ from pillarbox.logs import get_logger
 from pillarbox.ops.sql import audit
 from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 from pillarbox.relay.polling.connection import Database
-from pillarbox.relay.polling.ownership import Registration
+from pillarbox.relay.polling.leases import Registration
 
 log = get_logger("pillarbox.db")
 

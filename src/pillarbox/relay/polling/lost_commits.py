@@ -18,7 +18,7 @@ from pillarbox.db import incidents as notes
 from pillarbox.db.raw import fetch
 from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
-from pillarbox.relay.polling import ownership
+from pillarbox.relay.polling import leases as ownership
 from pillarbox.relay.polling.connection import Run
 from pillarbox.relay.store import DeliveryKey, ReadResult
 

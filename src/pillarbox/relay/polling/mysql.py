@@ -13,7 +13,7 @@ from typing import Any, Final
 from sqlalchemy import Connection
 
 from pillarbox.db.raw import fetch, in_light_parts, in_parts
-from pillarbox.relay.polling.ownership import lease_ms
+from pillarbox.relay.polling.leases import lease_ms
 from pillarbox.relay.polling.statements import Key, Keyed, Receipt, Renewal
 from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
 

@@ -16,7 +16,7 @@ from sqlalchemy.exc import DataError, IntegrityError
 
 from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
 from pillarbox.db.raw import fetch, in_parts
-from pillarbox.relay.polling import holds
+from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
 from pillarbox.relay.store import (

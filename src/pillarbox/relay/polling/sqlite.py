@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.relay.polling.ownership import lease_ms
+from pillarbox.relay.polling.leases import lease_ms
 from pillarbox.relay.polling.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
 from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
 

@@ -16,15 +16,17 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidUrlError
 from pillarbox.logs import get_logger
 from pillarbox.relay.journal import RelayState
-from pillarbox.relay.polling import has_work, holds, moving, ownership
+from pillarbox.relay.polling import has_work, moving
+from pillarbox.relay.polling import leases as ownership
+from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.broker_registry import DatabaseBrokerRegistry
 from pillarbox.relay.polling.connection import Check, Database, KeptConnection, LastWords, Run
-from pillarbox.relay.polling.holds import Place, Unheld
 from pillarbox.relay.polling.journal import DatabaseJournal
+from pillarbox.relay.polling.leases import Registration, Wanted, add_missing_partitions
 from pillarbox.relay.polling.lost_commits import NewestRead
 from pillarbox.relay.polling.mysql import MysqlStatements
 from pillarbox.relay.polling.open_transactions import OpenTransactions
-from pillarbox.relay.polling.ownership import Registration, Wanted, add_missing_partitions
+from pillarbox.relay.polling.parked import Place, Unheld
 from pillarbox.relay.polling.postgres import PostgresStatements
 from pillarbox.relay.polling.reading import RowReader
 from pillarbox.relay.polling.settling import Settling

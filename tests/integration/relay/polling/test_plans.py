@@ -11,7 +11,7 @@ from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of
-from pillarbox.relay.polling.holds import PAGE
+from pillarbox.relay.polling.parked import PAGE
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Span
 from pillarbox_lab.conformance.store_world import Owner, hold_on, ordering_key_of, park

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from pillarbox.relay.owned import OwnedPartition
+from pillarbox.relay.partitions import OwnedPartition
 from pillarbox.relay.store import ISOLATION_THRESHOLD
 
 GROUPS: Final = (256, 64, 16, 4, 1)

@@ -19,7 +19,7 @@ from sqlalchemy.exc import OperationalError
 
 from pillarbox.db.clock import after, age, now
 from pillarbox.db.engines import check_schema
-from pillarbox.relay.polling import holds
+from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Members, Partition, PartitionState, Progress
 
 FORGOTTEN_AFTER: Final = 86_400.0  # seconds after its end that a registration is deleted

@@ -16,8 +16,8 @@ from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.batch import Batch, behind
 from pillarbox.relay.failures import Kind, judge
 from pillarbox.relay.journal import Attempt
-from pillarbox.relay.outage import MOST_DEAD, part_of, route_of
-from pillarbox.relay.owned import OrderingKeys
+from pillarbox.relay.outages import MOST_DEAD, part_of, route_of
+from pillarbox.relay.partitions import OrderingKeys
 from pillarbox.relay.store import EVERY_KEY, Delivery, Hold, OrderingKey, Parked, Sent, SentParked
 from pillarbox.retry import RetryPolicy
 
