@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from pillarbox.brokers.columns import Columns
 from pillarbox.cdc.feed import size_of
 from pillarbox.cdc.ranges import Range, joined, ranges_of
 from pillarbox.cdc.source import Logged
 from pillarbox.errors import LogPositionLostError
+from pillarbox.relay.batch import Columns
 from pillarbox.relay.store import Delivery, DeliveryKey, OrphanDelivery, ReadResult
 from pillarbox.retention.policy import within_bytes
 

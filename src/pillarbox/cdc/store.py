@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.brokers.columns import ids_of
 from pillarbox.cdc.buffer import merged
 from pillarbox.cdc.reader import LogReader
 from pillarbox.cdc.recovery import Recovery
@@ -23,6 +22,7 @@ from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
 from pillarbox.ops.sql.in_log import in_log
+from pillarbox.relay.batch import ids_of
 from pillarbox.relay.polling import leases as ownership
 from pillarbox.relay.polling.leases import Wanted
 from pillarbox.relay.polling.statements import Renewal

@@ -9,10 +9,9 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
-from pillarbox.brokers.columns import messages_of
 from pillarbox.logs import get_logger
 from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER
-from pillarbox.relay.batch import Batch
+from pillarbox.relay.batch import Batch, messages_of
 from pillarbox.relay.journal import Attempt, Journal, RelayState
 from pillarbox.relay.retries import Decided
 

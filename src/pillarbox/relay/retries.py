@@ -10,10 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
-from pillarbox.brokers.columns import AllSent
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.events.partitions import is_ordered
-from pillarbox.relay.batch import Batch, behind
+from pillarbox.relay.batch import AllSent, Batch, behind
 from pillarbox.relay.failures import Kind, judge
 from pillarbox.relay.journal import Attempt
 from pillarbox.relay.outages import MOST_DEAD, part_of, route_of

@@ -11,12 +11,11 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox import tracing
-from pillarbox.brokers.columns import key_hashes_of, messages_of
 from pillarbox.brokers.outcomes import Outcome, Unavailable
 from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import UNORDERED
-from pillarbox.relay.batch import Batch
+from pillarbox.relay.batch import Batch, key_hashes_of, messages_of
 
 if TYPE_CHECKING:
     from pillarbox.tracing.sending import SendSpans

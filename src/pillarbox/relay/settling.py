@@ -6,11 +6,10 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from pillarbox.brokers.columns import ids_of
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
-from pillarbox.relay.batch import Batch
+from pillarbox.relay.batch import Batch, ids_of
 from pillarbox.relay.log_limit import LogLimit
 from pillarbox.relay.rebalancing import Rebalancing
 from pillarbox.relay.retries import Decided

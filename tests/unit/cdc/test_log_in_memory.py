@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pillarbox.brokers.columns import AllSent, ids_of
 from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.cdc import feed
 from pillarbox.cdc.buffer import Buffer, Mark
@@ -19,6 +18,7 @@ from pillarbox.cdc.source import Logged, Piece
 from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
+from pillarbox.relay.batch import AllSent, ids_of
 from pillarbox.relay.store import Delivery, DeliveryKey, Sent
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
