@@ -13,12 +13,12 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.cdc.ranges import runs_of, untouched
 from pillarbox.cdc.source import Logged, Source
 from pillarbox.cdc.state import Fence, highest_id
+from pillarbox.db.event_rows import IDS_PER_STATEMENT, PruneDialect
+from pillarbox.db.ranges import runs_of, untouched
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.logs import get_logger
-from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
 
 log = get_logger("pillarbox.db")
 

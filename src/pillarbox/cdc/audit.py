@@ -10,11 +10,11 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.cdc.ranges import alone, untouched, waiting
 from pillarbox.cdc.source import Source
 from pillarbox.cdc.state import highest_id
+from pillarbox.db.event_rows import PruneDialect
+from pillarbox.db.ranges import alone, untouched, waiting
 from pillarbox.db.raw import fetch
-from pillarbox.retention.sql.dialect import PruneDialect
 
 NEWEST: Final = 2_000
 """The ids that each audit looks at, beside the gaps between ranges."""

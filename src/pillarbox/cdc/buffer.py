@@ -13,12 +13,12 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from pillarbox.cdc.feed import size_of
-from pillarbox.cdc.ranges import Range, joined, ranges_of
 from pillarbox.cdc.source import Logged
+from pillarbox.db.event_rows import within_bytes
+from pillarbox.db.ranges import Range, joined, ranges_of
 from pillarbox.errors import LogPositionLostError
 from pillarbox.relay.batch import Columns
 from pillarbox.relay.store import Delivery, DeliveryKey, OrphanDelivery, ReadResult
-from pillarbox.retention.policy import within_bytes
 
 EVENTS: Final = 16_000
 BYTES: Final = 32 << 20

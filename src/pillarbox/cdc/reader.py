@@ -19,18 +19,18 @@ from pillarbox.cdc.admission import Admission, log_skipped, missing
 from pillarbox.cdc.audit import Audit, Auditor
 from pillarbox.cdc.buffer import BYTES, Buffer, Mark
 from pillarbox.cdc.feed import Feed
-from pillarbox.cdc.ranges import Range
 from pillarbox.cdc.source import Logged, Piece
 from pillarbox.cdc.sources import source_of
 from pillarbox.cdc.state import Deposed, Fence
 from pillarbox.db import incidents as notes
+from pillarbox.db.event_rows import PruneDialect
 from pillarbox.db.failures import connect_error
+from pillarbox.db.ranges import Range
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.memory_limit import within_memory
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import ReadResult
-from pillarbox.retention.sql.dialect import PruneDialect
 
 log = get_logger("pillarbox.db")
 

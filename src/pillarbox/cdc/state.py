@@ -9,13 +9,13 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, text
 
 from pillarbox.cdc.buffer import Mark
-from pillarbox.cdc.ranges import Range, unless_there
 from pillarbox.cdc.source import Logged
 from pillarbox.db import clock, modes
+from pillarbox.db.event_rows import destinations
 from pillarbox.db.limits import storable_error
+from pillarbox.db.ranges import Range, unless_there
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.relay.store import Lease
-from pillarbox.retention.sql.events import destinations
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
 

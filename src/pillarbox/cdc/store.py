@@ -20,8 +20,9 @@ from pillarbox.cdc.reader import LogReader
 from pillarbox.cdc.recovery import Recovery
 from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
+from pillarbox.db.event_rows import dialect_of
+from pillarbox.db.ranges import in_log
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
-from pillarbox.ops.sql.in_log import in_log
 from pillarbox.relay.batch import ids_of
 from pillarbox.relay.polling import leases as ownership
 from pillarbox.relay.polling.leases import Wanted
@@ -39,7 +40,6 @@ from pillarbox.relay.store import (
     SettleResult,
     Span,
 )
-from pillarbox.retention.sql.dialect import dialect_of
 
 _NOTHING: Final = ReadResult((), (), False)
 _ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}

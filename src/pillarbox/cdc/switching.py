@@ -19,12 +19,13 @@ from pillarbox import faultpoints
 from pillarbox.cdc import state
 from pillarbox.cdc.buffer import Mark
 from pillarbox.cdc.debezium.sql import forget_skipped
-from pillarbox.cdc.ranges import drop_stale, waiting
 from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
 from pillarbox.db.catalog import columns
+from pillarbox.db.event_rows import dialect_of
 from pillarbox.db.naming import naming_of
+from pillarbox.db.ranges import drop_stale, waiting
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import look_at
 from pillarbox.db.transactions import Transactions
@@ -38,7 +39,6 @@ from pillarbox.errors import (
 )
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling.connection import KeptConnection
-from pillarbox.retention.sql.dialect import dialect_of
 
 log = get_logger("pillarbox.db")
 T = TypeVar("T")

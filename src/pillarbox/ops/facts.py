@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
+from pillarbox.cdc.sources import LogFacts
+
 MOST_DESTINATIONS: Final = 50
 OTHER: Final = "(other)"
 """Stands for all destinations beyond MOST_DESTINATIONS: names that are made up per event must fill nothing."""
@@ -162,25 +164,6 @@ class Minute(NamedTuple):
     oldest_age: float
     sent: int
     dead: int
-
-
-class LogFacts(NamedTuple):
-    """The database's log as a source. ``age``: seconds since ``position`` was stored; ``lost``: why it is of no use.
-
-    ``behind``: bytes that the server has to keep; ``room``: how many more it will, ``expires``: for how many seconds.
-    ``failover``: why one may lose the position.
-    ``withheld``: why the server hands out nothing new.
-    """
-
-    slot: str
-    position: str
-    age: float
-    lost: str = ""
-    behind: int = 0
-    room: int | None = None
-    expires: float | None = None
-    failover: str = ""
-    withheld: str = ""
 
 
 class Backlog(NamedTuple):

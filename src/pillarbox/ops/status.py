@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.cdc import facts as log_facts
+from pillarbox.cdc import sources as log_facts
 from pillarbox.db import clock
 from pillarbox.db import incidents as notes
 from pillarbox.db.engines import Timeouts, check_schema

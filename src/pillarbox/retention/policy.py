@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Final
@@ -93,30 +92,3 @@ class Pace:
     def _faster(self) -> None:
         self._back_off = self._back_off / 2 if self._back_off > _FIRST_BACK_OFF else 0.0
         self.batch = min(self._largest, self.batch * 2)
-
-
-def stretches(ids: Sequence[int], gap: int = 16) -> list[tuple[int, int]]:
-    """Ascending ids as ranges (first, last), joined where less than ``gap`` lies between: few ranges, few strangers.
-
-    >>> stretches([1, 2, 5, 100])
-    [(1, 5), (100, 100)]
-    """
-    if ids and ids[-1] - ids[0] == len(ids) - 1:
-        return [(ids[0], ids[-1])]
-    found: list[tuple[int, int]] = []
-    for number in ids:
-        if found and number - found[-1][1] < gap:
-            found[-1] = (found[-1][0], number)
-        else:
-            found.append((number, number))
-    return found
-
-
-def within_bytes(sizes: Sequence[int], limit: int) -> int:
-    """How many from the front together stay within ``limit`` bytes; the first one always does."""
-    total = 0
-    for count, size in enumerate(sizes):
-        total += size
-        if total > limit and count:
-            return count
-    return len(sizes)

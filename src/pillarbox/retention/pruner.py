@@ -15,29 +15,42 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
-from pillarbox.cdc.ranges import expand
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.event_rows import (
+    ENDED,
+    EventRow,
+    PruneDialect,
+    dialect_of,
+    remove_events,
+    remove_receipts,
+    small_row_image,
+    within_bytes,
+)
+from pillarbox.db.ranges import expand
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.logs import get_logger
-from pillarbox.retention.policy import Keep, Pace, within_bytes
-from pillarbox.retention.sql.archive import (
+from pillarbox.retention.archive import (
     ArchivedDelivery,
     ArchivedEvent,
     archived_events,
     copy_to_archive,
     create_archive,
 )
-from pillarbox.retention.sql.bounds import Bounds, bounds
-from pillarbox.retention.sql.dead import ended_after, removable_ended, remove_parked
-from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
-from pillarbox.retention.sql.events import EventRow
-from pillarbox.retention.sql.heads import let_go
-from pillarbox.retention.sql.lock import Turn, turn
-from pillarbox.retention.sql.removal import remove_events, remove_receipts, small_row_image
-from pillarbox.retention.sql.sent import Receipts, receipts_after, removable
-from pillarbox.retention.sql.unsent import ENDED
+from pillarbox.retention.lock import Turn, turn
+from pillarbox.retention.policy import Keep, Pace
+from pillarbox.retention.selection import (
+    Bounds,
+    Receipts,
+    bounds,
+    ended_after,
+    let_go,
+    receipts_after,
+    removable,
+    removable_ended,
+    remove_parked,
+)
 
 __all__ = ["TO_TABLE", "ArchivedDelivery", "ArchivedEvent", "PruneRules", "Pruner", "Step"]
 

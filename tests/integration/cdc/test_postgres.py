@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import create_engine, make_url
 
 from pillarbox import relay_for
-from pillarbox.cdc.facts import drop_slot_over
 from pillarbox.cdc.postgres import source
+from pillarbox.cdc.sources import drop_slot_over
 from pillarbox.cdc.switching import use_log
 from pillarbox.db import status_view as view
 from pillarbox.db.engines import relay_engine

@@ -11,10 +11,10 @@ from pillarbox.cdc import buffer, feed
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError
+from pillarbox.ops.prune_preview import preview
 from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.replay import replay
 from pillarbox.retention.policy import Keep
-from pillarbox.retention.preview import preview
 from pillarbox.retention.pruner import Pruner, PruneRules, run
 from tests.integration.cdc.world import World, world_at
 from tests.nats_server import Streams

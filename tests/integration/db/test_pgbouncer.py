@@ -14,7 +14,7 @@ from pillarbox import Consumer, Event, Inbox, Outbox, Received, install, relay_f
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.wakeup import Listener
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.retention.sql.lock import turn
+from pillarbox.retention.lock import turn
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
 from tests.waiting import wait_until
 

@@ -10,6 +10,7 @@ from sqlalchemy import NullPool, create_engine, exc
 
 from pillarbox.db import incidents as notes
 from pillarbox.db.engines import relay_engine
+from pillarbox.db.event_rows import dialect_of, remove_events
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
@@ -19,8 +20,6 @@ from pillarbox.ops.status import QUICK, Monitor, acknowledge
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.store import DeliveryKey
-from pillarbox.retention.sql.dialect import dialect_of
-from pillarbox.retention.sql.removal import remove_events
 from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until

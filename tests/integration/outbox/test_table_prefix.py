@@ -30,9 +30,9 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.relay.polling.store import PollingStore
+from pillarbox.retention.lock import turn
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import TO_TABLE, Pruner, PruneRules, run
-from pillarbox.retention.sql.lock import turn
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.db.migrations.test_install import run_script
 from tests.servers import DATABASES, fresh_database

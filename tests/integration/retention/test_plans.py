@@ -7,14 +7,11 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event
 
+from pillarbox.db.event_rows import dialect_of, remove_events, remove_receipts
 from pillarbox.db.server import detect
+from pillarbox.relay.polling.immediate_pruning import remove_sent
 from pillarbox.retention.policy import Keep
-from pillarbox.retention.sql.bounds import Bounds, bounds
-from pillarbox.retention.sql.dead import ended_after, removable_ended
-from pillarbox.retention.sql.dialect import dialect_of
-from pillarbox.retention.sql.removal import remove_events, remove_receipts
-from pillarbox.retention.sql.sent import receipts_after, removable
-from pillarbox.retention.sql.with_settlement import remove_sent
+from pillarbox.retention.selection import Bounds, bounds, ended_after, receipts_after, removable, removable_ended
 from tests.integration.relay.polling.test_plans import rows_in_plan
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need

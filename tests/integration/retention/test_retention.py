@@ -9,14 +9,14 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox import faultpoints
 from pillarbox.clock import SystemClock
 from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.event_rows import dialect_of
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError
+from pillarbox.ops.prune_preview import preview
 from pillarbox.retention.policy import Keep
-from pillarbox.retention.preview import preview
 from pillarbox.retention.pruner import TO_TABLE, ArchivedEvent, Pruner, PruneRules, run
-from pillarbox.retention.sql.bounds import bounds
-from pillarbox.retention.sql.dialect import dialect_of
+from pillarbox.retention.selection import bounds
 from tests.integration.retention.mixture import DAY, Planned, event_ids, everything, mixture, put, receipt_ids
 from tests.sql_outbox import SqlOutbox
 

@@ -7,13 +7,13 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
+from pillarbox.db.event_rows import dialect_of
 from pillarbox.db.server import detect
 from pillarbox.events.destination import Topic
 from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
+from pillarbox.relay.polling.immediate_pruning import remove_sent
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.retention.sql.dialect import dialect_of
-from pillarbox.retention.sql.with_settlement import remove_sent
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.retention.mixture import event_ids, receipt_ids
 from tests.servers import DATABASES

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.cdc import feed
 from pillarbox.cdc.buffer import Buffer, Mark
-from pillarbox.cdc.ranges import Range, joined
 from pillarbox.cdc.source import Logged, Piece
 from pillarbox.db.limits import LONGEST_RANGE
+from pillarbox.db.ranges import Range, joined
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 from pillarbox.relay.batch import AllSent, ids_of

@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pillarbox.db.event_rows import stretches, within_bytes
 from pillarbox.errors import ConfigError
-from pillarbox.retention.policy import Keep, Pace, stretches, within_bytes
+from pillarbox.retention.policy import Keep, Pace
 
 
 def test_a_batch_is_followed_by_a_rest_as_long_as_its_work() -> None:

@@ -15,8 +15,8 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.db.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
+from pillarbox.db.ranges import in_log
 from pillarbox.db.status_view import of_range
-from pillarbox.ops.sql.in_log import in_log
 from pillarbox_lab.model import Record, Value
 from pillarbox_lab.soak.balance import KeyRecord, ServerRows
 from pillarbox_lab.soak.roles import KEY_HEADER, NUMBER_HEADER

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from rich.console import Group
 
     from pillarbox.config import Config
+    from pillarbox.ops.prune_preview import Preview
     from pillarbox.retention.inbox_pruner import InboxPruner
-    from pillarbox.retention.preview import Preview
     from pillarbox.retention.pruner import Pruner, Step
 
 log = get_logger("pillarbox.prune")
@@ -104,8 +104,8 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
 
 def _preview(config: Config) -> Result:
     from pillarbox.db.transactions import Transactions
+    from pillarbox.ops.prune_preview import preview
     from pillarbox.relay_factory import open_pruning_engine, prune_rules
-    from pillarbox.retention.preview import preview
 
     rules = prune_rules(config)
     with open_pruning_engine(config) as engine:
@@ -141,7 +141,7 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
 
 
 def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:
-    from pillarbox.cdc.facts import drop_slot_over
+    from pillarbox.cdc.sources import drop_slot_over
     from pillarbox.relay_factory import open_checked_engine
 
     with open_checked_engine(config) as engine:

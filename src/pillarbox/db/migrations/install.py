@@ -10,8 +10,7 @@ from alembic.script import ScriptDirectory
 from alembic.util import CommandError
 from sqlalchemy import ColumnElement, Connection, Engine, inspect, select, text
 
-from pillarbox.cdc import ranges
-from pillarbox.db import clock
+from pillarbox.db import clock, ranges
 from pillarbox.db import status_view as view
 from pillarbox.db.archive_schema import archive_metadata
 from pillarbox.db.catalog import columns, has_table, has_view

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, text
 
 from pillarbox.db import clock
+from pillarbox.db.ranges import in_log
 from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
 from pillarbox.ops.sql.dead import destination_of
-from pillarbox.ops.sql.in_log import in_log
 
 WAITING: Final = ("RETRY", "HELD")
 """Parked states that count as late; SCHEDULED waits by intent, DEAD and BURIED do not wait."""

@@ -12,11 +12,11 @@ from sqlalchemy import Connection, DateTime, func, select, text
 from pillarbox.db import clock
 from pillarbox.db.catalog import has_table
 from pillarbox.db.clock import aware
+from pillarbox.db.ranges import in_log
 from pillarbox.db.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
 from pillarbox.ops.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
 from pillarbox.ops.sql.backlog import first_ready, ranges, union
 from pillarbox.ops.sql.dead import destination_of
-from pillarbox.ops.sql.in_log import in_log
 
 SAMPLE: Final = 1_000
 """Rows of one kind that are looked at, the newest; of holds, in each partition."""

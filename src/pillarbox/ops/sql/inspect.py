@@ -10,13 +10,13 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select, text
 
 from pillarbox.db import clock
+from pillarbox.db.ranges import in_log, sent_in_ranges
 from pillarbox.db.schema import outbox_event, outbox_replay
 from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.message import Message
 from pillarbox.ops.overview import DeadLetter, Overview
 from pillarbox.ops.sql.backlog import oldest_age
 from pillarbox.ops.sql.dead import DeadFilter, DeadRow, dead_rows, ended_rows, row_number
-from pillarbox.ops.sql.in_log import in_log, sent_in_ranges
 
 COUNTED: Final = 1_000_000
 """Receipts are counted up to here; beyond, the count is the server's own estimate."""

@@ -14,7 +14,7 @@ from pillarbox.db.clock import aware
 from pillarbox.db.engines import check_schema
 from pillarbox.db.schema import inbox_effect, inbox_event
 from pillarbox.ops.sql.indexes import using
-from pillarbox.retention.sql.inbox import next_consumer
+from pillarbox.retention.inbox_pruner import next_consumer
 
 STRETCH: Final = 10_000
 IN_DOUBT: Final = ("started", "unknown")

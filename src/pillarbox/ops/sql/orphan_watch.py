@@ -10,9 +10,9 @@ from typing import Final
 
 from sqlalchemy import Connection, select, text
 
-from pillarbox.cdc.ranges import covered
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
+from pillarbox.db.ranges import covered
 from pillarbox.db.schema import outbox_event, outbox_meta
 from pillarbox.db.status_view import IN_LOG
 from pillarbox.ops.facts import Orphans

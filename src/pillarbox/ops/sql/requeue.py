@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text
 
-from pillarbox.cdc import ranges
-from pillarbox.db import clock
+from pillarbox.db import clock, ranges
+from pillarbox.db.event_rows import stretches
 from pillarbox.db.limits import LONGEST_RANGE, storable
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
@@ -21,7 +21,6 @@ from pillarbox.ops.sql.indexes import using, within
 from pillarbox.ops.sql.orphans import ERROR
 from pillarbox.ops.sql.replay import REQUEUED
 from pillarbox.relay.store import OrderingKey
-from pillarbox.retention.policy import stretches
 
 
 def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:

@@ -18,6 +18,7 @@ from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
 from pillarbox.db.raw import fetch, in_parts
 from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.connection import Database
+from pillarbox.relay.polling.immediate_pruning import AtOnce
 from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
 from pillarbox.relay.store import (
     DeliveryKey,
@@ -31,7 +32,6 @@ from pillarbox.relay.store import (
     Settlement,
     SettleResult,
 )
-from pillarbox.retention.sql.with_settlement import AtOnce
 
 T = TypeVar("T")
 _IDS_PER_STATEMENT: Final = 1_000

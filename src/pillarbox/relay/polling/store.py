@@ -21,6 +21,7 @@ from pillarbox.relay.polling import leases as ownership
 from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.broker_registry import DatabaseBrokerRegistry
 from pillarbox.relay.polling.connection import Check, Database, KeptConnection, LastWords, Run
+from pillarbox.relay.polling.immediate_pruning import AtOnce
 from pillarbox.relay.polling.journal import DatabaseJournal
 from pillarbox.relay.polling.leases import Registration, Wanted, add_missing_partitions
 from pillarbox.relay.polling.lost_commits import NewestRead
@@ -46,7 +47,6 @@ from pillarbox.relay.store import (
     SettleResult,
     Span,
 )
-from pillarbox.retention.sql.with_settlement import AtOnce
 
 __all__ = ["PollingStore"]
 

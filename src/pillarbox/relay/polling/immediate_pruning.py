@@ -11,12 +11,9 @@ from collections.abc import Iterable, Sequence
 
 from sqlalchemy import Connection
 
+from pillarbox.db.event_rows import PruneDialect, dialect_of, events, remove_events, remove_receipts, with_work
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
-from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
-from pillarbox.retention.sql.events import events
-from pillarbox.retention.sql.removal import remove_events, remove_receipts
-from pillarbox.retention.sql.unsent import with_work
 
 
 def remove_sent(

@@ -16,11 +16,10 @@ from sqlalchemy import Connection, select
 from pillarbox.db import clock
 from pillarbox.db.archive_schema import archive_metadata, outbox_archive
 from pillarbox.db.catalog import has_table
+from pillarbox.db.event_rows import ENDED, IDS_PER_STATEMENT, PruneDialect, quoted
 from pillarbox.db.raw import in_parts
 from pillarbox.db.schema import outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
-from pillarbox.retention.sql.dialect import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.retention.sql.unsent import ENDED, quoted
 
 _EVENT_COLUMNS: Final = ", ".join(column.name for column in outbox_event.c if column.name in outbox_archive.c)
 _DELIVERY_COLUMNS: Final = (

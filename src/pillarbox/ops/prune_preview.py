@@ -8,18 +8,14 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.cdc.ranges import old_events
 from pillarbox.db import clock
+from pillarbox.db.event_rows import ENDED, PruneDialect, dialect_of
 from pillarbox.db.raw import fetch
 from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql import inspect
 from pillarbox.retention.policy import Keep
-from pillarbox.retention.sql.bounds import Bounds, bounds
-from pillarbox.retention.sql.dead import ended_after, removable_ended
-from pillarbox.retention.sql.dialect import PruneDialect, dialect_of
-from pillarbox.retention.sql.sent import receipts_after, removable
-from pillarbox.retention.sql.unsent import ENDED
+from pillarbox.retention.selection import Bounds, bounds, ended_after, receipts_after, removable, removable_ended
 
 _PAGE: Final = 1_000
 
@@ -93,3 +89,12 @@ def _oldest(connection: Connection) -> dict[str, float]:
         *fetch(connection, f"SELECT 'SENT', {sent} FROM outbox_receipt ORDER BY id, destination_no LIMIT 1"),
     ]
     return {state: float(age) for state, age in rows if age is not None}
+
+
+def old_events(connection: Connection, bounds: Bounds) -> int:
+    """How many events in ranges a run with these bounds would remove."""
+    sql = (
+        f"SELECT SUM(LEAST(last_id + 1, {bounds.end:d}) - first_id) FROM outbox_range"
+        f" WHERE last_id <= {bounds.end:d} AND sent_at <= '{bounds.sent_until}'"
+    )
+    return int(fetch(connection, sql)[0][0] or 0)
