@@ -14,7 +14,7 @@ from pillarbox.brokers.registry import make_publisher
 from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.memory_limit import collecting_less_often
+from pillarbox.memory_limit import reduced_garbage_collection
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
 
@@ -26,7 +26,7 @@ def run(job: Job, watch: Stopwatch) -> None:
     settings = RelaySettings(batch=job.batch)
     publisher = watched(open_publisher(job.broker, settings.broker_deadline), measure=partial(watch.measure, "publish"))
     relay = make_relay(job.database, publisher, settings, watch=watch)
-    with collecting_less_often():  # as `pillarbox relay` does
+    with reduced_garbage_collection():  # as `pillarbox relay` does
         relay.run(until_empty=True)
     if relay.stats.sent != relay.stats.claimed:
         raise RuntimeError(f"not every event was sent: {relay.stats.as_dict()}")

@@ -11,7 +11,7 @@ from sqlalchemy import make_url
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_world import Arrived
 
 QUEUE = Exchange("", "events")

@@ -73,7 +73,7 @@ PAIRS: dict[str, Callable[[], AbstractContextManager[Pair]]] = {
 
 
 def _lose_answers(broker: KafkaBroker) -> None:
-    broker.proxy.lose_answers()
+    broker.proxy.drop_responses()
     time.sleep(LOST_SECONDS)
     broker.proxy.heal()
 

@@ -1,4 +1,4 @@
-"""What an idle relay costs, and how soon it sends the first event after a rest, with nobody to nudge it."""
+"""What an idle relay costs, and how soon it sends the first event after a rest, with nobody to wake it."""
 
 from __future__ import annotations
 

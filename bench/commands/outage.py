@@ -17,7 +17,7 @@ from bench.bulk import Bulk, bulk, show
 from bench.commands.relays import until_confirmed, until_empty, until_shared
 from bench.processes.child import Child, started
 from bench.servers import DATABASES, Broker, fresh_broker, fresh_database, installed, servers_of, tell
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 
 FULL = 0.8
 

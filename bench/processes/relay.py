@@ -22,7 +22,7 @@ from bench.raw.loop import Position, RawBroker, Row, drain, follow
 from pillarbox.brokers.outcomes import Confirmed, Outcome
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
-from pillarbox.memory_limit import collecting_less_often
+from pillarbox.memory_limit import reduced_garbage_collection
 from pillarbox.relay import RelaySettings
 
 Notes = list[tuple[str, int]]
@@ -40,7 +40,7 @@ def main(told: Told) -> None:
         relay_engine(told["database"])
         say("waiting")
         next(questions())
-    with collecting_less_often():
+    with reduced_garbage_collection():
         (raw if told.get("side") == "raw" else product)(told)
 
 

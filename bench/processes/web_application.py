@@ -76,7 +76,7 @@ def make_app(told: Told, found: dict[str, Any]) -> FastAPI:
             return
         relay = relay_for(told["database"], told["broker"])
         with relay.started():
-            outbox.nudges(relay.wake)
+            outbox.wake_on_commit(relay.wake)
             yield
         found["relay"] = relay.stats.as_dict()
 

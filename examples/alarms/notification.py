@@ -67,7 +67,7 @@ def send(event: Received[SmsRequested]) -> None:
 def main() -> None:
     """Run until SIGTERM."""
     relay = relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="sms_")
-    outbox.nudges(relay.wake)  # each commit wakes the relay
+    outbox.wake_on_commit(relay.wake)  # each commit wakes the relay
     with relay.started(), grouper.start(timeout=0):  # both run on threads
         sender.run()
 

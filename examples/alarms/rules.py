@@ -56,7 +56,7 @@ def _last_raised(session: Session, devices: set[int]) -> dict[int, float]:
 def main() -> None:
     """Run until SIGTERM."""
     with relay_for(engine, settings.kafka(), settings.RELAY, table_prefix="rules_").started() as relay:
-        outbox.nudges(relay.wake)  # each commit wakes the relay
+        outbox.wake_on_commit(relay.wake)  # each commit wakes the relay
         consumer.run()
 
 

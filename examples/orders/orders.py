@@ -82,7 +82,7 @@ def cancel(event: Received[StockRefused], session: Session) -> None:
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     """The relay lives as long as the server, and finishes what it has in flight when that is told to end."""
     with relay_for(settings.orders_database(), settings.broker(), settings.RELAY).started() as relay:
-        outbox.nudges(relay.wake)
+        outbox.wake_on_commit(relay.wake)
         yield
 
 

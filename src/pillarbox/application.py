@@ -242,10 +242,10 @@ class Pillarbox:
         self._end_relay()
         relay = relay_for(database, self.publisher(), self._relay_settings, table_prefix=self._prefix)
         self.relay, self._served = self._relays.enter_context(relay.started()), url_of(database)
-        self.outbox.nudges(relay.wake)
+        self.outbox.wake_on_commit(relay.wake)
 
     def _end_relay(self) -> None:
-        self.outbox.nudges(None)
+        self.outbox.wake_on_commit(None)
         self.relay = self._served = None
         self._relays.close()
 

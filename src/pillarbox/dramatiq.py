@@ -18,15 +18,14 @@ from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
-from pillarbox.events.amqp import AmqpProperties
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
-from pillarbox.events.identity import storable_id
-from pillarbox.events.message import Message
+from pillarbox.events.ids import storable_id
+from pillarbox.events.message import AmqpProperties, Message
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.outbox import Outbox
-from pillarbox.outbox.outgoing import Outgoing, in_colour
+from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
 
 with importing("dramatiq"):
     import dramatiq
@@ -77,10 +76,10 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
             fix="Write send(session, actor, *args).",
         )
     outbox, (event, to, due) = _setup().outbox, _outgoing(message)
-    return in_colour(session, "send()", lambda sync: str(outbox.add(sync, event, to, available_at=due).id))
+    return run_in_session(session, "send()", lambda sync: str(outbox.add(sync, event, to, available_at=due).id))
 
 
-def _outgoing(message: dramatiq.Message[Any]) -> Outgoing:
+def _outgoing(message: dramatiq.Message[Any]) -> OutgoingEvent:
     due = None
     if delay := message.options.get("delay"):
         due = datetime.now(UTC) + (delay if isinstance(delay, timedelta) else timedelta(milliseconds=delay))
@@ -100,7 +99,7 @@ def _outgoing(message: dramatiq.Message[Any]) -> Outgoing:
         content_type=JSON if isinstance(dramatiq.get_encoder(), dramatiq.JSONEncoder) else "application/octet-stream",
         headers=None if priority is None else AmqpProperties(priority=priority).as_header(),
     )
-    return Outgoing(event, Exchange("", message.queue_name), due)
+    return OutgoingEvent(event, Exchange("", message.queue_name), due)
 
 
 def once(consumer: str, sessions: Sessions | None = None) -> Callable[[Function], Function]:

@@ -221,7 +221,7 @@ class UsedAfterForkError(PillarboxError, code="PB-028"):
     fix = "Create engines, relays and consumers after the fork, or call engine.dispose(close=False) in the child."
 
 
-class AddFailedError(PillarboxError, code="PB-029"):
+class TransactionAbortedError(PillarboxError, code="PB-029"):
     """An add or a statement beside it failed, its error was swallowed, and the transaction cannot commit as a whole."""
 
     fix = "Let the error of add() end the transaction, or wrap the call in session.begin_nested() to undo just that."
@@ -375,7 +375,7 @@ class DemoFailedError(PillarboxError, code="PB-060"):
     fix = "Read the log that the message quotes; on a slow machine, run it with fewer --orders."
 
 
-class AuthenticationMissingError(PillarboxError, code="PB-082"):
+class AuthenticationRequiredError(PillarboxError, code="PB-082"):
     """The page would be open to people whom nobody has logged in."""
 
     fix = "Keep it on 127.0.0.1 and come by `ssh -L`, or mount it in your application: Page(…, login=function)."
@@ -420,7 +420,7 @@ class DeadlineExceededError(PillarboxError, code="PB-075"):
     fix = "Raise --deadline, or run fewer checks with --only."
 
 
-class CheckError(PillarboxError, code="PB-158"):
+class CheckCrashedError(PillarboxError, code="PB-158"):
     """One of the doctor's checks raised an unexpected error, so its result is unknown."""
 
     fix = "Run `pillarbox doctor --only CHECK` with PILLARBOX_LOG__LEVEL=debug, and report the traceback."
@@ -480,7 +480,7 @@ class InvalidQueryError(PillarboxError, code="PB-079"):
 # Debezium ---------------------------------------------------------------------------------------------------------
 
 
-class ConnectUnavailableError(PillarboxError, code="PB-112"):
+class KafkaConnectUnavailableError(PillarboxError, code="PB-112"):
     """Kafka Connect does not answer."""
 
     fix = "Check --connect: the URL of a worker's REST interface, such as http://connect:8083."

@@ -18,10 +18,10 @@ POINTS: Final = (
     "relay.after-settle",  # settled and committed
     "log.before-checkpoint",  # the broker confirmed events from the log, neither ranges nor position are stored
     "log.after-checkpoint",  # these are committed, the server does not know yet
-    "log.after-hand-over",  # events from the log have ready rows, and are still in memory
+    "log.after-enqueue",  # events from the log have ready rows, and are still in memory
     "source.after-step",  # one step of `init --source` is committed
-    "prune.handed-over",  # the archive function returned, nothing is removed
-    "prune.within",  # events deleted, their receipts not yet, nothing committed
+    "prune.after-archive",  # the archive function returned, nothing is removed
+    "prune.before-commit",  # events deleted, their receipts not yet, nothing committed
     "prune.after-batch",  # a batch is committed
     "consumer.received",  # the broker delivered a message, nothing is done yet
     "consumer.after-handler",  # handler ran, its transaction is not committed

@@ -22,10 +22,10 @@ _SHARE: Final = 16
 """Events in hand are there several times over: as rows, bytes, frames and objects."""
 
 
-def within_memory(wanted: int, limit: int | None = None) -> int:
+def cap_to_memory_limit(wanted: int, limit: int | None = None) -> int:
     """``wanted`` bytes of payload, or less: a sixteenth of what this process, or one with this ``limit``, may use.
 
-    >>> within_memory(64 << 20, limit=256 << 20) == 16 << 20
+    >>> cap_to_memory_limit(64 << 20, limit=256 << 20) == 16 << 20
     True
     """
     return min(wanted, (limit or memory_limit()) // _SHARE)
@@ -36,7 +36,7 @@ def memory_limit() -> int:
     return min([_NO_LIMIT, *_of_groups(), *_of_process()])
 
 
-def give_back_large_blocks() -> None:
+def limit_malloc_caching() -> None:
     """In a small process of our own: glibc would keep freed copies of large events, for each thread anew."""
     if sys.platform == "linux" and memory_limit() <= _SMALL:
         import ctypes
@@ -46,7 +46,7 @@ def give_back_large_blocks() -> None:
 
 
 @contextmanager
-def collecting_less_often() -> Iterator[None]:
+def reduced_garbage_collection() -> Iterator[None]:
     """In a relay process of our own. What is loaded by now stays for good, and batches are freed without the collector,
     which would walk over each event again and again."""
     gc.freeze()

@@ -19,7 +19,7 @@ from pillarbox.db.logins import Database, url_of
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, ObjectImportError, TablesMissingError
 from pillarbox.masking import mask_whole_url
-from pillarbox.memory_limit import within_memory
+from pillarbox.memory_limit import cap_to_memory_limit
 from pillarbox.signatures import signature_of
 
 if TYPE_CHECKING:  # slow to import: the library does without the settings, and most commands without a relay
@@ -237,7 +237,7 @@ def relay_settings(relay: RelayConfig) -> RelaySettings:
         due_interval=relay.due_interval,
         linger=relay.linger,
         on_failure=relay.on_failure,
-        max_bytes=within_memory(relay.max_bytes),
+        max_bytes=cap_to_memory_limit(relay.max_bytes),
         source=relay.source,
         late_commit=relay.late_commit,
         probe_interval=relay.probe_interval,

@@ -22,7 +22,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 from pillarbox import Event, Outbox
 from pillarbox.db.engines import relay_engine
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from services.place import Place
 from services.postgres import BINARIES
 from tests.acceptance.events import Shop

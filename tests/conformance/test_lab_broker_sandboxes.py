@@ -18,7 +18,7 @@ from pillarbox.brokers.registry import open_publisher
 from pillarbox.brokers.sources import make_source
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError, LabError
 from pillarbox.events.event import to_message
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab import sandboxes
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.sandboxes import BrokerSandbox, broker_sandbox, refuse_foreign, remove_leftovers

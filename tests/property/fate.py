@@ -38,7 +38,7 @@ class Fate:
         with self._lock:
             self._after, self._sleep, self._at = boundaries, seconds, at
 
-    def lose_answers(self, count: int) -> None:
+    def drop_responses(self, count: int) -> None:
         """The next ``count`` transactions commit, but their answers are lost; the connection works again then."""
         with self._lock:
             self._lost_answers = count

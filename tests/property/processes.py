@@ -58,7 +58,7 @@ class Child:
         self._later(after * MILLISECONDS + seconds, lambda: self._signal(signal.SIGCONT))
         return "stall"
 
-    def lose_answers(self, count: int) -> None:
+    def drop_responses(self, count: int) -> None:
         """Cannot be done to a process from outside; connections that are cut do it."""
 
     def leave(self) -> None:

@@ -52,7 +52,7 @@ class Alive(Protocol):
         """SIGSTOP, and CONT; returns which kind it is."""
         ...
 
-    def lose_answers(self, count: int) -> None:
+    def drop_responses(self, count: int) -> None:
         """The database's, to what was committed."""
         ...
 
@@ -141,7 +141,7 @@ class Round:
         elif kind in ("stall", "suspend"):
             kind = victim.sleep(boundaries, self._settings.lease * (1.2 + dice.random()), dice)
         elif kind == "lost answers":
-            victim.lose_answers(dice.randint(1, 6))
+            victim.drop_responses(dice.randint(1, 6))
         elif kind == "cut":
             self._world.cut()
         elif kind == "stop":

@@ -46,8 +46,8 @@ class Living:
         self._fate.sleep_after(after if at is None else after // 10, seconds, at)
         return "suspend" if self._suspends else "stall"
 
-    def lose_answers(self, count: int) -> None:
-        self._fate.lose_answers(count)
+    def drop_responses(self, count: int) -> None:
+        self._fate.drop_responses(count)
 
     def leave(self) -> None:
         self._relay.stop()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.kafka.via import KafkaVia, kafka_via
 from pillarbox_lab.model import NotVisible
 from pillarbox_lab.sandboxes import BrokerSandbox, DatabaseSandbox

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from pillarbox.events.cloudevents import to_plain
-from pillarbox.events.identity import read_event_id
+from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import TYPE
 
 

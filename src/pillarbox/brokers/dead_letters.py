@@ -14,8 +14,8 @@ from pillarbox import faultpoints
 from pillarbox.brokers import retries
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.events.cloudevents import to_plain
-from pillarbox.events.codec import as_utc_text
-from pillarbox.events.identity import read_event_id
+from pillarbox.events.codec import format_utc
+from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import ID, RESERVED_HEADERS, TYPE
 from pillarbox.logs import get_logger
 
@@ -61,7 +61,7 @@ def dead_headers(
         (CONSUMER, consumer),
         (SOURCE, incoming.source),
         (POSITION, position),
-        (AT, as_utc_text(at or datetime.now(UTC))),
+        (AT, format_utc(at or datetime.now(UTC))),
     ]
 
 
@@ -278,7 +278,7 @@ def note_headers(message: DeadMessage, request: ReplayRequest) -> list[tuple[str
     found = [
         (REPLAYED, message.place),
         (REPLAYED_BY, request.by),
-        (REPLAYED_AT, as_utc_text(request.at)),
+        (REPLAYED_AT, format_utc(request.at)),
         (REPLAY_REASON, request.reason),
     ]
     return [(ID, message.event_id), *found] if message.event_id else found

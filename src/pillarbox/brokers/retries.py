@@ -13,7 +13,7 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.events.codec import as_utc_text
+from pillarbox.events.codec import format_utc
 from pillarbox.retry import RetryPolicy
 
 OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
@@ -46,7 +46,7 @@ def retry_headers(
 ) -> list[tuple[str, str]]:
     """Headers to add to a message that comes again in ``seconds``; ``position`` is where the original stood."""
     due = datetime.fromtimestamp((now or datetime.now(UTC)).timestamp() + max(0.0, seconds), UTC)
-    return [(ATTEMPTS, str(attempts)), (DUE, as_utc_text(due)), (REASON, reason), (POSITION, position)]
+    return [(ATTEMPTS, str(attempts)), (DUE, format_utc(due)), (REASON, reason), (POSITION, position)]
 
 
 def read_retry_headers(headers: Mapping[str, str]) -> Waited:

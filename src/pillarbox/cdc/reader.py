@@ -28,7 +28,7 @@ from pillarbox.db.failures import connect_error
 from pillarbox.db.ranges import Range
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.memory_limit import within_memory
+from pillarbox.memory_limit import cap_to_memory_limit
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.store import ReadResult
 
@@ -67,7 +67,7 @@ class LogReader:
         self.fence = fence
         self._partitions = len(fence.leases)
         self._checkpoint = Mark(stored.read_to, stored.seen_id)
-        self._share = within_memory(BYTES) / BYTES
+        self._share = cap_to_memory_limit(BYTES) / BYTES
         self.buffer = Buffer(self._partitions, self._checkpoint, self._share)
         self.unread = set(range(self._partitions))
         self.paused_until = 0.0  # until this monotonic time, nothing is taken from the log while partitions are unread
@@ -118,7 +118,7 @@ class LogReader:
         moving = [*{one.id: one for one in (*self.buffer.up_to(last), *events)}.values()]
         self.unread.update((key_hash or 0) % self._partitions for key_hash in last)
         self._checkpoint_with(lambda connection: state.queue(connection, moving, self._partitions), last)
-        faultpoints.reach("log.after-hand-over")
+        faultpoints.reach("log.after-enqueue")
         self.buffer.remove(moving)
 
     def drop_deleted(self, reading: ReadResult, partitions: Sequence[int]) -> bool:

@@ -15,8 +15,7 @@ from pillarbox.brokers.publishing import BrokerIdentity, IdentifiesBroker, Publi
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.celery.recording import QUEUE
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.events.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
-from pillarbox.events.message import Message
+from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
 
 
 class CeleryPublisher:

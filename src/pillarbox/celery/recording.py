@@ -15,26 +15,26 @@ from kombu import Queue, compression, serialization
 from kombu.exceptions import EncodeError
 
 from pillarbox.errors import ConfigError, SerializationError
-from pillarbox.events.amqp import CORRELATION_ID, AmqpProperties
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIds
-from pillarbox.outbox.outgoing import Outgoing
+from pillarbox.events.message import CORRELATION_ID, AmqpProperties
+from pillarbox.outbox.outbox import OutgoingEvent
 
 QUEUE: Final = "celeryQueue"
 """Header: the queue that Celery would have declared before it sent."""
 
-_recorded: ContextVar[list[Outgoing] | None] = ContextVar("pillarbox.celery", default=None)
+_recorded: ContextVar[list[OutgoingEvent] | None] = ContextVar("pillarbox.celery", default=None)
 
 
-def record(call: Signature) -> tuple[str, list[Outgoing]]:
+def record(call: Signature) -> tuple[str, list[OutgoingEvent]]:
     """The id of the result of ``call.apply_async()``, and what that would have sent."""
     for app in (part.app for part in parts_of(call)):
         if app.conf.task_protocol != 2:
             raise ConfigError("The outbox takes tasks in Celery's protocol 2 only.", fix="Leave task_protocol out.")
         if not isinstance(app.send_task, _SendTask):
             app.send_task = _SendTask(app)
-    found: list[Outgoing] = []
+    found: list[OutgoingEvent] = []
     token = _recorded.set(found)
     try:
         return call.apply_async().id, found
@@ -77,7 +77,7 @@ class _SendTask:
         with self._app.producer_or_acquire(options.pop("producer", None)) as real:
             producer = _Producer(real)
             result = self._send(*args, producer=producer, **options)
-        found.extend(Outgoing(replace(one.event, id=event_id), one.to, due) for one in producer.kept)
+        found.extend(OutgoingEvent(replace(one.event, id=event_id), one.to, due) for one in producer.kept)
         return result
 
     def _due(self, countdown: float | None, eta: datetime | str | None) -> datetime | None:
@@ -91,7 +91,7 @@ class _Producer:
 
     def __init__(self, real: Any) -> None:
         self._real = real
-        self.kept: list[Outgoing] = []
+        self.kept: list[OutgoingEvent] = []
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._real, name)
@@ -115,4 +115,4 @@ class _Producer:
             own[QUEUE] = queues[0]
         event = Event(payload, type=headers["task"], content_type=content_type, headers=own)
         to = Exchange(getattr(exchange, "name", exchange), options["routing_key"] or "")
-        self.kept.append(Outgoing(event, to))
+        self.kept.append(OutgoingEvent(event, to))

@@ -18,7 +18,7 @@ from pillarbox.celery.sending import setup_of
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.errors import DatabaseUnavailableError, InvalidConsumerError, PillarboxWarning
-from pillarbox.events.identity import storable_id
+from pillarbox.events.ids import storable_id
 from pillarbox.inbox.inbox import Inbox
 
 AGAIN_IN: Final = 3

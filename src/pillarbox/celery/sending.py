@@ -14,7 +14,7 @@ from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import ConfigError, InvalidEventError
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.after_commit import after_commit
-from pillarbox.outbox.outgoing import Outgoing, in_colour
+from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
 
 _USE_A_PLAIN_TASK: Final = "Send a plain task through the outbox, and let it call this task's delay() in the worker."
 
@@ -63,7 +63,7 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
             lambda run: after_commit(sync, run, fallback="run"),
         )
 
-    return in_colour(session, "delay()", write)
+    return run_in_session(session, "delay()", write)
 
 
 def call_of(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Signature:
@@ -83,7 +83,7 @@ def call_of(task: Task | Signature, args: tuple[Any, ...], kwargs: dict[str, Any
 
 
 def submit(
-    call: Signature, add: Callable[[Outgoing], object], on_commit: Callable[[Callable[[], object]], object]
+    call: Signature, add: Callable[[OutgoingEvent], object], on_commit: Callable[[Callable[[], object]], object]
 ) -> str:
     """Put the call into a transaction that has these two verbs; returns its id."""
     for part in parts_of(call):

@@ -59,7 +59,7 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.BrokerUnavailableError: ExitCode.UNAVAILABLE,
     errors.DeadlineExceededError: ExitCode.UNAVAILABLE,
     errors.PrometheusUnavailableError: ExitCode.UNAVAILABLE,
-    errors.ConnectUnavailableError: ExitCode.UNAVAILABLE,
+    errors.KafkaConnectUnavailableError: ExitCode.UNAVAILABLE,
     errors.MigrationLockedError: ExitCode.UNAVAILABLE,
     errors.PruneLockedError: ExitCode.UNAVAILABLE,
     errors.ListenError: ExitCode.UNAVAILABLE,

@@ -13,7 +13,7 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.scheduler import Job
 from pillarbox.db.limits import storable
 from pillarbox.errors import PillarboxError
-from pillarbox.events.identity import read_event_id
+from pillarbox.events.ids import read_event_id
 from pillarbox.inbox.effects.idempotency import OURS, effect_of, idempotency_key
 from pillarbox.inbox.sql.effects import EffectKey, count_attempt, note_dead
 from pillarbox.logs import get_logger

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from pillarbox.consumer.settings import Verdict
 from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
-from pillarbox.events.error_text import error_text
+from pillarbox.events.codec import error_text
 from pillarbox.masking import mask_url
 from pillarbox.retry import RetryPolicy
 

@@ -17,7 +17,7 @@ from pillarbox.errors import (
     InvalidHandlerError,
     UndeclaredEventTypeError,
 )
-from pillarbox.events.codec import cannot_be_decoded, is_json
+from pillarbox.events.codec import find_decoding_problem, is_json
 from pillarbox.events.limits import check_name
 from pillarbox.events.message import Message, from_wire
 from pillarbox.events.types import EventType, declared_type
@@ -100,7 +100,7 @@ def make_handler(
             f"{handler.declared.name!r}.",
             fix="Register it for the type that it takes.",
         )
-    if into is not bytes and (reason := cannot_be_decoded(into)):
+    if into is not bytes and (reason := find_decoding_problem(into)):
         raise InvalidHandlerError(
             f"The handler {handler.name!r} takes a payload that no body can be decoded into: {reason}.",
             fix="Change that type (a union needs tagged members, see msgspec), or take Received[Any] and decode there.",

@@ -29,7 +29,7 @@ from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
-from pillarbox.memory_limit import within_memory
+from pillarbox.memory_limit import cap_to_memory_limit
 
 POLL_SECONDS: Final = 0.1  # also the longest a stop goes unnoticed
 BUSY_SECONDS: Final = 0.01  # while workers have something that may be finished at any moment
@@ -60,7 +60,7 @@ class PollLoop:
         guarded: bool,
     ) -> None:
         many = settings.in_hand
-        scheduler = Scheduler(many, within_memory(settings.ahead_bytes))
+        scheduler = Scheduler(many, cap_to_memory_limit(settings.ahead_bytes))
         queue = WorkQueue(scheduler, stats, clock, stop, pause, limit=settings.batch, many=many)
         holds = source.holds if workers.one_thread else lambda _: True  # a source is used by one thread only
         self._name = name

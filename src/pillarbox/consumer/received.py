@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 from pillarbox.errors import DeserializationError, SerializationError
 from pillarbox.events.codec import decode, decode_plain, encode, is_json
 from pillarbox.events.message import Message
-from pillarbox.events.upcasting import lift, needs_lift
+from pillarbox.events.upcasting import needs_upcast, upcast
 
 T = TypeVar("T")
 
@@ -81,11 +81,11 @@ def decode_payload(message: Message, into: Any) -> Any:
 
 def _lifted(message: Message, into: Any) -> bytes:
     """The body as the class's version has it; raises DeserializationError (PB-016), NewerSchemaVersionError (PB-017)."""
-    if not needs_lift(into, message.event_type, message.schema_version):
+    if not needs_upcast(into, message.event_type, message.schema_version):
         return message.payload
     plain = decode_plain(message.payload, event_type=message.event_type)
     try:
-        return encode(lift(into, plain, message.schema_version), event_type=message.event_type)
+        return encode(upcast(into, plain, message.schema_version), event_type=message.event_type)
     except SerializationError as error:
         raise DeserializationError(
             f"What the upcasters make of version {message.schema_version} is no JSON: {error.message}",

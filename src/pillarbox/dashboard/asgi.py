@@ -16,7 +16,7 @@ from pillarbox.dashboard.messages import MOST_BYTES, Request, Response, User, re
 from pillarbox.dashboard.options import PageOptions
 from pillarbox.dashboard.site import Site
 from pillarbox.db.logins import Database
-from pillarbox.errors import AuthenticationMissingError
+from pillarbox.errors import AuthenticationRequiredError
 from pillarbox.relay_factory import config_for
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
@@ -32,7 +32,7 @@ class Page:
     asked at each request. ``secret`` signs the forms: the same in all processes. ``broker`` is needed to read events
     back and to replay what consumers gave up. The page has connections of its own, from its first request on.
 
-    Raises AuthenticationMissingError (PB-082), ConfigError (PB-001).
+    Raises AuthenticationRequiredError (PB-082), ConfigError (PB-001).
 
     >>> import secrets
     >>> page = Page("sqlite:///shop.db", login=lambda request: None, secret=secrets.token_hex())
@@ -50,7 +50,7 @@ class Page:
         options: PageOptions | None = None,
     ) -> None:
         if not callable(login):
-            raise AuthenticationMissingError("The page's login is no function.")
+            raise AuthenticationRequiredError("The page's login is no function.")
         self._login = login
         self._adapter = Adapter(Site(config_for(database, broker, table_prefix), options or PageOptions(), secret))
 
@@ -61,7 +61,7 @@ class Page:
         found = await run_in_threadpool(self._login, request)
         user = await found if inspect.isawaitable(found) else found
         if user is not None and not isinstance(user, User):
-            raise AuthenticationMissingError(f"The page's login returned a {type(user).__name__}, not a User or None.")
+            raise AuthenticationRequiredError(f"The page's login returned a {type(user).__name__}, not a User or None.")
         await (await self._adapter.answer(request, user))(scope, receive, send)
 
     def close(self) -> None:

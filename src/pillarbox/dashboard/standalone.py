@@ -21,7 +21,7 @@ from pillarbox.dashboard.asgi import Adapter, outgoing
 from pillarbox.dashboard.messages import Response, User, redirect
 from pillarbox.dashboard.options import PageOptions
 from pillarbox.dashboard.site import Site
-from pillarbox.errors import AuthenticationMissingError, ListenError
+from pillarbox.errors import AuthenticationRequiredError, ListenError
 from pillarbox.telemetry.server import ListenAddress
 
 SESSION_SECONDS: Final = 8 * 3600
@@ -79,9 +79,9 @@ def serving(
     announce: Callable[[str], None],
     session: float = SESSION_SECONDS,
 ) -> Iterator[None]:
-    """Serve the page for the length of the block. Raises AuthenticationMissingError (PB-082), ListenError (PB-080)."""
+    """Serve the page for the length of the block. Raises AuthenticationRequiredError (PB-082), ListenError (PB-080)."""
     if address.host not in _LOOPBACK:
-        raise AuthenticationMissingError(
+        raise AuthenticationRequiredError(
             f"Without an application's login the page is for this machine only, not for {address}."
         )
     with closing(Site(config, options, secrets.token_hex(), _HOW_TO_ENTER)) as site, _listen(address) as listener:

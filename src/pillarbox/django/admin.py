@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import Any, Final
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Any, Final
 
 from django.contrib import admin
+from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db import transaction
 from django.db.models import OuterRef, Subquery
-from django.http import HttpRequest, QueryDict
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.urls import URLPattern, path
+from django.utils.crypto import salted_hmac
 from django.utils.html import format_html
+from django.views.decorators.csrf import csrf_exempt
 
-from pillarbox.django import conf, page
+from pillarbox.django import conf, engines
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
-from pillarbox.django.shared_connection import joined
+from pillarbox.django.transactions import joined
+from pillarbox.errors import ConfigError, MissingDependencyError
 from pillarbox.ops.sql.replay import replay
 from pillarbox.ops.sql.states import states_of
 from pillarbox.relay.store import EVERY_KEY
+from pillarbox.relay_factory import config_for
 
 NEWEST: Final = 10_000
 
@@ -152,9 +157,54 @@ class HeldKeyAdmin(_WithEvent):
 @admin.register(Overview)
 class OverviewAdmin(_ReadOnlyAdmin):
     def get_urls(self) -> list[URLPattern]:
-        answer = self.admin_site.admin_view(page.answer, cacheable=True)  # the page says what may be kept
+        answer = self.admin_site.admin_view(answer, cacheable=True)  # the page says what may be kept
         return [
-            path("", self.admin_site.admin_view(page.first), name="pillarbox_overview_changelist"),
+            path("", self.admin_site.admin_view(first), name="pillarbox_overview_changelist"),
             path("<str:alias>/", answer),
             path("<str:alias>/<str:screen>", answer),
         ]
+
+
+# JOINED The page within the admin site, behind its login and by its permissions.
+if TYPE_CHECKING:
+    from pillarbox.dashboard.site import Site
+
+
+def first(request: HttpRequest) -> HttpResponse:
+    """Each database has its page; the admin's index leads to the first."""
+    return HttpResponseRedirect(f"./{conf.current().databases[0]}/")
+
+
+@csrf_exempt  # each form has a ticket, signed for its user
+def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
+    request.get_host()  # checks ALLOWED_HOSTS, which Django does only if some middleware asks for the host
+    if not request.user.has_perm("pillarbox.view_overview"):
+        raise PermissionDenied
+    if alias not in conf.current().databases:
+        raise Http404
+    try:
+        site = get_site(conf.current(), alias)
+    except (MissingDependencyError, ConfigError) as error:
+        return HttpResponse(str(error), status=500, content_type="text/plain; charset=utf-8")
+    from pillarbox.dashboard.messages import Request, User
+
+    user = User(
+        request.user.get_username(), "operator" if request.user.has_perm("pillarbox.operate_outbox") else "viewer"
+    )
+    found = site.answer(Request(request.method, screen, request.GET.urlencode(), request.headers, user, request.body))
+    return HttpResponse(found.body, status=found.status, headers=found.headers)
+
+
+@lru_cache(maxsize=64)
+def get_site(settings: conf.Settings, alias: str) -> Site:
+    from pillarbox.dashboard import PageOptions
+    from pillarbox.dashboard.site import Site
+
+    try:
+        options = PageOptions(**({"name": alias} if settings.databases[1:] else {}) | settings.values["PAGE"])
+    except TypeError as error:
+        raise ConfigError(
+            f'PILLARBOX["PAGE"]: {error}.', fix="Use the names of pillarbox.dashboard.PageOptions."
+        ) from error
+    config = config_for(engines.standalone_engine(alias), settings.values["BROKER"] or None)
+    return Site(config, options, salted_hmac(__name__, alias, algorithm="sha256").hexdigest())

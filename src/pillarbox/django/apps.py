@@ -15,7 +15,7 @@ from sqlalchemy import Connection, text
 
 from pillarbox.django import conf, outbox, relays
 from pillarbox.django.checks import check_databases, check_settings
-from pillarbox.django.shared_connection import atomic_engine, joined
+from pillarbox.django.transactions import atomic_engine, joined
 
 
 class PillarboxConfig(AppConfig):

@@ -47,7 +47,7 @@ def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Fun
 
         @wraps(function)
         def run(*args: Any, **kwargs: Any) -> Any:
-            marked = partial(_marked, consumer, conf.alias_of(using))
+            marked = partial(_marked, consumer, conf.resolve_alias(using))
             return run_once(consumer, marked, lambda: function(*args, **kwargs))
 
         run.__dict__["__signature__"] = signature_of(function)  # Celery checks a call's arguments by it

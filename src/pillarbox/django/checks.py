@@ -14,7 +14,7 @@ from django.db import Error, connections
 from pillarbox.db.engines import check_schema
 from pillarbox.django import conf, engines
 from pillarbox.django.consumer import Consumer, discover
-from pillarbox.django.shared_connection import joined
+from pillarbox.django.transactions import joined
 from pillarbox.errors import (
     DatabaseBusyError,
     DatabaseUnavailableError,
@@ -54,7 +54,7 @@ def check_databases(databases: Sequence[str] | None = None, **_: Any) -> list[ch
 
 def _in_use() -> list[str]:
     consumers = discover(on_import_error=lambda _: None)  # _check_consumers reports these errors
-    inboxes = [conf.alias_of(consumer.using) for consumer in consumers.values() if isinstance(consumer, Consumer)]
+    inboxes = [conf.resolve_alias(consumer.using) for consumer in consumers.values() if isinstance(consumer, Consumer)]
     return sorted({*conf.current().databases, *inboxes})
 
 

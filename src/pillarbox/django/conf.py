@@ -54,7 +54,7 @@ class Settings:
     @property
     def databases(self) -> list[str]:
         """The aliases that have an outbox, and so a relay."""
-        return list(dict.fromkeys(alias_of(one) for one in self.values["DATABASES"] or [None]))
+        return list(dict.fromkeys(resolve_alias(one) for one in self.values["DATABASES"] or [None]))
 
 
 @cache
@@ -65,7 +65,7 @@ def current() -> Settings:
     return Settings(getattr(django.conf.settings, "PILLARBOX", {}))
 
 
-def alias_of(using: Using) -> str:
+def resolve_alias(using: Using) -> str:
     """The alias; for None, where the routers write our own models. ConfigError (PB-001) when there is no such."""
     if using is None:
         using = apps.get_model("pillarbox", "OutboxEvent")

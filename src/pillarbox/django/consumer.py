@@ -27,8 +27,8 @@ from pillarbox.consumer.hints import ConsumerOptions
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.workers import check_pool
 from pillarbox.django import conf
-from pillarbox.django.engines import login_of
-from pillarbox.django.shared_connection import atomic_engine
+from pillarbox.django.engines import standalone_engine
+from pillarbox.django.transactions import atomic_engine
 from pillarbox.errors import (
     HandlerEndedTransactionError,
     InvalidConsumerError,
@@ -163,7 +163,7 @@ class Consumer(consume.Consumer):
     ) -> None:
         self.using = using
         settings["broker"] = settings.get("broker") or broker_to_read(conf.current().broker)
-        super().__init__(name, sources=sources, database=lambda: atomic_engine(conf.alias_of(using)), **settings)
+        super().__init__(name, sources=sources, database=lambda: atomic_engine(conf.resolve_alias(using)), **settings)
 
     @property
     def asynchronous(self) -> bool:
@@ -172,7 +172,7 @@ class Consumer(consume.Consumer):
 
     def login(self) -> Engine:
         """As Django logs in."""
-        return login_of(conf.alias_of(self.using))
+        return standalone_engine(conf.resolve_alias(self.using))
 
     def check_pool(self) -> None:
         """Check that Django's connection pool has a connection for each worker.
@@ -180,7 +180,7 @@ class Consumer(consume.Consumer):
         Raises:
             InvalidConsumerError: The pool is too small (PB-041).
         """
-        check_pool(atomic_engine(conf.alias_of(self.using)), self._settings.workers, _DjangoConnection)
+        check_pool(atomic_engine(conf.resolve_alias(self.using)), self._settings.workers, _DjangoConnection)
 
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, many: bool) -> Callable[[H], H]:
         register: Callable[[H], H] = super()._register(event_type, local_names, many=many)
@@ -196,7 +196,7 @@ class Consumer(consume.Consumer):
         return checked
 
     def _consume(self, ready: Callable[[], None]) -> None:
-        django = connections[conf.alias_of(self.using)]
+        django = connections[conf.resolve_alias(self.using)]
         if django.in_atomic_block or not django.settings_dict["AUTOCOMMIT"]:
             raise InvalidConsumerError(
                 f"The consumer {self.name!r} would acknowledge events that nobody commits.",

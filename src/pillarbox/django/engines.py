@@ -38,7 +38,7 @@ def url_of(alias: str) -> URL:
     return URL.create(_DRIVERS[driver], user or None, None, place, int(port) if port.isdigit() else None, name or None)
 
 
-def login_of(alias: str) -> Engine:
+def standalone_engine(alias: str) -> Engine:
     """An engine that logs in as Django would at that moment, so that a backend's fresh tokens are used."""
     engine = create_engine(url_of(alias))
 
@@ -76,7 +76,7 @@ class _Engines:
     def __getattr__(self, name: str) -> Engine:
         for alias in () if name.startswith("__") else connections:
             if outbox_name(alias) == name:
-                return login_of(alias)
+                return standalone_engine(alias)
         raise AttributeError(name)
 
 

@@ -7,8 +7,7 @@ from uuid import UUID
 from django.db import transaction
 
 from pillarbox.django import conf
-from pillarbox.django.shared_connection import joined
-from pillarbox.django.transactions import in_atomic
+from pillarbox.django.transactions import in_atomic, joined
 from pillarbox.inbox.inbox import Inbox
 
 

@@ -16,8 +16,7 @@ from pillarbox.db import modes
 from pillarbox.db.endings import ends_transaction, undid_transaction
 from pillarbox.db.naming import PLAIN
 from pillarbox.django import conf, relays
-from pillarbox.django.shared_connection import joined
-from pillarbox.django.transactions import BrokenTransaction, in_atomic, is_atomic
+from pillarbox.django.transactions import BrokenAtomicError, in_atomic, is_atomic, joined
 from pillarbox.errors import (
     AggregateIdMissingError,
     ConfigError,
@@ -28,7 +27,7 @@ from pillarbox.errors import (
     TransactionTooLargeError,
 )
 from pillarbox.events.destination import To
-from pillarbox.events.event import Event, utc_moment
+from pillarbox.events.event import Event, to_utc
 from pillarbox.outbox import Queued, guards
 from pillarbox.outbox.sql.insert import Row, said
 
@@ -50,7 +49,7 @@ def add(
     """Write one event in the open ``atomic`` block; it is sent if, and after, the outermost one commits.
 
     ``using`` is an alias, or a model or instance whose database the routers know. Else as :meth:`.Outbox.add`.
-    Raises NoTransactionError (PB-020) outside ``atomic``, AddFailedError (PB-029) in a broken one, ConfigError (PB-001) for a
+    Raises NoTransactionError (PB-020) outside ``atomic``, TransactionAbortedError (PB-029) in a broken one, ConfigError (PB-001) for a
     database without relay. Errors of the database are Django's, and break the block as those of ``save()`` do.
     """
     return add_all((event,), to, using=using, available_at=available_at)[0]
@@ -71,11 +70,11 @@ def add_all(
             fix=f'Set PILLARBOX["DATABASES"] = {[*served, django.alias]}.',
         )
     if django.vendor == "mysql" and any(one is _undone for _, one, _ in django.run_on_commit):
-        raise BrokenTransaction(
+        raise BrokenAtomicError(
             "A deadlock has rolled this atomic() block back, and its error was swallowed: the rows may be gone.",
             fix="Catch it around the outermost block, and run all of that again.",
         )
-    due = None if available_at is None else utc_moment("available_at", available_at)
+    due = None if available_at is None else to_utc("available_at", available_at)
     try:
         drafts = settings.drafter.drafts(events, to)
         tables = _tables(django.alias, django.settings_dict["NAME"])

@@ -67,7 +67,7 @@ def _start(alias: str, running: ExitStack) -> Relay:
     config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
     relay = running.enter_context(build_relay(config))
     if config.relay.listen and connections[alias].vendor == "postgresql":
-        running.enter_context(listening(engines.login_of(alias), relay.wake))
+        running.enter_context(listening(engines.standalone_engine(alias), relay.wake))
     running.enter_context(pruning(config, PrunedCount()))
     return running.enter_context(relay.started())
 

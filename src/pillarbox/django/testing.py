@@ -10,10 +10,9 @@ from django.db import transaction
 
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.django import conf, outbox
-from pillarbox.django.shared_connection import joined
+from pillarbox.django.transactions import joined
 from pillarbox.outbox.sql.insert import OverCore, Row, standing
-from pillarbox.testing.committed import Stored
-from pillarbox.testing.recorder import OutboxRecorder, stored_of
+from pillarbox.testing.recorder import OutboxRecorder, Stored, stored_of
 
 
 class DjangoRecorder(OutboxRecorder):
@@ -64,7 +63,7 @@ def captured_events() -> Iterator[OutboxRecorder]:
 
 def clear_tables(using: conf.Using = None) -> None:
     """Delete all events and inbox marks, which a TransactionTestCase leaves: ``self.addCleanup(clear_tables)``."""
-    alias = conf.alias_of(using)
+    alias = conf.resolve_alias(using)
     with transaction.atomic(alias), joined(alias) as connection:
         for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
             if table not in (outbox_meta, outbox_partition, outbox_relay):

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pillarbox.doctor.report import Evidence, Result, Skipped, Verdict
-from pillarbox.errors import CheckError, ConfigError, InvalidUrlError, MissingDependencyError
+from pillarbox.errors import CheckCrashedError, ConfigError, InvalidUrlError, MissingDependencyError
 from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class Check:
             raise  # the arguments are wrong, which concerns every check
         except Exception as error:  # an unfamiliar server may answer anything, and the other checks must still run
             log.debug("the check %s raised an error", self.name, exc_info=True)
-            failure = CheckError(f"The check {self.name} raised {type(error).__name__}: {str(error)[:300]}")
+            failure = CheckCrashedError(f"The check {self.name} raised {type(error).__name__}: {str(error)[:300]}")
             evidence.append(installation.patience.no_answer(failure).evidence)
         evidence = sorted(evidence or [hidden("nothing was there to read")], key=lambda e: [*Verdict].index(e.verdict))
         return Result(self.name, self.points, self.title, self.why, evidence[0].verdict, tuple(evidence))

@@ -6,18 +6,20 @@ Infinity are refused, text is UTF-8. Bytes pass untouched under their own conten
 
 from __future__ import annotations
 
+import dataclasses
 import json
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Final, TypeVar, get_type_hints
+from uuid import UUID
 
 import msgspec
 
 from pillarbox.errors import DeserializationError, InvalidEventError, SerializationError
-from pillarbox.events.error_text import error_text
-from pillarbox.events.fields import children, field_names, find_difference, format_path, walk
 from pillarbox.events.types import has_event_type
 
 JSON = "application/json"
@@ -116,13 +118,13 @@ def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[
 
 def _find_undecodable_field(cls: type) -> str | None:
     """Name a field whose annotation msgspec does not support; its own error only names the annotation."""
-    if not cannot_be_decoded(cls):
+    if not find_decoding_problem(cls):
         return None
     try:
         annotations = get_type_hints(cls)
     except (NameError, TypeError):
         return None
-    return next((name for name in field_names(cls) or () if cannot_be_decoded(annotations.get(name, Any))), None)
+    return next((name for name in field_names(cls) or () if find_decoding_problem(annotations.get(name, Any))), None)
 
 
 def is_json(content_type: str) -> bool:
@@ -165,7 +167,7 @@ def _decode(body: bytes, into: Any) -> Any:
     return into.model_validate_json(body)
 
 
-def cannot_be_decoded(into: Any) -> str | None:
+def find_decoding_problem(into: Any) -> str | None:
     """Why no body at all can be decoded into this type, e.g. for a union of two dataclasses; None when some can."""
     if hasattr(into, "model_validate_json"):
         return None
@@ -241,7 +243,7 @@ def _reason(error: Exception) -> str:
     return (error_text(error) or type(error).__name__).rstrip(".")
 
 
-def as_utc_text(moment: datetime) -> str:
+def format_utc(moment: datetime) -> str:
     """RFC 3339 in UTC with microseconds, e.g. ``2026-01-31T12:00:00.000001Z``: the form on the wire."""
     if type(moment) is datetime and moment.tzinfo is UTC:
         text: str = msgspec.to_builtins(moment)  # in a sixth of isoformat's time: each published event pays for it
@@ -250,3 +252,117 @@ def as_utc_text(moment: datetime) -> str:
 
 
 _ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=_as_text)
+
+
+# JOINED Look inside payloads: list their fields, and find the first field in which two payloads differ.
+_SCALARS: Final = frozenset({str, int, float, bool, type(None), Decimal, UUID, bytes})
+_MISSING: Final = object()
+
+
+@lru_cache(maxsize=1_024)
+def field_names(cls: Any) -> tuple[str, ...] | None:
+    """Return the fields of a dataclass, Struct, Pydantic model, attrs class or named tuple; None for other classes."""
+    if dataclasses.is_dataclass(cls):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if hasattr(cls, "__attrs_attrs__"):
+        return tuple(field.name for field in cls.__attrs_attrs__)
+    if issubclass(cls, tuple):
+        return getattr(cls, "_fields", None)
+    names = getattr(cls, "model_fields", getattr(cls, "__struct_fields__", None))
+    return tuple(names) if isinstance(names, (dict, tuple)) else None  # on a metaclass, these are descriptors
+
+
+def children(value: Any) -> dict[Any, Any] | None:
+    """Return the values inside an object, dict or sequence by field name, key or index; None for other values."""
+    cls: Any = type(value)
+    if (names := field_names(cls)) is None:
+        if isinstance(value, dict):
+            return value
+        return dict(enumerate(value)) if isinstance(value, (list, tuple)) else None
+    if not hasattr(cls, "__pydantic_validator__") or dataclasses.is_dataclass(cls):
+        return {name: getattr(value, name, _MISSING) for name in names}
+    # Not getattr: on an expired SQLModel row it would run a query, and load a value that was not encoded.
+    stored = value.__dict__
+    fields = {name: stored.get(name, _MISSING) for name in names}
+    for more in (getattr(value, "__pydantic_extra__", None), getattr(value, "__pydantic_private__", None)):
+        if more:
+            fields.update(more)
+    return fields
+
+
+def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[object, ...], Any]]:
+    """Yield a value and everything inside it, each with its path."""
+    yield path, value
+    for name, child in (children(value) or {}).items():
+        yield from walk(child, (*path, name))
+
+
+def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
+    """Return the path of the first value that differs, or None if the two are equal.
+
+    Objects are compared field by field, because their own ``==`` may skip fields or compare identity.
+    """
+    if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
+        # In the repeated hour of a clock change, == is always false for times in different zones.
+        return () if sent - received else None
+    expected = children(sent)
+    if expected is None or not _is_same_kind(sent, received):
+        return None if sent == received else ()
+    actual = children(received) or {}
+    if expected.keys() != actual.keys():
+        return (next(iter(expected.keys() ^ actual.keys())),)
+    for name, value in expected.items():
+        if type(value) in _SCALARS:
+            if value != actual[name]:
+                return (name,)
+        elif (path := find_difference(value, actual[name])) is not None:
+            return (name, *path)
+    return None
+
+
+def _is_same_kind(sent: object, received: object) -> bool:
+    """A subclass of list or dict, such as OrderedDict, equals the plain one that it is decoded into."""
+    return type(sent) is type(received) or (type(received) in (list, dict) and isinstance(sent, type(received)))
+
+
+def format_path(path: tuple[object, ...]) -> str:
+    """Name a field for an error message, for example ``field 'lines.0.total'``."""
+    return f"field {'.'.join(map(str, path))[:200]!r}" if path else "the payload"
+
+
+# JOINED The text of an exception, without the payload values that validation libraries quote.
+# JOINED
+# JOINED These texts are stored with dead letters and written to logs, where payload masking does not apply.
+_MAX_PROBLEMS: Final = 10
+_MSGSPEC_QUOTES: Final = re.compile(r"Invalid (?:enum )?value")
+_PYDANTIC_QUOTES: Final = ("union_tag_invalid", "uuid_parsing", "bytes_invalid_encoding", "zoneinfo_str")
+"""Pydantic error types whose message contains the input, or a part of it."""
+
+
+def error_text(error: BaseException) -> str:
+    """Return ``str(error)``; for a Pydantic or msgspec validation error, only the fields and what is wrong."""
+    if _is_from_pydantic(error):
+        return _pydantic_text(error)
+    text = str(error)
+    if not isinstance(error, msgspec.ValidationError):
+        return text
+    _, separator, path = text.rpartition(" - at `$")
+    location = separator + path if separator and path.endswith("`") else ""
+    if _is_from_pydantic(error.__cause__):  # a model inside a dataclass or Struct
+        return _pydantic_text(error.__cause__) + location
+    quoting = _MSGSPEC_QUOTES.match(text)
+    return quoting[0] + location if quoting else text
+
+
+def _is_from_pydantic(error: BaseException | None) -> bool:
+    pydantic = sys.modules.get("pydantic_core")  # importing it would slow down applications that do not use it
+    return pydantic is not None and isinstance(error, pydantic.ValidationError)
+
+
+def _pydantic_text(error: Any) -> str:
+    problems = []
+    for problem in error.errors(include_url=False, include_input=False, include_context=False)[:_MAX_PROBLEMS]:
+        message = problem["type"] if problem["type"] in _PYDANTIC_QUOTES else problem["msg"]
+        problems.append(f"{'.'.join(map(str, problem['loc'])) or error.title}: {message}")
+    more = error.error_count() - len(problems)
+    return "; ".join(problems) + (f"; and {more} more" if more else "")

@@ -93,7 +93,7 @@ def to_message(
         aggregate_type,
         aggregate_id,
         aggregate_id if event.key is None else check_name("key", event.key),
-        utc_moment("occurred_at", occurred_at if event.occurred_at is None else event.occurred_at),
+        to_utc("occurred_at", occurred_at if event.occurred_at is None else event.occurred_at),
         _headers(event.headers),
         content_type,
         payload,
@@ -139,7 +139,7 @@ def _id(event: Event[object], made: UUID) -> UUID:
     return event.id
 
 
-def utc_moment(name: str, moment: object) -> datetime:
+def to_utc(name: str, moment: object) -> datetime:
     """The argument ``name`` in UTC. InvalidEventError (PB-010) when it is no datetime with a zone."""
     if not isinstance(moment, datetime) or moment.utcoffset() is None:
         raise InvalidEventError(

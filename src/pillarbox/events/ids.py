@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import threading
 import time
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Final
 from uuid import UUID
+
+from pillarbox.events.cloudevents import NAMES, OUTBOX_SOURCE, SOURCE, is_cloudevent
 
 _COUNTER_BITS = 74  # rand_a (12 bits) and rand_b (62 bits) together hold a counter that starts at random
 
@@ -40,3 +47,60 @@ class EventIds:
                     self._counter = int.from_bytes(os.urandom(10), "big") >> (80 - _COUNTER_BITS + 1)
             high, low = self._counter >> 62, self._counter & ((1 << 62) - 1)
             return UUID(int=(self._milliseconds << 80) | (0x7 << 76) | (high << 64) | (0b10 << 62) | low)
+
+
+# JOINED The ID by which a consumer recognises a duplicate, for events from any producer.
+# JOINED
+# JOINED Events from an outbox have a UUID, which is used unchanged. Other producers may send IDs that the inbox table cannot
+# JOINED store or compare exactly, and a CloudEvent is identified by its source together with its ID. Those get a derived ID:
+# JOINED the start of the original ID, followed by a hash of the whole identity.
+MAX_EVENT_ID: Final = 100
+"""The width of the inbox's ID column, in characters."""
+
+_ID: Final = "id"
+_IDENTITY_HEADERS: Final = frozenset({_ID, NAMES[_ID], SOURCE})
+_UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
+
+
+def decode_header(name: str, value: bytes) -> str:
+    """Decode a header value as UTF-8.
+
+    Invalid bytes in a header that identifies the event become lone surrogates, so that different IDs stay different.
+    In other headers they become U+FFFD, which handlers can store and log.
+    """
+    return value.decode("utf-8", "surrogateescape" if name in _IDENTITY_HEADERS else "replace")
+
+
+def escape_invalid_bytes(text: str) -> str:
+    """Make a result of :func:`decode_header` safe to store and print, by writing each lone surrogate as an escape."""
+    return text.encode("utf-8", "backslashreplace").decode()
+
+
+def read_event_id(headers: Mapping[str, str]) -> str:
+    """Return the event ID of a message, or an empty string if it has none.
+
+    >>> read_event_id({"id": "e-1"})
+    'e-1'
+    >>> read_event_id({"ce_specversion": "1.0", "ce_source": "/shop/eu", "ce_id": "1001"})[:5]
+    '1001~'
+    """
+    if not is_cloudevent(headers):
+        return storable_id(headers.get(_ID, ""))
+    event_id, source = headers[NAMES[_ID]], headers.get(SOURCE)
+    if not event_id or source is None or source == headers.get(OUTBOX_SOURCE):
+        return storable_id(event_id)
+    return _derive_id(event_id, source)
+
+
+def storable_id(event_id: str) -> str:
+    """Return ``event_id`` if every supported database stores and compares it exactly, otherwise a derived ID."""
+    # MySQL ignores trailing spaces when it compares text, and PostgreSQL cannot store NUL.
+    if len(event_id) <= MAX_EVENT_ID and event_id.isprintable() and event_id == event_id.strip():
+        return event_id
+    return _derive_id(event_id)
+
+
+def _derive_id(event_id: str, source: str | None = None) -> str:
+    # Inboxes store the result. If this calculation changes, events that were already applied are applied again.
+    digest = sha256(json.dumps([source, event_id]).encode()).hexdigest()
+    return f"{_UNSAFE_CHARACTER.sub('_', event_id[:40])}~{digest[:40]}"

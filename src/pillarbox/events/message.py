@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
 from pillarbox.errors import DeserializationError
 from pillarbox.events.cloudevents import SOURCE, to_plain
-from pillarbox.events.codec import JSON, as_utc_text
-from pillarbox.events.identity import escape_invalid_bytes, read_event_id
+from pillarbox.events.codec import JSON, format_utc
+from pillarbox.events.ids import escape_invalid_bytes, read_event_id
 
 ID: Final = "id"
 TYPE: Final = "eventType"
@@ -60,7 +60,7 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
         (ID, event_id),
         (TYPE, event_type),
         (VERSION, "1" if version == 1 else str(version)),
-        (OCCURRED_AT, as_utc_text(occurred_at)),
+        (OCCURRED_AT, format_utc(occurred_at)),
         (CONTENT_TYPE, content_type),
     ]
     if aggregate_type is not None:
@@ -75,7 +75,7 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
     return found
 
 
-def unpacked(packed: str | bytes) -> dict[str, str]:
+def unpack_headers(packed: str | bytes) -> dict[str, str]:
     """The headers in ``packedHeaders``; ValueError unless that is a JSON object of strings."""
     try:
         return msgspec.json.decode(packed, type=dict[str, str])
@@ -110,7 +110,7 @@ def from_wire(
         if occurred_at.utcoffset() is None:
             raise ValueError("occurredAt has no zone")
         if PACKED in known:
-            known |= unpacked(known.pop(PACKED))
+            known |= unpack_headers(known.pop(PACKED))
     except (KeyError, ValueError) as error:
         raise DeserializationError(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
     if original_id != event_id:
@@ -135,3 +135,34 @@ def from_wire(
         source,
         None,
     )
+
+
+# JOINED What AMQP has beside headers of text, for readers that insist on it. It is stored as JSON in one header.
+PROPERTIES: Final = "amqpProperties"
+CORRELATION_ID: Final = "correlation_id"
+"""On RabbitMQ this header is the property of its name, too."""
+
+
+class AmqpProperties(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """Properties of a message on RabbitMQ. ``headers`` have any JSON type, and win over others of their names.
+
+    >>> AmqpProperties(priority=5).as_header()
+    {'amqpProperties': '{"priority":5}'}
+    """
+
+    content_encoding: str | None = None
+    priority: Annotated[int, msgspec.Meta(ge=0, le=255)] | None = None
+    reply_to: str | None = None
+    headers: dict[str, Any] = {}
+
+    def as_header(self) -> dict[str, str]:
+        """For ``Event(headers=…)``."""
+        return {PROPERTIES: msgspec.json.encode(self).decode()}
+
+    @classmethod
+    def read(cls, text: str) -> AmqpProperties:
+        """From the header's value; ValueError if it is something else."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except msgspec.DecodeError as error:
+            raise ValueError(f"the header {PROPERTIES} is unusable: {error}") from error

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from pillarbox.errors import DeserializationError, InvalidEventError, NewerSchemaVersionError, UndeclaredEventTypeError
-from pillarbox.events.error_text import error_text
+from pillarbox.events.codec import error_text
 from pillarbox.events.types import EventType, accepts_newer, check_version, declared_type
 
 _ATTRIBUTE: Final = "__pillarbox_upcasters__"
@@ -56,13 +56,13 @@ def upcaster(cls: type, version: int) -> Callable[[U], U]:
     return register
 
 
-def upcasters_of(cls: object) -> dict[int, Upcaster]:
+def get_upcasters(cls: object) -> dict[int, Upcaster]:
     """The class's own, by the version that they take."""
     found: dict[int, Upcaster] = cls.__dict__.get(_ATTRIBUTE, {}) if isinstance(cls, type) else {}
     return found
 
 
-def needs_lift(into: object, event_type: str, version: int) -> bool:
+def needs_upcast(into: object, event_type: str, version: int) -> bool:
     """Whether a payload of this type and version must be lifted before it is decoded into the class ``into``.
 
     Raises NewerSchemaVersionError (PB-017) when the version is higher than the class's, unless the class accepts that.
@@ -76,13 +76,13 @@ def needs_lift(into: object, event_type: str, version: int) -> bool:
         raise NewerSchemaVersionError(
             f"The event has version {version} of {event_type!r}, and this consumer knows {declared.version}."
         )
-    return any(version <= one < declared.version for one in upcasters_of(into))
+    return any(version <= one < declared.version for one in get_upcasters(into))
 
 
-def lift(into: type, payload: Any, version: int) -> Any:
+def upcast(into: type, payload: Any, version: int) -> Any:
     """The payload of ``version``, in plain JSON types, as one of the class's version. Raises DeserializationError (PB-016) with
     the upcaster's own error."""
-    known = upcasters_of(into)
+    known = get_upcasters(into)
     # By the upcasters, and not by the versions between: who sends version -10**12 must not keep us for hours.
     for step in sorted(step for step in known if version <= step < declared_type(into).version):
         try:

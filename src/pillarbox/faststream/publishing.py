@@ -12,13 +12,13 @@ from uuid import uuid4
 
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.errors import UndeclaredEventTypeError
-from pillarbox.events.amqp import CORRELATION_ID
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination, Exchange, To
 from pillarbox.events.event import Event
+from pillarbox.events.message import CORRELATION_ID
 from pillarbox.events.types import declared_type
 from pillarbox.outbox import Outbox, Queued
-from pillarbox.outbox.outgoing import in_colour
+from pillarbox.outbox.outbox import run_in_session
 
 _TRACE: Final = ("traceparent", "tracestate", "baggage")
 
@@ -72,7 +72,7 @@ class BrokerOutbox:
         event = replace(event, headers=own, key=event.key if key is None else key)
         if to and hasattr(self._broker, "declare_queue"):  # RabbitBroker, whose client may not be installed
             to = _as_queues(to)
-        return in_colour(
+        return run_in_session(
             session, "publish()", lambda sync: self._outbox.add(sync, event, to, available_at=available_at)
         )
 

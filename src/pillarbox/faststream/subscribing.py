@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from pillarbox.consumer.once import SESSION, Function, OnceHandler, Sessions, check_function
 from pillarbox.errors import DeserializationError, InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.cloudevents import SOURCE, to_plain
-from pillarbox.events.identity import decode_header, read_event_id
+from pillarbox.events.ids import decode_header, read_event_id
 from pillarbox.events.message import ID
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of

@@ -14,7 +14,7 @@ from pillarbox.db.drivers import begins_by_itself, is_autocommit
 from pillarbox.db.pending import Pending, waiting_on
 from pillarbox.db.session_parts import follow_sessions
 from pillarbox.errors import InvalidEventError, NoTransactionError, UnsafeSavepointError
-from pillarbox.events.identity import MAX_EVENT_ID
+from pillarbox.events.ids import MAX_EVENT_ID
 from pillarbox.events.limits import check_name
 from pillarbox.inbox.sql.inbox import mark, mark_many
 

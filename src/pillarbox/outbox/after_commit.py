@@ -27,7 +27,7 @@ AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session
 
 _STATE: Final = "pillarbox.after_commit"
 
-LAST_WORD: Final = "pillarbox.last_word"
+COMMIT_IS_FINAL: Final = "pillarbox.last_word"
 """In ``Session.info``: its commit counts, though somebody else will roll it back. Tests do that. In
 ``Connection.info``: a weak reference to the transaction within which that holds for each session."""
 
@@ -112,14 +112,18 @@ def _on_commit(session: Session) -> None:
         return
     hooks.committed = [hook for hook, _ in hooks.waiting]
     hooks.waiting.clear()
-    if hooks.committed and not session.info.get(LAST_WORD) and not all(map(_is_a_tests, outer_connections(session))):
+    if (
+        hooks.committed
+        and not session.info.get(COMMIT_IS_FINAL)
+        and not all(map(_is_a_tests, outer_connections(session)))
+    ):
         waiting, hooks.committed = hooks.committed, []
         for hook in waiting:
             _without_transaction(hook, "the session's commit was not the last word: its connection is in a transaction")
 
 
 def _is_a_tests(connection: Connection) -> bool:
-    marked = None if connection.invalidated else connection.info.get(LAST_WORD)
+    marked = None if connection.invalidated else connection.info.get(COMMIT_IS_FINAL)
     return marked is not None and marked() is connection.get_transaction()
 
 

@@ -16,20 +16,20 @@ from pillarbox.db.failures import Fault, connect_error, fault_of, server_message
 from pillarbox.db.id_allocation import check_id_allocation
 from pillarbox.db.naming import Naming
 from pillarbox.errors import (
-    AddFailedError,
     InvalidEventError,
     NoTransactionError,
     PayloadTooLargeError,
     PillarboxError,
     SchemaMismatchError,
     TablesMissingError,
+    TransactionAbortedError,
     TransactionTooLargeError,
     UnsafeSavepointError,
 )
 from pillarbox.events.partitions import HASH_NAME
 from pillarbox.outbox.sql.insert import Executor, OverCore, Row, is_past
 from pillarbox.outbox.sql.writer import Writer
-from pillarbox.outbox.transaction_notes import TENANT, Ledger, ledger_of
+from pillarbox.outbox.transaction_state import TENANT, Ledger, get_transaction_state
 
 _PACKET_TOO_LARGE = 1153
 _TENANTS = 10_000
@@ -115,7 +115,7 @@ def write(
         check_narrow(rows)
     if not connection.in_transaction():
         connection.begin()  # what the first statement would do: the ledger opens with the transaction
-    ledger, driver = ledger_of(connection), driver_of(connection)
+    ledger, driver = get_transaction_state(connection), driver_of(connection)
     _check_transaction(connection, driver, ledger)
     size = size_of(rows)
     limits.check(len(ledger.events) + len(rows), ledger.size + size)
@@ -151,7 +151,7 @@ def _check_transaction(connection: Connection, driver: Driver, ledger: Ledger) -
             "The SAVEPOINT of this session is no part of a transaction: its release would commit the event."
         )
     if ledger.undone:
-        raise AddFailedError(
+        raise TransactionAbortedError(
             "A deadlock has rolled this transaction back, and its error was swallowed: the event's rows may be gone.",
             fix="Roll back, and run the whole transaction again.",
         )

@@ -6,13 +6,13 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import Dialect
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
@@ -23,12 +23,12 @@ from pillarbox.db.session_parts import follow_sessions
 from pillarbox.db.wakeup import channel
 from pillarbox.errors import PillarboxWarning
 from pillarbox.events.destination import To
-from pillarbox.events.event import Event, utc_moment
+from pillarbox.events.event import Event, to_utc
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.outbox import guards
 from pillarbox.outbox.drafts import Drafter, Routes
-from pillarbox.outbox.transaction_notes import check_process, ledger_of
-from pillarbox.outbox.watch import watch
+from pillarbox.outbox.listeners import watch
+from pillarbox.outbox.transaction_state import check_process, get_transaction_state
 
 MAX_EVENTS: Final = 1_000
 MAX_BYTES: Final = 16 * 1024 * 1024
@@ -127,7 +127,7 @@ class Outbox:
         available_at: datetime | None = None,
     ) -> list[Queued]:
         """Write several events in the order of the list, with a constant number of statements; all of them or none."""
-        due = None if available_at is None else utc_moment("available_at", available_at)
+        due = None if available_at is None else to_utc("available_at", available_at)
         drafts = self._drafter.drafts(events, to)
         connection = connection_of(session, self._bind, _SYNC)
         check_process(connection, self._inherited)
@@ -140,8 +140,8 @@ class Outbox:
         self._arrange_waking(connection)
         return [Queued(draft.id) for draft in drafts]
 
-    def nudges(self, wake: Callable[[], None] | None) -> None:
-        """From now on, call ``wake`` (a relay's ``nudge``) after each commit that holds an event added here.
+    def wake_on_commit(self, wake: Callable[[], None] | None) -> None:
+        """From now on, call ``wake`` (a relay's ``wake``) after each commit that holds an event added here.
 
         Not after a rollback. It is called when the connection goes back to its pool or begins its next transaction; one
         that is kept open and idle leaves the event to the relay's polling. None ends it.
@@ -151,7 +151,7 @@ class Outbox:
     def _arrange_waking(self, connection: Connection) -> None:
         if self._wake is None and not self._notify:
             return
-        ledger = ledger_of(connection)
+        ledger = get_transaction_state(connection)
         if self._notify and connection.dialect.name == "postgresql":
             ledger.channels.add(channel(self._naming.prefix))
         if self._wake is not None:
@@ -225,10 +225,29 @@ class AsyncOutbox:
             session, "add_all()", lambda sync: self.sync.add_all(sync, events, to, available_at=available_at)
         )
 
-    def nudges(self, wake: Callable[[], None] | None) -> None:
-        """Call ``wake`` after each commit that holds an event added here; see :meth:`Outbox.nudges`."""
-        self.sync.nudges(wake)
+    def wake_on_commit(self, wake: Callable[[], None] | None) -> None:
+        """Call ``wake`` after each commit that holds an event added here; see :meth:`Outbox.wake_on_commit`."""
+        self.sync.wake_on_commit(wake)
 
     def _later(self, session: AsyncTarget, what: str, write: Callable[[Target], T]) -> Coroutine[Any, Any, T]:
         side = async_side(session, _ASYNC)
         return Pending(waiting_on(side.sync), what, lambda: side.run(write))
+
+
+# JOINED What integrations share on the way in: an event with its address and time, and one call for either colour.
+
+
+class OutgoingEvent(NamedTuple):
+    """The arguments of an ``add``."""
+
+    event: Event[Any]
+    to: To
+    available_at: datetime | None = None
+
+
+def run_in_session(session: Target | AsyncTarget, what: str, write: Callable[[Any], object]) -> Any:
+    """``write(session)``. For an async session that is to be awaited, or its commit fails (PB-026) naming ``what``."""
+    if not isinstance(session, (AsyncSession, async_scoped_session, AsyncConnection)):
+        return write(session)
+    side = async_side(session, Face("AsyncOutbox", "Outbox"))
+    return Pending(waiting_on(side.sync), what, lambda: side.run(write))

@@ -14,7 +14,7 @@ class LivenessTracker:
 
     ``quiet``: seconds after which a loop that does not move counts as dead.
 
-    >>> from pillarbox.testing.clock import FakeClock
+    >>> from pillarbox.clock import FakeClock
     >>> pulse = Pulse(60, FakeClock())
     >>> with pulse.running():
     ...     pulse.moved()

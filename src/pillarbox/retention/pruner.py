@@ -233,7 +233,7 @@ class Pruner:
         self._copy(connection, ids)
         with self._small_rows(connection):
             removed = remove_events(connection, self._said, ids)
-            faultpoints.reach("prune.within")
+            faultpoints.reach("prune.before-commit")
             remove_receipts(connection, self._said, counts)
         return removed, after
 
@@ -286,7 +286,7 @@ class Pruner:
             raise ArchiveFailedError(
                 f"The archive function failed for {len(rows)} events: {type(error).__name__}: {error}."
             ) from error
-        faultpoints.reach("prune.handed-over")
+        faultpoints.reach("prune.after-archive")
 
     @property
     def _said(self) -> PruneDialect:

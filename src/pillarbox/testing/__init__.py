@@ -12,15 +12,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from pillarbox.brokers.memory.publisher import MemoryPublisher
     from pillarbox.brokers.memory.source import MemoryBroker
-    from pillarbox.testing.clock import FakeClock
-    from pillarbox.testing.committed import CommittedEvent, CommittedEvents
+    from pillarbox.clock import FakeClock
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
-    from pillarbox.testing.recorder import OutboxRecorder
+    from pillarbox.testing.recorder import CommittedEvent, CommittedEvents, OutboxRecorder
 
 _WHERE = {
-    "CommittedEvent": "pillarbox.testing.committed",
-    "CommittedEvents": "pillarbox.testing.committed",
-    "FakeClock": "pillarbox.testing.clock",
+    "CommittedEvent": "pillarbox.testing.recorder",
+    "CommittedEvents": "pillarbox.testing.recorder",
+    "FakeClock": "pillarbox.clock",
     "MemoryBroker": "pillarbox.brokers.memory.source",
     "MemoryPublisher": "pillarbox.brokers.memory.publisher",
     "OutboxRecorder": "pillarbox.testing.recorder",

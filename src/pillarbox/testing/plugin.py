@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 import pytest
 
 if TYPE_CHECKING:
-    from pillarbox.testing.faults.proxy import FaultProxy
+    from pillarbox.testing.proxy import FaultProxy
     from pillarbox.testing.recorder import OutboxRecorder
 
 
@@ -28,9 +28,9 @@ class MakeFaultProxy(Protocol):
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Where ``after_commit`` is in use, it works within the transaction in which a fixture keeps the test."""
     if "pillarbox.outbox.after_commit" in sys.modules:
-        from pillarbox.testing.rolled_back import let_commits_count
+        from pillarbox.testing.rolled_back import treat_commits_as_final
 
-        let_commits_count(getattr(item, "funcargs", {}).values())
+        treat_commits_as_final(getattr(item, "funcargs", {}).values())
 
 
 @pytest.fixture
@@ -59,10 +59,10 @@ def fault_proxy() -> Iterator[MakeFaultProxy]:
     def test_an_order_survives_a_lost_answer(fault_proxy):
         proxy = fault_proxy("127.0.0.1", 5432)
         engine = create_engine(proxy.through("postgresql+psycopg://shop@127.0.0.1:5432/shop"))
-        proxy.lose_answers()
+        proxy.drop_responses()
         …
     """
-    from pillarbox.testing.faults.proxy import FaultProxy
+    from pillarbox.testing.proxy import FaultProxy
 
     with ExitStack() as opened:
 

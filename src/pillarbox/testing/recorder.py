@@ -6,8 +6,10 @@ import json
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, Generic, NamedTuple, TypeVar, overload
+from uuid import UUID
 
 from sqlalchemy import Connection, Engine, event, select
 from sqlalchemy.engine import ExceptionContext
@@ -17,12 +19,13 @@ from sqlalchemy.orm import Session
 from pillarbox.consumer import Consumer, ConsumerStats
 from pillarbox.consumer.deliver import deliver
 from pillarbox.consumer.handlers import event_type_name
+from pillarbox.consumer.received import decode_payload
 from pillarbox.db import pending
 from pillarbox.db.schema import outbox_event
+from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.outbox.after_commit import LAST_WORD, outer_connections
-from pillarbox.outbox.transaction_notes import find
-from pillarbox.testing.committed import CommittedEvent, CommittedEvents, Stored, as_committed
+from pillarbox.outbox.after_commit import COMMIT_IS_FINAL, outer_connections
+from pillarbox.outbox.transaction_state import find
 
 P = TypeVar("P")
 
@@ -103,7 +106,7 @@ class OutboxRecorder:
 
     def _on_session_commit(self, session: Session) -> None:
         if session.get_nested_transaction() is None:
-            session.info[LAST_WORD] = True  # this listens to the class, and is called before those of one session
+            session.info[COMMIT_IS_FINAL] = True  # this listens to the class, and is called before those of one session
             for connection in outer_connections(session):
                 self._record(connection)
 
@@ -150,3 +153,93 @@ def stored_of(*row: Any) -> Stored:
 
 def _aware(moment: datetime) -> datetime:
     return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+
+
+# JOINED Committed events as a test looks at them.
+P = TypeVar("P")
+
+
+class Stored(NamedTuple):
+    """An event as its transaction wrote it: one message for each destination."""
+
+    messages: tuple[Message, ...]
+
+    @property
+    def type(self) -> str:
+        return self.messages[0].event_type
+
+
+@dataclass(frozen=True, slots=True)
+class CommittedEvent(Generic[P]):
+    """One event of the outbox.
+
+    ``to`` is where it goes (the first place, if there are several): a topic's name, or a Destination with routing key.
+    """
+
+    id: UUID
+    type: str
+    version: int
+    payload: P
+    to: str | Destination
+    destinations: tuple[Destination, ...]
+    aggregate: tuple[str, str] | None
+    key: str | None
+    headers: dict[str, str]
+    occurred_at: datetime
+    content_type: str
+
+
+class CommittedEvents(Sequence[CommittedEvent[P]]):
+    """Events in the order in which their transactions committed."""
+
+    def __init__(self, found: Sequence[CommittedEvent[P]], there: Sequence[str]) -> None:
+        self._found = list(found)
+        self._there = list(there)
+
+    def one(self) -> CommittedEvent[P]:
+        """The only one; AssertionError, which tells what there is instead, when there is none or more."""
+        if len(self._found) != 1:
+            there = ", ".join(self._there) or "nothing"
+            raise AssertionError(f"expected one committed event, found {len(self._found)}; committed were: {there}")
+        return self._found[0]
+
+    def all(self) -> list[CommittedEvent[P]]:
+        """All of them."""
+        return list(self._found)
+
+    @overload
+    def __getitem__(self, index: int) -> CommittedEvent[P]: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[CommittedEvent[P]]: ...
+
+    def __getitem__(self, index: int | slice) -> CommittedEvent[P] | list[CommittedEvent[P]]:
+        return self._found[index]
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def __repr__(self) -> str:
+        return f"CommittedEvents({self._found!r})"
+
+
+def as_committed(stored: Stored, into: Any) -> CommittedEvent[Any]:
+    """Decode the payload into the class, or Any for plain JSON types; raises DeserializationError (PB-016)."""
+    first = stored.messages[0]
+    places = tuple(Destination(message.destination, message.routing_key) for message in stored.messages)
+    aggregate = None
+    if first.aggregate_type is not None and first.aggregate_id is not None:
+        aggregate = (first.aggregate_type, first.aggregate_id)
+    return CommittedEvent(
+        id=UUID(first.event_id),
+        type=first.event_type,
+        version=first.schema_version,
+        payload=decode_payload(first, into),
+        to=places[0].name if places[0].routing_key is None else places[0],
+        destinations=places,
+        aggregate=aggregate,
+        key=first.key,
+        headers=json.loads(first.headers) if first.headers else {},
+        occurred_at=first.occurred_at,
+        content_type=first.content_type,
+    )

@@ -10,15 +10,15 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
-from pillarbox.outbox.after_commit import LAST_WORD, outer_connections
+from pillarbox.outbox.after_commit import COMMIT_IS_FINAL, outer_connections
 
 
-def let_commits_count(fixtures: Iterable[object]) -> None:
+def treat_commits_as_final(fixtures: Iterable[object]) -> None:
     """``after_commit`` calls its functions within the transactions that these values are in by now, and in no other."""
     for value in fixtures:
         for connection in _connections(value):
             if not connection.invalidated and (transaction := connection.get_transaction()):
-                connection.info[LAST_WORD] = weakref.ref(transaction)
+                connection.info[COMMIT_IS_FINAL] = weakref.ref(transaction)
 
 
 def _connections(value: Any) -> list[Connection]:

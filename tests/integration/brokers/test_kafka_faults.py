@@ -38,7 +38,7 @@ def test_C055_a_report_that_is_lost_leaves_the_outcome_unknown_although_the_brok
     there = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=5)) as publisher:
         assert confirmed(publisher.publish([message(there, payload=b"before")])) == 1
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         outcomes = publisher.publish(messages(there, 10))
         assert [type(outcome) for outcome in outcomes] == [Unknown] * 10
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))
@@ -131,7 +131,7 @@ def test_what_found_no_room_in_the_clients_queue_is_unavailable_and_was_never_se
     there = Topic(broker.topic(unique("t")))
     with closing(open_publisher(f"{broker.url}?queue.buffering.max.messages=100", deadline=3)) as publisher:
         assert confirmed(publisher.publish([message(there)])) == 1
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         outcomes = publisher.publish(messages(there, 300, keys=300))
         kinds = [type(outcome) for outcome in outcomes]
         assert kinds == [Unknown] * 100 + [Unavailable] * 200

@@ -29,7 +29,7 @@ def broker(lone_kafka: KafkaBroker) -> KafkaBroker:
 # The network --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("trouble", ["cut", "lose_answers", "refuse", "freeze"])
+@pytest.mark.parametrize("trouble", ["cut", "drop_responses", "refuse", "freeze"])
 @in_rounds(1, long=2)
 def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(
     broker: KafkaBroker, trouble: str, rounds: int
@@ -51,7 +51,7 @@ def test_what_the_deadline_overtakes_is_unknown_and_not_confirmed_behind_it(brok
     there = Topic(broker.topic(unique("t")))
     with closing(open_publisher(broker.url, deadline=4)) as publisher:
         assert set(map(type, publisher.publish(messages(there, 10)))) == {Confirmed}
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         outcomes = publisher.publish(messages(there, 300, keys=3))
         assert set(map(type, outcomes)) == {Unknown}, "any of them may be there"
         broker.proxy.heal()

@@ -19,7 +19,7 @@ from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from pillarbox_lab.conformance.publisher_world import message, messages
 from tests.certificates import Authority
@@ -271,7 +271,7 @@ def test_C055_a_link_cut_between_write_and_acknowledgement_leaves_the_outcome_un
         closing(open_publisher(f"nats://127.0.0.1:{proxy.port}", deadline=5)) as publisher,
     ):
         assert isinstance(publisher.publish([message(there)])[0], Confirmed)
-        proxy.lose_answers()
+        proxy.drop_responses()
         answers = in_background(lambda: publisher.publish(messages(there, 20, keys=20)))
         wait_until(lambda: streams.count(there.name) == 21)
         proxy.cut()

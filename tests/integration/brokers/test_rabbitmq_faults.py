@@ -41,7 +41,7 @@ def test_C055_a_link_cut_between_write_and_confirm_leaves_the_outcome_unknown(br
     """C055: without its confirm nothing counts as delivered, although the broker has it."""
     with closing(broker.publisher()) as publisher:
         assert publisher.publish([message(QUEUE, payload=b"before")]) == [Confirmed()]
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         before = broker.proxy.sent
         answers = in_background(publisher, messages(QUEUE, 20, keys=20))
         wait_until(lambda: broker.proxy.sent > before + 2_000)
@@ -141,12 +141,12 @@ def test_a_blocked_connection_gets_nothing_and_goes_on_when_unblocked(
 ) -> None:
     with closing(broker.publisher(deadline=4)) as publisher:
         publisher.publish([message(QUEUE)])
-        broker.proxy.say(BLOCKED)
+        broker.proxy.inject(BLOCKED)
         wait_until(lambda: "accepts no messages" in caplog.text)
         outcomes = publisher.publish(messages(QUEUE, 10, keys=10))
         assert {type(outcome) for outcome in outcomes} == {Unavailable}
         assert "low on memory" in outcomes[0].reason
-        broker.proxy.say(UNBLOCKED)
+        broker.proxy.inject(UNBLOCKED)
         assert publisher.publish(messages(QUEUE, 10, keys=10)) == [Confirmed()] * 10
     assert len(broker.bodies()) == 11
 
@@ -154,9 +154,9 @@ def test_a_blocked_connection_gets_nothing_and_goes_on_when_unblocked(
 def test_a_short_blockade_is_waited_for(broker: RabbitBroker) -> None:
     with closing(broker.publisher(deadline=8)) as publisher:
         publisher.publish([message(QUEUE)])
-        broker.proxy.say(BLOCKED)
+        broker.proxy.inject(BLOCKED)
         answers = in_background(publisher, messages(QUEUE, 10))
-        broker.proxy.say(UNBLOCKED)
+        broker.proxy.inject(UNBLOCKED)
         assert answers() == [Confirmed()] * 10
 
 
@@ -164,10 +164,10 @@ def test_what_was_sent_before_the_blockade_is_unknown_and_the_rest_unavailable(b
     batch = messages(QUEUE, 1_500, keys=1_500)  # more than the window of one channel
     with closing(broker.publisher(deadline=4)) as publisher:
         publisher.publish([message(QUEUE)])
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         answers = in_background(publisher, batch)
         wait_until(lambda: broker.channel.queue_declare("events", passive=True).method.message_count > 500)
-        broker.proxy.say(BLOCKED)
+        broker.proxy.inject(BLOCKED)
         outcomes = answers()
         assert {type(outcome) for outcome in outcomes} == {Unknown, Unavailable}
         assert not any(outcome.destination_healthy for outcome in outcomes if isinstance(outcome, Unknown))

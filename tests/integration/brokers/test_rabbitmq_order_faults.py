@@ -106,7 +106,7 @@ def test_a_broker_that_wants_no_messages_leaves_all_keys_as_they_are(broker: Rab
     low = b"\x01\0\0" + (4 + 14).to_bytes(4, "big") + b"\0\x0a\0\x3c" + b"\x0dlow on memory" + b"\xce"
     with closing(broker.publisher(deadline=3)) as publisher:
         publisher.publish([message(QUEUE)])
-        broker.proxy.say(low)
+        broker.proxy.inject(low)
         sent = messages(QUEUE, 40, keys=4)
         outcomes = publisher.publish(sent)
         while any(isinstance(outcome, Confirmed) for outcome in outcomes):  # it had not been told yet
@@ -132,7 +132,7 @@ def test_a_key_with_more_than_the_deadline_allows_goes_on_with_the_next_call(bro
 # The network --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("trouble", ["cut", "lose_answers", "refuse", "freeze"])
+@pytest.mark.parametrize("trouble", ["cut", "drop_responses", "refuse", "freeze"])
 @in_rounds(1, long=3)
 def test_C055_no_key_is_overtaken_or_lost_however_the_network_breaks(
     broker: RabbitBroker, trouble: str, rounds: int
@@ -151,7 +151,7 @@ def test_a_lost_connection_leaves_one_message_of_each_key_unknown(broker: Rabbit
     sent = messages(QUEUE, 400, keys=4)
     with closing(broker.publisher(deadline=2)) as publisher:
         publisher.publish([message(QUEUE, key="other")])
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         outcomes = publisher.publish(sent)
         assert Counter(map(type, outcomes)) == {Unknown: 4, Withheld: 396}
         assert [type(outcome) for outcome in outcomes[:4]] == [Unknown] * 4
@@ -165,7 +165,7 @@ def test_of_one_key_one_message_is_in_flight_and_of_unordered_ones_as_many_as_th
         with closing(broker.publisher(deadline=2)) as publisher:
             publisher.publish([message(QUEUE)])
             broker.bodies()
-            broker.proxy.lose_answers()
+            broker.proxy.drop_responses()
             outcomes = publisher.publish(messages(QUEUE, 300, keys=1), unordered)
             assert Counter(map(type, outcomes)) == kinds
             assert len(broker.bodies()) == kinds[Unknown]

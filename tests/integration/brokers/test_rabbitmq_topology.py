@@ -65,7 +65,7 @@ def test_a_connection_lost_while_the_exchange_is_looked_for_leaves_nothing_unkno
     broker.channel.exchange_declare("shop", "fanout")
     with closing(broker.publisher(deadline=3)) as publisher:
         publisher.publish([message(QUEUE)])
-        broker.proxy.lose_answers()
+        broker.proxy.drop_responses()
         outcomes = publisher.publish(messages(Topic("shop"), 5))
         assert {type(outcome) for outcome in outcomes} == {Unavailable}
         broker.proxy.heal()

@@ -32,7 +32,7 @@ def main(database: str, _file: str, point: str = "", name: str = "") -> None:
     times = count(1)
 
     def strike(reached: str) -> None:
-        if reached == point and next(times) == (1 if point == "log.after-hand-over" else 2):
+        if reached == point and next(times) == (1 if point == "log.after-enqueue" else 2):
             os.kill(os.getpid(), signal.Signals[name])
 
     faultpoints.attach(strike)

@@ -71,9 +71,9 @@ with transaction.atomic():
 def test_a_relay_process_frees_cycles_long_before_the_collector_would() -> None:
     script = """
 import threading, weakref
-from pillarbox.memory_limit import collecting_less_often
+from pillarbox.memory_limit import reduced_garbage_collection
 class Lost: pass
-with collecting_less_often():
+with reduced_garbage_collection():
     freed, lost = threading.Event(), Lost()
     lost.parts = [[lost] for _ in range(1_000)]
     weakref.finalize(lost, freed.set)

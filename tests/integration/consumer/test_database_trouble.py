@@ -20,7 +20,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
 from pillarbox.inbox.sql.at_once import mark_at_once
 from pillarbox.inbox.sql.inbox import mark
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
@@ -205,7 +205,7 @@ def test_a_commit_whose_answer_was_lost_is_found_done_by_its_mark(behind: Behind
     behind.world.send(behind.world.message())
 
     def lose_it() -> bool:
-        behind.proxy.lose_answers()
+        behind.proxy.drop_responses()
         threading.Timer(0.3, behind.proxy.heal).start()
         return False
 

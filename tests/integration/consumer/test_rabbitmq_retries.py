@@ -13,7 +13,7 @@ from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.retry import RetryPolicy
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 
@@ -71,7 +71,7 @@ def test_a_lost_answer_puts_a_message_back_twice_rather_than_not_at_all(behind: 
     (event_id,) = behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
     member.put_back(incoming, 0.0, "opens the connection", 1)
-    behind.proxy.lose_answers()
+    behind.proxy.drop_responses()
     with pytest.raises(BrokerUnavailableError):
         member.put_back(incoming, 0.0, "nobody hears of it", 2)
     behind.proxy.heal()

@@ -17,7 +17,7 @@ from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
 from tests.conformance.test_consumer_rabbitmq import Rabbit
 

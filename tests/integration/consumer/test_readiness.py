@@ -13,7 +13,7 @@ import pytest
 from pillarbox import Consumer, Received, relay_for
 from pillarbox.consumer import endpoints, health
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from tests.acceptance.events import Shop
 from tests.kafka_broker import KafkaBroker
 from tests.nats_server import Streams

@@ -47,7 +47,7 @@ def test_a_batch_whose_commit_had_no_answer_is_found_done_by_its_marks(behind: B
     behind.world.send(*[behind.world.message(n) for n in range(6)])
 
     def lose_it() -> bool:
-        behind.proxy.lose_answers()
+        behind.proxy.drop_responses()
         threading.Timer(0.3, behind.proxy.heal).start()
         return False
 

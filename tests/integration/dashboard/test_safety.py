@@ -12,7 +12,7 @@ from pillarbox.dashboard.messages import Refused
 from pillarbox.dashboard.payloads import masked
 from pillarbox.dashboard.standalone import serving
 from pillarbox.dashboard.tickets import LASTS, Ticket, Tickets
-from pillarbox.errors import AuthenticationMissingError, ConfigError
+from pillarbox.errors import AuthenticationRequiredError, ConfigError
 from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
 from tests.acceptance.processes import Inline
@@ -117,7 +117,7 @@ def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Of
 
 def test_nothing_is_open_by_default(office: Office, inline: Inline) -> None:
     inline.run("web", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
-    with pytest.raises(AuthenticationMissingError):
+    with pytest.raises(AuthenticationRequiredError):
         Page(office.engine, login=None, secret=SECRET)
     with pytest.raises(ConfigError):
         Page(office.engine, login=lambda request: None, secret="")

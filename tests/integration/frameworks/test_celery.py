@@ -263,7 +263,7 @@ def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(eng
         assert list(map(type, publisher.publish([event, task]))) == [Rejected, Confirmed]
         with app.connection(rabbitmq_url) as connection:
             assert connection.SimpleQueue("routed").get(timeout=10).headers["id"] == task.event_id
-        proxy.lose_answers()
+        proxy.drop_responses()
         assert list(map(type, publisher.publish([task, task]))) == [Unknown, Unavailable]
         proxy.heal()
         assert publisher.publish([task]) == [Confirmed()]

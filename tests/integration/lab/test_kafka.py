@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 from msgspec.structs import replace
 
 from pillarbox.errors import ConfigError, LabError
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.kafka.cluster import Cluster, private_cluster
 from pillarbox_lab.kafka.idempotence import RETRIED_IDEMPOTENT, RETRIED_PLAIN, SENT_AGAIN, run_session
 from pillarbox_lab.kafka.replicas import EARLY, LATE, strike
@@ -140,7 +140,7 @@ def lose_and_heal(via: KafkaVia, topic: str, partitions: int) -> None:
     send()
     assert producer.flush(10) == 0
     before = via.lost
-    via.lose_answers()
+    via.drop_responses()
     send()
     deadline = time.monotonic() + 10
     while via.lost == before:

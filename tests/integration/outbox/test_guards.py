@@ -18,7 +18,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import (
-    AddFailedError,
     EngineMismatchError,
     ImplicitCommitError,
     InvalidEventError,
@@ -28,6 +27,7 @@ from pillarbox.errors import (
     SessionClosedError,
     SessionTypeError,
     TablesMissingError,
+    TransactionAbortedError,
     TransactionTooLargeError,
     UnsafeSavepointError,
 )
@@ -417,7 +417,7 @@ def test_an_add_that_failed_half_way_cannot_commit_but_its_savepoint_can_be_roll
         session.commit()
         with failing(session.connection(), "INSERT INTO outbox_ready"), pytest.raises(OperationalError):
             outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(AddFailedError, match="PB-029"):
+        with pytest.raises(TransactionAbortedError, match="PB-029"):
             session.commit()
         session.rollback()
     assert (events(engine, kept), events(engine, name)) == (1, 0)
@@ -443,7 +443,7 @@ def test_after_a_swallowed_error_postgresql_would_roll_back_without_a_word_so_th
         insert_order(connection, name)
         with pytest.raises(InvalidEventError):
             outbox.add(connection, order_created(name, id=queued.id), to="orders")
-        with pytest.raises(AddFailedError):
+        with pytest.raises(TransactionAbortedError):
             connection.commit()
         connection.rollback()
         insert_order(connection, name)
@@ -462,7 +462,7 @@ def test_a_swallowed_error_of_another_statement_is_found_before_the_commit_unles
         outbox.add(session, order_created(lost), to="orders")
         with pytest.raises(DBAPIError):
             session.execute(text("SELECT 1 / 0"))
-        with pytest.raises(AddFailedError, match=r"PB-029.*1 event"):
+        with pytest.raises(TransactionAbortedError, match=r"PB-029.*1 event"):
             session.commit()
         session.rollback()
         outbox.add(session, order_created(kept), to="orders")
@@ -492,9 +492,9 @@ def test_a_swallowed_deadlock_that_rolled_the_events_back_is_found_before_the_co
         waiting.result(30)
         other.rollback()
         insert_order(one, after)
-        with pytest.raises(AddFailedError, match="deadlock"):
+        with pytest.raises(TransactionAbortedError, match="deadlock"):
             outbox.add(one, order_created(after), to="orders")
-        with pytest.raises(AddFailedError, match=r"PB-029.*1 event"):
+        with pytest.raises(TransactionAbortedError, match=r"PB-029.*1 event"):
             one.commit()
     assert (orders(engine, after), events(engine, lost)) == (0, 0)
 

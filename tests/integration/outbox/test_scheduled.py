@@ -12,12 +12,12 @@ from sqlalchemy.event import listens_for
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from pillarbox.clock import FakeClock
 from pillarbox.db.clock import aware
 from pillarbox.errors import InvalidEventError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
-from pillarbox.testing.clock import FakeClock
 from tests.integration.shop import event, events, insert_order, installed, new_name, orders, through
 
 SOON = datetime(2100, 6, 1, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=2)))

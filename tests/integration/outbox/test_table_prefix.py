@@ -22,11 +22,11 @@ from pillarbox.db.migrations.install import downgrade
 from pillarbox.db.naming import NAMES, prefixed
 from pillarbox.db.wakeup import listening
 from pillarbox.errors import (
-    AddFailedError,
     ImplicitCommitError,
     InvalidEventError,
     MigrationLockedError,
     TablesMissingError,
+    TransactionAbortedError,
 )
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.relay.polling.store import PollingStore
@@ -180,7 +180,7 @@ def test_a_swallowed_error_is_found_whichever_outbox_was_written(engine: Engine)
         BILLING.add(connection, some("b"), to="things")
         with pytest.raises(ProgrammingError):
             connection.execute(text("SELECT * FROM nowhere"))
-        with pytest.raises(AddFailedError, match="rolled back 2"):
+        with pytest.raises(TransactionAbortedError, match="rolled back 2"):
             connection.commit()
 
 

@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox.errors import (
     AccessDeniedError,
-    AddFailedError,
     DatabaseUnavailableError,
     ImplicitCommitError,
     InvalidEventError,
+    TransactionAbortedError,
 )
 from pillarbox.events.event import Event
 from pillarbox.outbox import AsyncOutbox, Outbox
@@ -133,7 +133,7 @@ def test_a_full_disk_on_sqlite_is_an_error_at_add_and_nothing_is_lost(tmp_path: 
             limit(session.connection())
             with pytest.raises(DatabaseUnavailableError, match=r"PB-004.*full"):
                 outbox.add(session, Event("x" * 500_000, type="big", aggregate=("order", name)), to="orders")
-            with pytest.raises(AddFailedError, match="PB-029"):
+            with pytest.raises(TransactionAbortedError, match="PB-029"):
                 session.commit()
         assert (orders(engine, name), events(engine, name), events(engine, kept)) == (0, 0, 1)
         with Session(engine) as session, session.begin():

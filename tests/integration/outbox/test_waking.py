@@ -1,4 +1,4 @@
-"""What wakes a relay: a nudge in the process after the commit, or PostgreSQL's NOTIFY with it."""
+"""What wakes a relay: a wake in the process after the commit, or PostgreSQL's NOTIFY with it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Woken:
 
 def nudging(wake: Callable[[], None]) -> Outbox:
     outbox = Outbox()
-    outbox.nudges(wake)
+    outbox.wake_on_commit(wake)
     return outbox
 
 
@@ -92,7 +92,7 @@ def test_a_nudge_that_fails_harms_nobody(engine: Engine, caplog: pytest.LogCaptu
     with Session(engine) as session, session.begin():
         nudging(fail).add(session, event(name), to="orders")
     assert events(engine, name) == 1
-    assert "nudge after the commit failed" in caplog.text
+    assert "wake after the commit failed" in caplog.text
 
 
 @through("sqlite-pysqlite")
@@ -106,7 +106,7 @@ def test_two_outboxes_of_one_engine_each_nudge_their_own_relay_and_none_when_tol
         one.add(session, event(new_name()), to="orders")
         other.add(session, event(new_name()), to="orders")
     assert (first.times, second.times) == (2, 1)
-    one.nudges(None)
+    one.wake_on_commit(None)
     with Session(engine) as session, session.begin():
         one.add(session, event(new_name()), to="orders")
     assert (first.times, second.times) == (2, 1)
@@ -123,7 +123,7 @@ def test_async_sessions_nudge_too(async_engine: AsyncEngine) -> None:
 
     woken = Woken()
     outbox = AsyncOutbox()
-    outbox.nudges(woken)
+    outbox.wake_on_commit(woken)
     asyncio.run(_add(async_engine, outbox, new_name()))
     assert woken.times == 1
 

@@ -13,7 +13,7 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay
 from pillarbox.relay.batch import Batch
 from pillarbox.relay.sender import Sender
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.store_world import event
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab
@@ -107,7 +107,7 @@ def test_a_broker_that_answers_after_the_lease_or_never_loses_nothing_and_keeps_
 ) -> None:
     """Frozen for longer than a lease; deaf, so that what it took is not known; and gone."""
     with at_work(lab, place) as one:
-        for fault in (place.proxy.freeze, place.proxy.lose_answers, place.proxy.refuse):
+        for fault in (place.proxy.freeze, place.proxy.drop_responses, place.proxy.refuse):
             backlog(lab, place, 500)
             sent = lab.sent()
             wait_until(lambda sent=sent: lab.sent() > sent, 30, "the beginning")

@@ -15,7 +15,7 @@ from pillarbox import Event, Outbox, install
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from services.process import ServiceError
 from tests.integration.relay.working import relay
 from tests.own_mysql import own_mysql

@@ -7,7 +7,7 @@ from sqlalchemy import make_url
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.outcomes import Outcome
 from pillarbox.events.message import Message
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay
 from tests.waiting import wait_until

@@ -20,7 +20,7 @@ from pillarbox.errors import BrokerMismatchError
 from pillarbox.ops import audit
 from pillarbox.ops.status import acknowledge
 from pillarbox.relay import Relay
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy
 from tests.integration.cdc.world import QUICK, World, findings, world_at
 from tests.nats_server import own_nats
 from tests.servers import bootstrap_of

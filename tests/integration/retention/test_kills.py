@@ -28,14 +28,14 @@ def stall(name):
         threading.Event().wait()
 
 faultpoints.attach(stall)
-archive = (lambda rows: None) if point == "prune.handed-over" else "table"
+archive = (lambda rows: None) if point == "prune.after-archive" else "table"
 rules = PruneRules(Keep(7 * 86400), batch=10, archive=archive)
 pruner = Pruner(relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1)), rules)
 run(pruner, pause=lambda seconds: None)
 """
 
 
-@pytest.mark.parametrize("point", ["prune.within", "prune.after-batch", "prune.handed-over"])
+@pytest.mark.parametrize("point", ["prune.before-commit", "prune.after-batch", "prune.after-archive"])
 def test_a_pruner_killed_there_loses_nothing_and_the_next_one_goes_on(outbox: SqlOutbox, point: str) -> None:
     planned = [*[Planned(["SENT"], [60]) for _ in range(30)], *mixture(60, 3), Planned(["SENT"], [1])]
     put(outbox, planned)
@@ -54,7 +54,7 @@ def test_a_pruner_killed_there_loses_nothing_and_the_next_one_goes_on(outbox: Sq
         child.communicate()
 
     left = event_ids(outbox)  # of a batch that was open, everything is still there
-    removed = {"prune.within": 20, "prune.after-batch": 30, "prune.handed-over": 20}[point]
+    removed = {"prune.before-commit": 20, "prune.after-batch": 30, "prune.after-archive": 20}[point]
     assert len(before - left) == removed
     assert keep & before <= left
     assert {one.number for one in planned if "SENT" in one.deliveries} & left <= receipt_ids(outbox)

@@ -229,7 +229,7 @@ def test_a_pruner_that_dies_within_a_batch_has_removed_nothing_of_it(outbox: Sql
         pass
 
     def die(point: str) -> None:
-        if point == "prune.within":
+        if point == "prune.before-commit":
             raise Died
 
     faultpoints.attach(die)

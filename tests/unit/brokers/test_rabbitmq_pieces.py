@@ -20,9 +20,8 @@ from pillarbox.brokers.rabbitmq.batch import DeliveryTags, RabbitBatch
 from pillarbox.brokers.rabbitmq.connection import CorkedConnection
 from pillarbox.brokers.rabbitmq.encoding import encoded, publish_frames
 from pillarbox.brokers.rabbitmq.refusals import reason_of
-from pillarbox.events.amqp import PROPERTIES, AmqpProperties
 from pillarbox.events.destination import Topic
-from pillarbox.events.message import KEY, from_wire, to_headers
+from pillarbox.events.message import KEY, PROPERTIES, AmqpProperties, from_wire, to_headers
 from pillarbox_lab.conformance.publisher_world import message, messages
 
 text = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=60)

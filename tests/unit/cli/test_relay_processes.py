@@ -14,11 +14,11 @@ from pillarbox.cli.relays.plan import RelayTask, planned_relays
 from pillarbox.cli.relays.restarts import Restarts
 from pillarbox.cli.relays.supervisor import Supervisor, worst
 from pillarbox.cli.relays.worker_handle import SILENT, WorkerHandle
+from pillarbox.clock import FakeClock
 from pillarbox.config import Config, OutboxConfig, RelayConfig
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.relay.health import Health
 from pillarbox.telemetry.snapshot import Snapshot
-from pillarbox.testing.clock import FakeClock
 from tests.waiting import wait_until
 
 POSTGRES, MYSQL = "postgresql://app@db/shop", "mysql://app@db/shop"

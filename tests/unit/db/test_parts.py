@@ -4,11 +4,11 @@ from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
+from pillarbox.clock import FakeClock
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.db.server import of_version
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.testing.clock import FakeClock
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_a_fake_clock_moves_only_when_told() -> None:
     clock = FakeClock(datetime(2026, 5, 1, 12, tzinfo=timezone(timedelta(hours=2))))
     assert clock.now() == datetime(2026, 5, 1, 10, tzinfo=UTC)
     clock.advance(1.5)
-    clock.set_wall(datetime(2020, 1, 1, tzinfo=UTC))
+    clock.set_wall_time(datetime(2020, 1, 1, tzinfo=UTC))
     assert (clock.now().year, clock.monotonic()) == (2020, 1.5)
     with pytest.raises(ValueError, match="back"):
         clock.advance(-1)

@@ -13,7 +13,7 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.cdc.debezium.connect import Connect
-from pillarbox.errors import ConnectUnavailableError, InvalidUrlError
+from pillarbox.errors import InvalidUrlError, KafkaConnectUnavailableError
 from tests.certificates import Authority
 
 
@@ -75,7 +75,7 @@ def https_url(tmp_path: Path) -> Iterator[str]:
 
 
 def test_connects_client_uses_the_given_ca_and_refuses_a_redirect_to_plain_text(https_url: str, tmp_path: Path) -> None:
-    with pytest.raises(ConnectUnavailableError, match="certificate verify failed"):
+    with pytest.raises(KafkaConnectUnavailableError, match="certificate verify failed"):
         Connect(https_url).plugins()
-    with pytest.raises(ConnectUnavailableError, match="redirects from https"):
+    with pytest.raises(KafkaConnectUnavailableError, match="redirects from https"):
         Connect(f"{https_url}?ca={tmp_path}/tls/ca.pem").plugins()

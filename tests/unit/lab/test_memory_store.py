@@ -5,6 +5,7 @@ from typing import Literal
 
 import pytest
 
+from pillarbox.clock import FakeClock
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -24,7 +25,6 @@ from pillarbox.relay.store import (
     Span,
     Store,
 )
-from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 

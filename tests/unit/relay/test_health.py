@@ -6,9 +6,9 @@ import time
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
+from pillarbox.clock import FakeClock
 from pillarbox.relay.health import HealthInputs, LivenessTracker, judge
 from pillarbox.relay.loop import RelayLoop
-from pillarbox.testing.clock import FakeClock
 from pillarbox_lab.memory_store.outbox import MemoryOutbox
 from pillarbox_lab.memory_store.store import MemoryStore
 

@@ -8,6 +8,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
+from pillarbox.clock import FakeClock
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.ops.facts import Backlog
 from pillarbox.relay import RelayStats
@@ -15,7 +16,6 @@ from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
 from pillarbox.telemetry.snapshot import Snapshot, not_running
-from pillarbox.testing.clock import FakeClock
 from tests.paths import ROOT
 from tests.waiting import wait_until
 

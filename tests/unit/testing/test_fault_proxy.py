@@ -12,8 +12,7 @@ from contextlib import suppress
 import pytest
 
 from pillarbox.errors import ListenError, ProxyClosedError
-from pillarbox.testing.faults.connection import ProxiedConnection
-from pillarbox.testing.faults.proxy import FaultProxy
+from pillarbox.testing.proxy import FaultProxy, ProxiedConnection
 from tests.waiting import wait_until
 
 SOON = 20.0  # seconds in which what must happen happens
@@ -119,8 +118,8 @@ def test_a_large_answer_passes_whole_and_both_directions_are_counted(
     sender.start()
     assert receive(client, len(data)) == data
     sender.join()
-    wait_until(lambda: proxy.answered >= len(data))  # the proxy counts bytes after it has passed them on
-    assert (proxy.sent, proxy.answered, proxy.lost) == (len(data), len(data), 0)
+    wait_until(lambda: proxy.received >= len(data))  # the proxy counts bytes after it has passed them on
+    assert (proxy.sent, proxy.received, proxy.lost) == (len(data), len(data), 0)
 
 
 def test_a_client_that_only_stops_sending_still_gets_its_answer(client: socket.socket, echo: Echo) -> None:
@@ -184,7 +183,7 @@ def test_a_cut_after_no_byte_lets_the_next_one_reach_nobody(
 def test_lost_answers_leave_the_request_done_and_the_client_waiting(
     client: socket.socket, proxy: FaultProxy, echo: Echo, connect: Callable[..., socket.socket]
 ) -> None:
-    proxy.lose_answers()
+    proxy.drop_responses()
     client.sendall(b"order")
     wait_until(lambda: proxy.lost == len(b"order"))
     assert echo.heard == b"helloorder"
@@ -196,7 +195,7 @@ def test_lost_answers_leave_the_request_done_and_the_client_waiting(
 
 
 def test_healing_spares_a_connection_of_which_nothing_was_lost(client: socket.socket, proxy: FaultProxy) -> None:
-    proxy.lose_answers()
+    proxy.drop_responses()
     proxy.heal()
     assert ask(client, b"still") == b"still"
 
@@ -290,7 +289,7 @@ def test_refusing_resets_what_is_open_and_what_comes(
 
 
 def test_the_proxy_can_speak_for_the_server(client: socket.socket, proxy: FaultProxy, echo: Echo) -> None:
-    proxy.say(b"unasked")
+    proxy.inject(b"unasked")
     assert receive(client, 7) == b"unasked"
     assert echo.heard == b"hello"
 
@@ -323,13 +322,13 @@ def test_many_threads_may_break_and_use_it_at_once(proxy: FaultProxy) -> None:
         thread.start()
     while any(thread.is_alive() for thread in threads):
         proxy.cut()
-        proxy.lose_answers()
+        proxy.drop_responses()
         proxy.half_open()
         proxy.heal()
     wait_until(lambda: proxy.connections == 0)
 
 
-@pytest.mark.parametrize("fault", ["freeze", "lose_answers", "half_open", "blackhole", "refuse", "cut"])
+@pytest.mark.parametrize("fault", ["freeze", "drop_responses", "half_open", "blackhole", "refuse", "cut"])
 def test_closing_in_the_middle_of_a_fault_leaves_no_thread_no_socket_and_no_warning(fault: str, echo: Echo) -> None:
     threads = set(threading.enumerate())
     gc.collect()  # sockets that earlier tests left open must not be reported here

@@ -38,7 +38,7 @@ def test_two_links(fault_proxy, server):
     first, second = fault_proxy("127.0.0.1", server), fault_proxy("127.0.0.1", server)
     opened.extend([first, second])
     assert first.through(f"amqp://shop:pw@127.0.0.1:{server}/x") == f"amqp://shop:pw@127.0.0.1:{first.port}/x"
-    first.lose_answers()
+    first.drop_responses()
     with pytest.raises(TimeoutError):
         ask(first)
     assert first.lost == 3

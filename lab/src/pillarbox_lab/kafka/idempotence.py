@@ -114,7 +114,7 @@ def _send_again(
 def _answers_lost(direct: str, via: KafkaVia, topic: str, records: int) -> Iterator[None]:
     """What is sent in the block is stored, and nobody is told; then the connections are reset."""
     stored = length(direct, topic)
-    via.lose_answers()
+    via.drop_responses()
     yield
     wait_for(lambda: length(direct, topic) >= stored + records, "the records are stored", _STORED)
     via.cut()

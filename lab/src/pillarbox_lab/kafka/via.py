@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from pillarbox.errors import ConfigError, LabError, ListenError
-from pillarbox.testing.faults.proxy import Address, FaultProxy
+from pillarbox.testing.proxy import Address, FaultProxy
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -90,7 +90,7 @@ class KafkaVia:
         return sum(proxy.lost for proxy in self.proxies)
 
     cut = _on_all(FaultProxy.cut)
-    lose_answers = _on_all(FaultProxy.lose_answers)
+    drop_responses = _on_all(FaultProxy.drop_responses)
     freeze = _on_all(FaultProxy.freeze)
     thaw = _on_all(FaultProxy.thaw)
     refuse = _on_all(FaultProxy.refuse)

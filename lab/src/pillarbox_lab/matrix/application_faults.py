@@ -90,7 +90,7 @@ def _lose_the_answer(cell: RunningCell, process: Process, reached: Reached, link
     """The answer is lost, then the link is cut; it is whole again when the program has noticed, either way."""
     lane, event_id = Lane(server), reached.event_id
     before = link.lost
-    link.lose_answers()
+    link.drop_responses()
     cell.timeline.note(lane, f"from here on the answers of the {server} are lost", event_id)
     process.go(reached)
     if not cell.comes_true(lambda: link.lost > before or process.is_over, ARRIVES):

@@ -71,7 +71,7 @@ def break_connector(cell: RunningCell) -> None:
             case Freeze():
                 workers.freeze()
             case _ if link is not None:
-                workers.lose_answers(link)
+                workers.drop_responses(link)
             case _:
                 break_applications(cell, cell.key.strategy)
         workers.deliver([closing])
@@ -142,10 +142,10 @@ class _Workers:
         cell.timeline.fault(frozen, "SIGCONT")
         self._until(connect.is_ready, "the frozen worker's return")
 
-    def lose_answers(self, link: Link) -> None:
+    def drop_responses(self, link: Link) -> None:
         """Until the broker has stored some of the events; then the link is cut."""
         cell, before = self._cell, self._arrived()
-        link.lose_answers()
+        link.drop_responses()
         cell.timeline.note(Lane.BROKER, "from here on the answers of the broker are lost")
         serve(cell, cell.key.strategy, cell.alarms)
         self._until(lambda: self._arrived() > before, "a record whose answer is lost")

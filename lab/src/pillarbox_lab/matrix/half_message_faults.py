@@ -81,7 +81,7 @@ def _lose_the_answer(cell: RunningCell, one: ScheduledAlarm) -> None:
         process = cell.application(cell.key.strategy, waits_at={point}, broker_url=url)
         process.go(process.wait_for(READY), alarm=asdict(one.alarm))
         reached = process.wait_for(point)
-        link.lose_answers()
+        link.drop_responses()
         cell.hit.add(event_id)
         cell.timeline.note(Lane.BROKER, "from here on the answers of the broker are lost", event_id)
         process.go(reached)

@@ -85,7 +85,7 @@ def _lose_answers(cell: RunningCell, strategy: str) -> None:
         cell.until(lambda: bool(cell.broker.records()), "the opening event")
         time.sleep(_ANSWER_COMES_BACK)
         before = link.lost
-        link.lose_answers()
+        link.drop_responses()
         cell.timeline.note(Lane.BROKER, "from here on the answers of the broker are lost")
         cell.hit.update(EventId(one.alarm.event_id) for one in cell.alarms)
         claims = relay.count("relay.after-claim")

@@ -22,7 +22,7 @@ from queue import SimpleQueue
 from typing import Any, Final
 
 from pillarbox import faultpoints
-from pillarbox.testing.faults.points import PointFault, signal_at
+from pillarbox.testing.faults import PointFault, signal_at
 
 Task = Mapping[str, Any]
 

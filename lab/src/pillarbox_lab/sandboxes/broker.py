@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from pillarbox.events.destination import Destination
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import NotVisible, Record
 
 

@@ -20,7 +20,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.db.server import detect
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.sql.inspect import overview
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record
 from pillarbox_lab.sandboxes.broker import offset

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import own_folder
 

@@ -29,7 +29,7 @@ from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, observe_topics
 from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.errors import BrokerUnavailableError, LabError
 from pillarbox.events.destination import Destination, Topic
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.broker import offset
 from pillarbox_lab.sandboxes.claims import Claim, forget

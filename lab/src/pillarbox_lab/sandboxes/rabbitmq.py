@@ -17,7 +17,7 @@ from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.retries import retry_name
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Exchange
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.model import EventId, NotVisible, Record
 from pillarbox_lab.sandboxes.claims import MARK, Claim
 from pillarbox_lab.sandboxes.rabbitmq_names import ARGUMENT, Management, NoManagement, open_channel, remove

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 
 DEADLINE: Final = 30.0
 _NOTHING_THERE: Final = frozenset({17, 19, 22})  # no such topic, no new message, no offset yet

@@ -10,7 +10,7 @@ import json
 import time
 
 from pillarbox.errors import BrokerUnavailableError
-from pillarbox.testing.faults.proxy import Address
+from pillarbox.testing.proxy import Address
 from pillarbox_lab.sandboxes.claims import abandoned, base_of, forget
 from pillarbox_lab.sandboxes.rocketmq_admin import DEADLINE, Request, address, ask, endpoints, settings_of
 

@@ -17,7 +17,7 @@ from pillarbox.brokers.kafka.consumer_client import Fetching, make_client, read_
 from pillarbox.brokers.kafka.records import text_headers
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
-from pillarbox.events.identity import read_event_id
+from pillarbox.events.ids import read_event_id
 
 _BATCH: Final = 1_000
 _SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "fetch.queue.backoff.ms": 10}

@@ -9,8 +9,8 @@ from typing import NamedTuple, cast
 from confluent_kafka import Message
 
 from pillarbox.brokers.kafka.offsets import RecordPosition
-from pillarbox.events.identity import decode_header
-from pillarbox.events.message import KEY, PACKED, unpacked
+from pillarbox.events.ids import decode_header
+from pillarbox.events.message import KEY, PACKED, unpack_headers
 
 Headers = list[tuple[str, str | bytes | None]]
 
@@ -54,7 +54,7 @@ def _as_from_a_relay(headers: Headers) -> Headers:
     """Those of Debezium's stock router, so that traces, retries and dead letters see no difference."""
     *plain, (_, packed) = headers
     try:
-        return [*(one for one in plain if one[1] is not None), *unpacked(packed or "{}").items()]
+        return [*(one for one in plain if one[1] is not None), *unpack_headers(packed or "{}").items()]
     except ValueError:  # decoding the event refuses them, and sets it aside
         return headers
 

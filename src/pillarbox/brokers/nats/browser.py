@@ -13,7 +13,7 @@ from pillarbox.brokers.nats.headers import parse, read
 from pillarbox.brokers.nats.requests import Requests
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
-from pillarbox.events.identity import read_event_id
+from pillarbox.events.ids import read_event_id
 
 _BATCH: Final = 500
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import quote, unquote
 
-from pillarbox.events.identity import decode_header
+from pillarbox.events.ids import decode_header
 
 ESCAPED: Final = "pillarbox-escaped"
 """There, with the value ``yes``, on a message whose header names and values are to be unquoted."""

@@ -12,8 +12,18 @@ from typing import Any, Final
 from pika import BasicProperties
 from pika.exceptions import ShortStringTooLong
 
-from pillarbox.events.amqp import CORRELATION_ID, PROPERTIES, AmqpProperties
-from pillarbox.events.message import AGGREGATE_TYPE, CONTENT_TYPE, KEY, TYPE, VERSION, Message, to_headers
+from pillarbox.events.message import (
+    AGGREGATE_TYPE,
+    CONTENT_TYPE,
+    CORRELATION_ID,
+    KEY,
+    PROPERTIES,
+    TYPE,
+    VERSION,
+    AmqpProperties,
+    Message,
+    to_headers,
+)
 
 _METHOD, _HEADER, _BODY = 1, 2, 3
 _BASIC, _PUBLISH = 60, 40

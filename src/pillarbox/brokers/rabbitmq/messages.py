@@ -11,7 +11,7 @@ from pika import BasicProperties
 from pillarbox.brokers.dead_letters import fitting_headers
 from pillarbox.brokers.rabbitmq.wire import Encoded, LosslessProperties
 from pillarbox.brokers.retries import HEADERS
-from pillarbox.events.identity import decode_header
+from pillarbox.events.ids import decode_header
 
 _PERSISTENT = 2
 

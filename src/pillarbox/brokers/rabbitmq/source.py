@@ -36,7 +36,7 @@ from pillarbox.errors import (
     SourceMissingError,
 )
 from pillarbox.events.message import KEY
-from pillarbox.memory_limit import within_memory
+from pillarbox.memory_limit import cap_to_memory_limit
 
 MAX_QUEUE_NAME_BYTES = 255 - len(".86400000")  # what the queues of delays add
 MAX_PREFETCH = 65_535
@@ -76,7 +76,7 @@ class RabbitSource(ThreadedSource):
         super().__init__("RabbitMQ", consumer, deadline)
         self._url = parse_rabbitmq_url(url, connect_timeout=connect_timeout)
         self._prefetch = prefetch
-        self._prefetch_bytes = within_memory(prefetch_bytes)
+        self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
         self._dead = {name: _queue(dead_name(name, consumer), dead_queue_arguments) for name in sources}
         self._retries = {name: _queue(retry_name(name, consumer), retry_queue_arguments) for name in sources}
         self._delay_arguments = dict(delay_queue_arguments)

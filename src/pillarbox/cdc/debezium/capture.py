@@ -51,7 +51,7 @@ def identify(connection: Connection, name: str | None) -> tuple[capture.Captured
 class Capture:
     """``engine`` is a :func:`.relay_engine`. Every step can be repeated after a failure.
 
-    Calls raise ConnectUnavailableError (PB-112), ConnectorFailedError (PB-113), and what is wrong with the database.
+    Calls raise KafkaConnectUnavailableError (PB-112), ConnectorFailedError (PB-113), and what is wrong with the database.
     """
 
     def __init__(self, engine: Engine, connect: Connect, name: str | None = None) -> None:

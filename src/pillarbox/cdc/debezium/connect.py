@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 from pillarbox.brokers.broker_url import TLS_OPTIONS, parse_broker_url, refuse_tls_options, tls_of
 from pillarbox.brokers.https import open_url
-from pillarbox.errors import ConnectorFailedError, ConnectUnavailableError, InvalidUrlError
+from pillarbox.errors import ConnectorFailedError, InvalidUrlError, KafkaConnectUnavailableError
 from pillarbox.masking import mask_url, mask_whole_url
 
 DEADLINE: Final = 90.0
@@ -43,7 +43,7 @@ class Connect:
 
     An https URL takes the options ``ca``, ``cert``, ``key`` and ``verify``, as broker URLs do.
 
-    Calls raise ConnectUnavailableError (PB-112), or ConnectorFailedError (PB-113) with Connect's own words.
+    Calls raise KafkaConnectUnavailableError (PB-112), or ConnectorFailedError (PB-113) with Connect's own words.
     """
 
     def __init__(self, url: str) -> None:
@@ -71,14 +71,16 @@ class Connect:
         """Whether the worker has joined its group and takes requests (Kafka 3.9 or newer)."""
         try:
             return self.call("GET", "/health") is not None
-        except (ConnectUnavailableError, ConnectorFailedError):
+        except (KafkaConnectUnavailableError, ConnectorFailedError):
             return False
 
     def plugins(self) -> dict[str, str]:
         """The versions of the installed connectors, converters and transforms, by class."""
         found = self.call("GET", "/connector-plugins?connectorsOnly=false")
         if not isinstance(found, list):
-            raise ConnectUnavailableError(f"{self.shown} lists no plugins: it is still starting, or it is not Connect.")
+            raise KafkaConnectUnavailableError(
+                f"{self.shown} lists no plugins: it is still starting, or it is not Connect."
+            )
         return {one["class"]: one.get("version", "") for one in found}
 
     def call(self, method: str, path: str, body: object = None) -> Any:
@@ -88,13 +90,15 @@ class Connect:
             time.sleep(_PAUSE)
         code, text = answer
         if code in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise ConnectUnavailableError(
+            raise KafkaConnectUnavailableError(
                 f"{self.shown} refuses the login (HTTP {code}).", fix="Write http://user:password@host:8083."
             )
         try:
             found = json.loads(text or "null")
         except ValueError as error:
-            raise ConnectUnavailableError(f"{self.shown} does not answer as Kafka Connect (HTTP {code}).") from error
+            raise KafkaConnectUnavailableError(
+                f"{self.shown} does not answer as Kafka Connect (HTTP {code})."
+            ) from error
         if code == HTTPStatus.NOT_FOUND and method == "GET":
             return None
         if code >= HTTPStatus.MULTIPLE_CHOICES:
@@ -114,7 +118,7 @@ class Connect:
             with refusal:
                 return refusal.code, refusal.read()
         except (OSError, HTTPException) as error:
-            raise ConnectUnavailableError(
+            raise KafkaConnectUnavailableError(
                 f"{self.shown} does not answer: {getattr(error, 'reason', error)}."
             ) from error
 

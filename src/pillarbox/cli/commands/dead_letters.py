@@ -31,7 +31,7 @@ def list_letters(
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
     from pillarbox.brokers.dead_letters import Choice, chosen
     from pillarbox.brokers.sources import open_dead_letters
-    from pillarbox.events.identity import escape_invalid_bytes
+    from pillarbox.events.ids import escape_invalid_bytes
     from pillarbox.relay_factory import broker_to_read, broker_url
 
     choice = Choice(event_type=type_, reason=error, limit=limit)

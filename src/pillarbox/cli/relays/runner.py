@@ -16,7 +16,7 @@ from pillarbox.db.wakeup import listening
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
-from pillarbox.memory_limit import collecting_less_often, give_back_large_blocks
+from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
 from pillarbox.ops.facts import Backlog
 from pillarbox.ops.sql.backlog import backlog
 from pillarbox.relay_factory import broker_url, build_relay, database_of, database_url, look_at, open_tables
@@ -97,13 +97,13 @@ class RelayRunner:
             prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
             place = mask_whole_url(database_url(config)) + prefix
             log.info("relay %s: %s to %s", name, place, mask_whole_url(broker_url(config)))
-            give_back_large_blocks()
+            limit_malloc_caching()
             waking = (
                 listening(database_of(config), relay.wake, table_prefix=config.table_prefix)
                 if config.relay.listen
                 else nullcontext()
             )
-            with collecting_less_often(), waking, nullcontext() if until_empty else pruning(config, self._pruned):
+            with reduced_garbage_collection(), waking, nullcontext() if until_empty else pruning(config, self._pruned):
                 relay.run(until_empty=until_empty, broker_timeout=patience)
 
     @contextmanager

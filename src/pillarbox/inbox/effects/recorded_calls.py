@@ -18,8 +18,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, EffectInDoubtError, EffectPendingError, PillarboxError
 from pillarbox.errors import EffectNotDoneError as NotDone
 from pillarbox.errors import EffectRefusedError as Refused
-from pillarbox.events.codec import encode
-from pillarbox.events.error_text import error_text
+from pillarbox.events.codec import encode, error_text
 from pillarbox.events.limits import check_name
 from pillarbox.inbox.effects.idempotency import MAX_NAME
 from pillarbox.inbox.effects.in_doubt import Ask, InDoubt, Lookup, check_in_doubt, is_believed

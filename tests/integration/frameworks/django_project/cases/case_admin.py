@@ -12,7 +12,8 @@ from django.urls import path
 
 from pillarbox import Event, relay_for
 from pillarbox.brokers.outcomes import Rejected, Withheld
-from pillarbox.django import clear_tables, conf, engines, outbox, page
+from pillarbox.django import admin as page
+from pillarbox.django import clear_tables, conf, engines, outbox
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.testing import MemoryPublisher
 
@@ -32,7 +33,7 @@ class Admin(TransactionTestCase):
         self.addCleanup(clear_tables)
         with atomic():
             first, _ = outbox.add_all([Event({"note": "<b>"}, type="order.placed", key="order-7")] * 2)
-        relay_for(engines.login_of("default"), Refusing()).run(until_empty=True)
+        relay_for(engines.standalone_engine("default"), Refusing()).run(until_empty=True)
         dead, user = DeadLetter.objects.get(), User.objects.create(username="ada", is_staff=True)
         user.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
         self.client.force_login(user)
@@ -49,14 +50,14 @@ class Admin(TransactionTestCase):
         assert DeadLetter.objects.exists()
         user.user_permissions.add(Permission.objects.get(codename="replay_deadletter"))
         self.assertContains(self.client.post("/pillarbox/deadletter/", replay, follow=True), "1 of 1")
-        relay_for(engines.login_of("default"), "memory:").run(until_empty=True)
+        relay_for(engines.standalone_engine("default"), "memory:").run(until_empty=True)
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
 
     @patch("pillarbox.dashboard.readings.PATIENCE", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
         self.addCleanup(clear_tables)
-        self.addCleanup(page.site_of(conf.current(), "default").close)
+        self.addCleanup(page.get_site(conf.current(), "default").close)
         with atomic():
             outbox.add(Event({"item": "teapot", "password": "hush"}, type="order.placed", headers={"shop": "north"}))
         user = User.objects.create(username="ada", is_staff=True)
@@ -83,10 +84,10 @@ class Admin(TransactionTestCase):
     @patch("pillarbox.dashboard.readings.PATIENCE", 60)
     def test_the_page_is_behind_the_admins_login_and_permissions(self):
         self.addCleanup(clear_tables)
-        self.addCleanup(page.site_of(conf.current(), "default").close)
+        self.addCleanup(page.get_site(conf.current(), "default").close)
         with atomic():
             queued = outbox.add(Event({}, type="order.placed"))
-        relay_for(engines.login_of("default"), Refusing()).run(until_empty=True)
+        relay_for(engines.standalone_engine("default"), Refusing()).run(until_empty=True)
         client, user = Client(enforce_csrf_checks=True), User.objects.create(username="ada", is_staff=True)
         dead, bury = "/pillarbox/overview/default/dead", f"/pillarbox/overview/default/bury?id={queued.id}&to=orders"
 

@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN, Naming
-from pillarbox.errors import AddFailedError, ImplicitCommitError, PillarboxError, UsedAfterForkError
+from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError, UsedAfterForkError
 from pillarbox.outbox.sql.insert import OverCore, standing
 
 _LEDGER: Final = "pillarbox.ledger"
@@ -93,7 +93,7 @@ class Ledger:
     def refusal(self) -> PillarboxError | None:
         """Why the transaction must not go on, or None."""
         if self.torn:
-            return AddFailedError("An add failed in this transaction, which can no longer commit as a whole.")
+            return TransactionAbortedError("An add failed in this transaction, which can no longer commit as a whole.")
         if self.was_still_open:
             return ImplicitCommitError(
                 "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "
@@ -136,7 +136,7 @@ class Ledger:
         )
 
 
-def ledger_of(connection: Connection) -> Ledger:
+def get_transaction_state(connection: Connection) -> Ledger:
     """The ledger of the transaction under way; a new one where watching began too late to see its begin."""
     found: Ledger | None = connection.info.get(_LEDGER)
     if found is None:

@@ -20,9 +20,9 @@ from pillarbox.db.drivers import DRIVERS, driver_of
 from pillarbox.db.endings import undid_transaction
 from pillarbox.db.failures import Fault, fault_of
 from pillarbox.db.wakeup import notify
-from pillarbox.errors import AddFailedError, PillarboxError
+from pillarbox.errors import PillarboxError, TransactionAbortedError
 from pillarbox.logs import get_logger
-from pillarbox.outbox.transaction_notes import TENANT, Ledger, close_ledger, find, open_ledger, own
+from pillarbox.outbox.transaction_state import TENANT, Ledger, close_ledger, find, open_ledger, own
 
 log = get_logger("pillarbox.outbox")
 
@@ -84,7 +84,7 @@ def _check_standing(connection: Connection, ledger: Ledger) -> None:
     except DBAPIError:  # PostgreSQL refuses everything but the end of the transaction, and makes COMMIT a ROLLBACK
         lost = len(ledger.events)
     if lost:
-        raise AddFailedError(
+        raise TransactionAbortedError(
             f"A statement failed in this transaction and its error was swallowed; the server has rolled back {lost} "
             "event(s) and what was written beside them.",
             fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",
@@ -176,9 +176,9 @@ def _reached_after_commit(info: dict[str, Any]) -> None:
         try:
             wake()
         except PillarboxError as error:
-            log.error("a nudge after the commit was refused: %s", error)
+            log.error("a wake after the commit was refused: %s", error)
         except Exception:  # the commit stands, and polling finds what it wrote
-            log.exception("a nudge after the commit failed")
+            log.exception("a wake after the commit failed")
 
 
 _LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
