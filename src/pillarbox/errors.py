@@ -1,6 +1,20 @@
-"""Every error a user can meet: one base, one stable code each, a sentence and a fix.
+"""The exceptions that Pillarbox raises.
 
-The class docstring is the sentence that explains the error; ``docs/errors.md`` has a section for each code.
+Every exception has a stable code (``PB-0xx``), a message that says what happened, and usually a fix. ``docs/errors.md``
+has a section for each code. Catch a specific class, or one of the base classes::
+
+    PillarboxError
+        SetupError             settings, URLs, imports and optional packages
+        EventError             an event cannot be encoded, routed or decoded
+        TransactionError       an event cannot be stored safely in the caller's transaction
+        DatabaseError          the database or its tables
+        BrokerError            the message broker
+        ConsumerError          consumers, handlers and external effects
+        OperationError         commands and the dashboard
+        FaultInjectionError    the fault injection tools for tests
+
+Relays and consumers wait and retry after a :class:`DatabaseUnavailableError` or a :class:`BrokerUnavailableError`.
+Problems that an operator can fix without a restart, such as a missing table, therefore inherit from these two classes.
 """
 
 from __future__ import annotations
@@ -9,15 +23,118 @@ from typing import ClassVar
 
 from pillarbox.masking import mask_url
 
+__all__ = [
+    "AccessDeniedError",
+    "AggregateIdMissingError",
+    "ArchiveFailedError",
+    "AuthenticationRequiredError",
+    "BrokerError",
+    "BrokerMismatchError",
+    "BrokerUnavailableError",
+    "CheckCrashedError",
+    "ConfigError",
+    "ConnectorFailedError",
+    "ConsumerError",
+    "DatabaseBusyError",
+    "DatabaseError",
+    "DatabaseUnavailableError",
+    "DeadLetterNotFoundError",
+    "DeadlineExceededError",
+    "DeadlineTooLongError",
+    "DeliveryLimitError",
+    "DeserializationError",
+    "DuplicateEventTypeError",
+    "DuplicateRelayIdError",
+    "EffectInDoubtError",
+    "EffectNotDoneError",
+    "EffectNotFoundError",
+    "EffectPendingError",
+    "EffectRefusedError",
+    "EngineMismatchError",
+    "EventError",
+    "EventsSkippedError",
+    "FaultInjectionError",
+    "FaultPointNotReachedError",
+    "HandlerEndedTransactionError",
+    "HandlerTimeoutError",
+    "ImplicitCommitError",
+    "InvalidConsumerError",
+    "InvalidEventError",
+    "InvalidEventIdError",
+    "InvalidFileError",
+    "InvalidHandlerError",
+    "InvalidQueryError",
+    "InvalidTablePrefixError",
+    "InvalidUrlError",
+    "KafkaConnectUnavailableError",
+    "LabError",
+    "ListenError",
+    "LogMisconfiguredError",
+    "LogPositionLostError",
+    "MetricsUnavailableError",
+    "MigrationLockedError",
+    "MissingDependencyError",
+    "NewerSchemaVersionError",
+    "NoDestinationError",
+    "NoTransactionError",
+    "NotAwaitedError",
+    "ObjectImportError",
+    "OperationError",
+    "PayloadTooLargeError",
+    "PillarboxError",
+    "PillarboxWarning",
+    "PrometheusUnavailableError",
+    "ProxyClosedError",
+    "PruneLockedError",
+    "ReadOnlyModelError",
+    "SchemaMismatchError",
+    "SerializationError",
+    "SessionClosedError",
+    "SessionTypeError",
+    "SetupError",
+    "SourceMismatchError",
+    "SourceMissingError",
+    "StatementRejectedError",
+    "TablesMissingError",
+    "TransactionAbortedError",
+    "TransactionError",
+    "TransactionTooLargeError",
+    "UndeclaredEventTypeError",
+    "UnknownEventTypeError",
+    "UnorderedIdsError",
+    "UnsafeSavepointError",
+    "UnsupportedPartitioningError",
+    "UnsupportedWithDebeziumError",
+    "UntrustedConfigFileError",
+    "UsedAfterForkError",
+]
+
 
 class PillarboxError(Exception):
-    """Something Pillarbox refuses or cannot do."""
+    """The base class of every exception that Pillarbox raises.
+
+    Args:
+        message: What happened. Credentials in URLs are masked.
+        fix: What the user should do. Defaults to the ``fix`` of the class.
+
+    Attributes:
+        code: The stable error code, such as ``"PB-006"``.
+        message: The masked message, without the code and the fix.
+        how_to_fix: The fix for this occurrence, or an empty string.
+
+    Example:
+        >>> try:
+        ...     raise ConfigError("Unknown setting `relay.bacth`.", fix="Use `relay.batch`.")
+        ... except PillarboxError as error:
+        ...     print(error)
+        [PB-001] Unknown setting `relay.bacth`. Fix: Use `relay.batch`.
+    """
 
     code: ClassVar[str] = "PB-000"
     fix: ClassVar[str] = ""
 
-    def __init_subclass__(cls, code: str = "", **more: object) -> None:
-        super().__init_subclass__(**more)
+    def __init_subclass__(cls, code: str = "", **kwargs: object) -> None:
+        super().__init_subclass__(**kwargs)
         cls.code = code or cls.code
 
     def __init__(self, message: str, *, fix: str | None = None) -> None:
@@ -27,24 +144,25 @@ class PillarboxError(Exception):
         self.how_to_fix = self.fix if fix is None else fix
 
     def __str__(self) -> str:
-        tail = f" Fix: {self.how_to_fix}" if self.how_to_fix else ""
-        return f"[{self.code}] {self.message}{tail}"
+        fix = f" Fix: {self.how_to_fix}" if self.how_to_fix else ""
+        return f"[{self.code}] {self.message}{fix}"
 
 
 class PillarboxWarning(UserWarning):
-    """Something that works but was not tested, or will stop working."""
+    """Warns about a setup that works but is untested, or that will stop working."""
 
 
-# Configuration and connections ------------------------------------------------------------------------------------
-#
-# What may pass without a change of the program is a DatabaseUnavailableError or a BrokerUnavailableError: relays and consumers
-# wait for its end. That is a server that is away, and also a login, a table or a topic that is not there yet.
+# Setup ----------------------------------------------------------------------------------------------------------------
 
 
-class ConfigError(PillarboxError, code="PB-001"):
-    """A setting is unknown or its value cannot be used."""
+class SetupError(PillarboxError):
+    """The base class for errors in settings, URLs, imports and optional packages."""
 
-    fix = "Correct the setting; `pillarbox config show` prints each value and where it came from."
+
+class ConfigError(SetupError, code="PB-001"):
+    """A setting is unknown or has an invalid value."""
+
+    fix = "Correct the setting. `pillarbox config show` prints each value and where it came from."
 
 
 class UntrustedConfigFileError(ConfigError, code="PB-150"):
@@ -53,44 +171,247 @@ class UntrustedConfigFileError(ConfigError, code="PB-150"):
     fix = "If you trust the file, name it: pass --config pillarbox.toml, or set PILLARBOX_CONFIG=pillarbox.toml."
 
 
-class InvalidUrlError(PillarboxError, code="PB-002"):
-    """A database or broker URL cannot be understood."""
+class InvalidUrlError(SetupError, code="PB-002"):
+    """A database or broker URL cannot be parsed."""
 
-    fix = "Use e.g. mysql+pymysql://user:pw@host/db, postgresql+psycopg://…, kafka://host:9092, amqp://…, embedded:///path."
+    fix = (
+        "Use a URL such as mysql+pymysql://user:pw@host/db, postgresql+psycopg://…, kafka://host:9092, amqp://… or "
+        "embedded:///path."
+    )
 
 
-class MissingDependencyError(PillarboxError, code="PB-003"):
+class MissingDependencyError(SetupError, code="PB-003"):
     """The client library for this database or broker is not installed."""
 
 
-class DatabaseUnavailableError(PillarboxError, code="PB-004"):
-    """The database does not answer."""
+class UsedAfterForkError(SetupError, code="PB-028"):
+    """A connection, relay or publisher that was opened before os.fork() was used in the child process."""
 
-    fix = "Check that the server runs and that host and port are right; nothing was lost, the command can be run again."
+    fix = "Create engines, relays and consumers after the fork, or call engine.dispose(close=False) in the child."
 
 
-class BrokerUnavailableError(PillarboxError, code="PB-005"):
-    """The broker does not answer."""
+class DeadlineTooLongError(SetupError, code="PB-030"):
+    """The broker deadline is at least half the lease duration, so the lease could expire during a slow publish."""
 
-    fix = "Check that the broker runs and that host and port are right; committed events wait in the outbox."
+    fix = "Keep broker_deadline below lease / 2 (defaults: 20 s and 60 s)."
+
+
+class InvalidTablePrefixError(SetupError, code="PB-033"):
+    """The table prefix is too long, or contains characters that some databases would need quoted."""
+
+    fix = 'Use at most 32 characters from a-z, 0-9 and _, starting with a letter: table_prefix = "shop_".'
+
+
+class DuplicateRelayIdError(SetupError, code="PB-034"):
+    """Another running relay has the same ``relay.id``, so the leases of the two cannot be distinguished."""
+
+    fix = "Give each relay its own relay.id, or leave it unset to generate one from the host name and process ID."
+
+
+class ObjectImportError(SetupError, code="PB-051"):
+    """The object given as module:attribute cannot be imported or has the wrong type."""
+
+    fix = "Name it as package.module:attribute and run the command where that module can be imported."
+
+
+class ListenError(SetupError, code="PB-080"):
+    """The health and metrics server, or a fault proxy, cannot listen on its address."""
+
+    fix = "Use a free port and an address of this machine: --http 127.0.0.1:9464."
+
+
+class AuthenticationRequiredError(SetupError, code="PB-082"):
+    """The dashboard would be reachable from other machines without authentication."""
+
+    fix = (
+        "Keep it on 127.0.0.1 and connect through `ssh -L`, or mount it in your application: Dashboard(…, "
+        "login=function)."
+    )
+
+
+# Events ---------------------------------------------------------------------------------------------------------------
+
+
+class EventError(PillarboxError):
+    """The base class for events that cannot be encoded, routed or decoded."""
+
+
+class InvalidEventError(EventError, code="PB-010"):
+    """A field of the event has the wrong type, is empty, is too long or contains unsupported characters."""
+
+
+class SerializationError(EventError, code="PB-011"):
+    """The payload cannot be encoded as JSON without loss."""
+
+    fix = (
+        "Use JSON types, Decimal, UUID, date, datetime, dataclasses, or msgspec or Pydantic models. Alternatively, "
+        "pass bytes with a content type."
+    )
+
+
+class PayloadTooLargeError(EventError, code="PB-012"):
+    """The encoded payload exceeds the outbox's size limit."""
+
+    fix = "Store the body elsewhere and send a reference, or raise max_payload_bytes (and the broker's own limit)."
+
+
+class AggregateIdMissingError(EventError, code="PB-013"):
+    """The aggregate ID is None, usually because the row has no primary key yet."""
+
+    fix = "Call session.flush() between session.add(row) and outbox.add(...), so that the row gets its ID."
+
+
+class NoDestinationError(EventError, code="PB-014"):
+    """The event has no destination, or the destination is empty."""
+
+    fix = "Pass to='topic' (or Exchange(name, routing_key)), or configure routes: {event type: destination}."
+
+
+class UndeclaredEventTypeError(EventError, code="PB-015"):
+    """The payload's class does not declare an event type."""
+
+    fix = "Decorate it with @event_type('name', version=1), or pass Event(..., type='name')."
+
+
+class DeserializationError(EventError, code="PB-016"):
+    """The message body does not match the handler's payload type."""
+
+    fix = "Compare the producer's event type and schema version with the class that the handler is registered for."
+
+
+class NewerSchemaVersionError(DeserializationError, code="PB-017"):
+    """The event has a higher schema version than the consumer supports."""
+
+    fix = "Deploy a consumer that supports this version and replay the dead letter, or set Consumer(newer=...)."
+
+
+class UnsupportedWithDebeziumError(EventError, code="PB-114"):
+    """The event needs a relay: Debezium publishes each event immediately, and to only one topic."""
+
+    fix = "Add one event per topic at the time it is due, or keep such events in a second outbox that has a relay."
+
+
+# Transactions ---------------------------------------------------------------------------------------------------------
+
+
+class TransactionError(PillarboxError):
+    """The base class for writes that cannot be made safely in the caller's transaction."""
+
+
+class NoTransactionError(TransactionError, code="PB-020"):
+    """The connection is in AUTOCOMMIT mode, so the event would not commit together with your data."""
+
+    fix = "Use an isolation level other than AUTOCOMMIT for the engine, connection or session that adds events."
+
+
+class EngineMismatchError(TransactionError, code="PB-021"):
+    """The event or inbox record would use a different engine, and so a different transaction, than your data."""
+
+    fix = "Add the event through a session of the engine passed to Outbox(bind=...). Both rows must be in one database."
+
+
+class SessionClosedError(TransactionError, code="PB-022"):
+    """The session or connection is closed."""
+
+    fix = "Add events while the session is open, inside its transaction."
+
+
+class ImplicitCommitError(TransactionError, code="PB-023"):
+    """The server committed in the middle of the transaction, as MySQL does for DDL and LOCK TABLES."""
+
+    fix = "Keep DDL and other implicitly committing statements out of the transaction that adds events."
+
+
+class UnsafeSavepointError(TransactionError, code="PB-024"):
+    """SQLite's driver has not begun a transaction, so releasing the SAVEPOINT would commit the event by itself."""
+
+    fix = "Create the engine with pillarbox.sqlite_engine(url), or apply the recipe in docs/errors.md#pb-024 to yours."
+
+
+class TransactionTooLargeError(TransactionError, code="PB-025"):
+    """The transaction exceeds the limit on the number or the total size of its events."""
+
+    fix = "Split the work into several transactions, or raise max_events or max_bytes of the Outbox."
+
+
+class NotAwaitedError(TransactionError, code="PB-026"):
+    """AsyncOutbox.add() was never awaited, so the event was not written and the commit is refused."""
+
+    fix = "Write `await outbox.add(session, event, ...)`."
+
+
+class SessionTypeError(TransactionError, code="PB-027"):
+    """A synchronous API received an async session, or an async API received a synchronous one."""
+
+
+class TransactionAbortedError(TransactionError, code="PB-029"):
+    """A statement failed and its error was caught, but the transaction can no longer commit completely."""
+
+    fix = "Let the error from add() roll the transaction back, or wrap the call in session.begin_nested()."
+
+
+class ReadOnlyModelError(TransactionError, code="PB-054"):
+    """The application tried to save, update or delete one of Pillarbox's read-only Django models."""
+
+    fix = "Use outbox.add() or the `manage.py pillarbox` commands. In tests, use clear_tables()."
+
+
+# The database and the broker ------------------------------------------------------------------------------------------
+
+
+class DatabaseError(PillarboxError):
+    """The base class for problems with the database or with Pillarbox's tables."""
+
+
+class BrokerError(PillarboxError):
+    """The base class for problems with the message broker."""
+
+
+class DatabaseUnavailableError(DatabaseError, code="PB-004"):
+    """The database is unavailable."""
+
+    fix = (
+        "Check that the server is running and that the host and port are correct. Nothing was lost, so you can run "
+        "the command again."
+    )
+
+
+class BrokerUnavailableError(BrokerError, code="PB-005"):
+    """The broker is unavailable."""
+
+    fix = (
+        "Check that the broker is running and that the host and port are correct. Committed events wait in the outbox."
+    )
 
 
 class TablesMissingError(DatabaseUnavailableError, code="PB-006"):
     """The database has no Pillarbox tables."""
 
-    fix = "Run `pillarbox init --database URL` (or `init --sql` and have the DDL applied)."
+    fix = "Run `pillarbox init --database URL`, or print the DDL with `init --sql` and apply it yourself."
 
 
 class SchemaMismatchError(DatabaseUnavailableError, code="PB-007"):
-    """The tables were made by another schema version than this release works with."""
+    """The tables have a schema version that this release does not support."""
 
-    fix = "Run `pillarbox init --database URL` with the newest release in use; it migrates in place."
+    fix = "Run `pillarbox init --database URL` with the newest release in use. It migrates the tables in place."
 
 
 class AccessDeniedError(DatabaseUnavailableError, BrokerUnavailableError, code="PB-008"):
-    """The database or broker refused the user name, the password or the permission."""
+    """The database or broker rejected the credentials, or the user lacks a privilege."""
 
-    fix = "Check user, password and grants of the URL that the message names."
+    fix = "Check the user name, password and privileges for the URL in the message."
+
+
+class MigrationLockedError(DatabaseError, code="PB-009"):
+    """Another process is creating or migrating the tables."""
+
+    fix = "Wait for the other `pillarbox init` to finish, then run the command again."
+
+
+class DatabaseBusyError(DatabaseUnavailableError, code="PB-031"):
+    """A transaction failed repeatedly because of deadlocks or lock timeouts."""
+
+    fix = "Look for a transaction that holds locks on the outbox tables, such as a bulk delete, an open session or DDL."
 
 
 class UnorderedIdsError(DatabaseUnavailableError, code="PB-156"):
@@ -106,181 +427,35 @@ class StatementRejectedError(DatabaseUnavailableError, code="PB-157"):
     )
 
 
-class MigrationLockedError(PillarboxError, code="PB-009"):
-    """Another process is creating or migrating the tables right now."""
+class LogMisconfiguredError(DatabaseUnavailableError, code="PB-101"):
+    """The transaction log cannot be read with the current server settings or privileges."""
 
-    fix = "Wait for the other `pillarbox init` to finish and run it again."
+    @classmethod
+    def from_problems(cls, problems: dict[str, str]) -> LogMisconfiguredError:
+        """Combine several problems into one error.
+
+        Args:
+            problems: Maps the description of each problem to its fix.
+
+        Returns:
+            An error that lists all problems and all fixes.
+        """
+        return cls(
+            f"The log cannot be read: {'; '.join(problems)}.", fix=f"As an administrator: {' '.join(problems.values())}"
+        )
 
 
-# Events -----------------------------------------------------------------------------------------------------------
-
-
-class InvalidEventError(PillarboxError, code="PB-010"):
-    """A field of the event has the wrong type, is empty, too long or holds characters that cannot travel."""
-
-
-class SerializationError(PillarboxError, code="PB-011"):
-    """The payload cannot be written as JSON without loss."""
+class LogPositionLostError(DatabaseUnavailableError, code="PB-102"):
+    """Reading the transaction log cannot resume from the stored position without skipping events."""
 
     fix = (
-        "Use JSON types, Decimal, UUID, date and datetime, dataclasses, msgspec or pydantic models; "
-        "or bytes with a content type."
+        "Run `pillarbox init --source log`. It queues every unpublished event from the table and stores a new log "
+        "position."
     )
 
 
-class PayloadTooLargeError(PillarboxError, code="PB-012"):
-    """The encoded payload is larger than the outbox accepts."""
-
-    fix = "Store the body elsewhere and send a reference, or raise max_payload_bytes (and the broker's own limit)."
-
-
-class AggregateIdMissingError(PillarboxError, code="PB-013"):
-    """The aggregate id is None: the row has no primary key yet."""
-
-    fix = "Call session.flush() after session.add(row) and before outbox.add(...): it gives the row its id."
-
-
-class NoDestinationError(PillarboxError, code="PB-014"):
-    """The event has no destination, or an empty one."""
-
-    fix = "Pass to='topic' (or Exchange(name, routing_key)), or give routes: {event type: destination}."
-
-
-class UndeclaredEventTypeError(PillarboxError, code="PB-015"):
-    """The class carries no event type name."""
-
-    fix = "Decorate it with @event_type('name', version=1), or give Event(..., type='name')."
-
-
-class DeserializationError(PillarboxError, code="PB-016"):
-    """The received body does not fit the declared type."""
-
-    fix = "Compare the producer's type and schema version with the class the handler was registered for."
-
-
-class NewerSchemaVersionError(DeserializationError, code="PB-017"):
-    """The event has a higher schema version than the consumer knows."""
-
-    fix = "Deploy the consumer that knows it and replay the dead letter, or set Consumer(newer=...)."
-
-
-# Writing to the outbox --------------------------------------------------------------------------------------------
-
-
-class NoTransactionError(PillarboxError, code="PB-020"):
-    """The connection is in AUTOCOMMIT: the event would not commit together with the business row."""
-
-    fix = "Use any isolation level but AUTOCOMMIT for the engine, connection or session that adds events."
-
-
-class EngineMismatchError(PillarboxError, code="PB-021"):
-    """The event or inbox mark would be in another transaction than the business rows: another engine writes them."""
-
-    fix = "Add the event through a session of the engine given to Outbox(bind=...): both rows must be in one database."
-
-
-class SessionClosedError(PillarboxError, code="PB-022"):
-    """The session or connection was closed."""
-
-    fix = "Add events while the session is open, inside its transaction."
-
-
-class ImplicitCommitError(PillarboxError, code="PB-023"):
-    """The server committed in the middle of the transaction (DDL, LOCK TABLES and the like do that on MySQL)."""
-
-    fix = "Keep DDL and other implicitly committing statements out of the transaction that adds events."
-
-
-class UnsafeSavepointError(PillarboxError, code="PB-024"):
-    """SQLite's driver has not begun the transaction that SQLAlchemy believes in; a SAVEPOINT would commit alone."""
-
-    fix = (
-        "Create the engine with pillarbox.sqlite_engine(url), or install the recipe of docs/errors.md#pb-024 on yours."
-    )
-
-
-class TransactionTooLargeError(PillarboxError, code="PB-025"):
-    """Too many events, or too many bytes of them, in one transaction."""
-
-    fix = "Split the work into several transactions, or raise max_events / max_bytes of the Outbox."
-
-
-class NotAwaitedError(PillarboxError, code="PB-026"):
-    """AsyncOutbox.add() was called but never awaited, so the event was not written; the commit is refused."""
-
-    fix = "Write `await outbox.add(session, event, ...)`."
-
-
-class SessionTypeError(PillarboxError, code="PB-027"):
-    """A sync outbox was given an async session, or the other way round."""
-
-
-class UsedAfterForkError(PillarboxError, code="PB-028"):
-    """A connection, relay or publisher opened before os.fork() was used in the child process."""
-
-    fix = "Create engines, relays and consumers after the fork, or call engine.dispose(close=False) in the child."
-
-
-class TransactionAbortedError(PillarboxError, code="PB-029"):
-    """An add or a statement beside it failed, its error was swallowed, and the transaction cannot commit as a whole."""
-
-    fix = "Let the error of add() end the transaction, or wrap the call in session.begin_nested() to undo just that."
-
-
-# Relay, consumer, operations --------------------------------------------------------------------------------------
-
-
-class DeadlineTooLongError(PillarboxError, code="PB-030"):
-    """The broker deadline is half the lease or more, so a slow send could outlive its claim."""
-
-    fix = "Keep broker_deadline below lease / 2 (defaults: 20 s and 60 s)."
-
-
-class DatabaseBusyError(DatabaseUnavailableError, code="PB-031"):
-    """The database refused a transaction again and again with deadlocks or lock time-outs."""
-
-    fix = "Look for a transaction that holds locks on the outbox tables (a purge, an open session, DDL)."
-
-
-class InvalidTablePrefixError(PillarboxError, code="PB-033"):
-    """The text before the names of the tables has letters that not every server takes as they are, or is too long."""
-
-    fix = 'Use a-z, 0-9 and _, a letter first, at most 32 characters: table_prefix = "shop_".'
-
-
-class DuplicateRelayIdError(PillarboxError, code="PB-034"):
-    """Another relay with the same ``relay.id`` is alive: what both own under one name cannot be told apart."""
-
-    fix = "Give each relay its own relay.id, or none: then it is made of host, process and chance."
-
-
-class BrokerMismatchError(PillarboxError, code="PB-155"):
-    """The relay is configured for a different broker than the one that the outbox publishes to."""
-
-    fix = (
-        "Correct the relay's broker URL. To move the outbox to this broker deliberately, run "
-        "`pillarbox switch-broker --broker URL --reason TEXT`; see `pillarbox runbook wrong-broker`."
-    )
-
-
-class InvalidHandlerError(PillarboxError, code="PB-040"):
-    """A handler's parameters cannot be resolved."""
-
-    fix = "Annotate one parameter Received[T] and, if wanted, one Session or Connection; the names must be importable."
-
-
-class InvalidConsumerError(PillarboxError, code="PB-041"):
-    """The consumer cannot run as it is configured."""
-
-
-class DeliveryLimitError(InvalidConsumerError, code="PB-140"):
-    """A RabbitMQ queue has a delivery limit, so reading from it could lose events."""
-
-    fix = (
-        "Remove the limit. On RabbitMQ 4, declare the queue with x-delivery-limit=-1, or set the policy "
-        "delivery-limit=-1 and give the consumer access to the management API. If a policy already removes the limit, "
-        "or a dead-letter exchange keeps the messages, add ?allow_delivery_limit=QUEUE to the broker URL."
-    )
+class SourceMismatchError(DatabaseUnavailableError, code="PB-103"):
+    """The relay and the outbox are configured for different event sources, such as polling and the log."""
 
 
 class SourceMissingError(BrokerUnavailableError, code="PB-042"):
@@ -289,237 +464,236 @@ class SourceMissingError(BrokerUnavailableError, code="PB-042"):
     fix = "Create the topic or queue, or correct `sources`."
 
 
-class HandlerEndedTransactionError(PillarboxError, code="PB-043"):
-    """The handler committed, rolled back or closed the session that belongs to the consumer."""
+class BrokerMismatchError(BrokerError, code="PB-155"):
+    """The relay is configured for a different broker than the one that the outbox publishes to."""
 
     fix = (
-        "Leave commit and rollback to the consumer. A function that commits by itself can have "
+        "Correct the relay's broker URL. To move the outbox to this broker deliberately, run `pillarbox switch-broker"
+        " --broker URL --reason TEXT`; see `pillarbox runbook wrong-broker`."
+    )
+
+
+# Consumers ------------------------------------------------------------------------------------------------------------
+
+
+class ConsumerError(PillarboxError):
+    """The base class for errors in consumers, handlers and external effects."""
+
+
+class InvalidHandlerError(ConsumerError, code="PB-040"):
+    """A handler's parameters cannot be resolved."""
+
+    fix = (
+        "Annotate one parameter with Received[T] and, optionally, one with Session or Connection. These types must be"
+        " importable at run time."
+    )
+
+
+class InvalidConsumerError(ConsumerError, code="PB-041"):
+    """The consumer's configuration is invalid."""
+
+
+class DeliveryLimitError(InvalidConsumerError, code="PB-140"):
+    """A RabbitMQ queue has a delivery limit, so reading from it could lose events."""
+
+    fix = (
+        "Remove the limit. On RabbitMQ 4, declare the queue with x-delivery-limit=-1, or set the policy "
+        "delivery-limit=-1 and give the consumer access to the management API. If a policy already removes the limit,"
+        " or a dead-letter exchange keeps the messages, add ?allow_delivery_limit=QUEUE to the broker URL."
+    )
+
+
+class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
+    """The handler committed, rolled back or closed the consumer's session."""
+
+    fix = (
+        "Leave commit and rollback to the consumer. To call a function that commits by itself, pass it "
         "Session(session.connection(), join_transaction_mode='create_savepoint')."
     )
 
 
-class EffectInDoubtError(PillarboxError, code="PB-044"):
-    """A call outside was begun before, and whether it was done is not known."""
+class UnknownEventTypeError(ConsumerError, code="PB-048"):
+    """The consumer has no handler for the event's type and is not configured to skip such events."""
 
-    fix = "Find out, `pillarbox effects resolve` it, and let the event come again (replay its dead letter)."
-
-
-class EffectNotDoneError(PillarboxError, code="PB-045"):
-    """A call outside was not done, and may be tried again."""
-
-    fix = "Nothing to do: the next delivery of the event calls again."
+    fix = "Register a handler for this type, or skip such events with Consumer(unknown='skip')."
 
 
-class EffectRefusedError(PillarboxError, code="PB-046"):
-    """A call outside was refused for good; what was done before it for the same event is undone."""
+class HandlerTimeoutError(ConsumerError, code="PB-049"):
+    """A handler exceeded the consumer's ``handler_timeout`` and was interrupted."""
 
-    fix = "Catch it in the handler and do what the business wants then; uncaught, it sets the event aside."
+    fix = (
+        "Check the handler's stack trace in the log. Add a timeout to the call that blocked, or raise handler_timeout."
+    )
+
+
+class DuplicateEventTypeError(ConsumerError, code="PB-053"):
+    """Two payload classes of one consumer declare the same event type and version."""
+
+    fix = "Use one class for both handlers, or annotate the second handler with Received[Any]."
+
+
+class EffectInDoubtError(ConsumerError, code="PB-044"):
+    """An external call was started earlier, and its outcome is unknown."""
+
+    fix = (
+        "Check the outcome in the external system, record it with `pillarbox effects resolve`, and replay the event's"
+        " dead letter."
+    )
+
+
+class EffectNotDoneError(ConsumerError, code="PB-045"):
+    """An external call had no effect and can be retried."""
+
+    fix = "No action is needed. The call is retried when the event is delivered again."
+
+
+class EffectRefusedError(ConsumerError, code="PB-046"):
+    """An external call was permanently refused, and the earlier calls for the same event were compensated."""
+
+    fix = "Catch this error in the handler to apply your business rules. Otherwise the event becomes a dead letter."
 
 
 class EffectPendingError(EffectInDoubtError, code="PB-052"):
-    """Whether a call outside was done is not known yet, and will be: the next delivery of the event looks again."""
+    """The outcome of an external call is not known yet, and the next delivery of the event checks it again.
 
-    fix = "Nothing to do: the next delivery of the event looks again."
+    Args:
+        message: What happened.
+        seconds: How long to wait before checking again, in seconds. Defaults to 0.
+        fix: What the user should do. Defaults to the ``fix`` of the class.
+    """
+
+    fix = "No action is needed. The outcome is checked when the event is delivered again."
 
     def __init__(self, message: str, *, seconds: float = 0.0, fix: str | None = None) -> None:
         super().__init__(message, fix=fix)
         self.seconds = seconds
-        """How long to wait before it is worth a look."""
 
 
-class DuplicateEventTypeError(PillarboxError, code="PB-053"):
-    """Two classes of one consumer are the same event type in the same version."""
-
-    fix = "Keep one class for both handlers, or let the second take Received[Any]."
+# Operations -----------------------------------------------------------------------------------------------------------
 
 
-class EffectNotFoundError(PillarboxError, code="PB-047"):
-    """No effect in doubt has this id."""
-
-    fix = "`pillarbox effects list` shows what is in doubt."
+class OperationError(PillarboxError):
+    """The base class for errors in commands and dashboard actions."""
 
 
-class UnknownEventTypeError(PillarboxError, code="PB-048"):
-    """The consumer has no handler for the type of an event, and was not told to skip such events."""
+class EffectNotFoundError(OperationError, code="PB-047"):
+    """No unresolved external effect has this ID."""
 
-    fix = "Register a handler for it; or leave such events to others: Consumer(unknown='skip')."
-
-
-class HandlerTimeoutError(PillarboxError, code="PB-049"):
-    """A handler took longer than the consumer's ``handler_timeout``, and was interrupted."""
-
-    fix = "The log has its stack. Give what it waits for a time-out of its own, or allow it more time."
+    fix = "Run `pillarbox effects list` to see the unresolved effects."
 
 
-class DeadLetterNotFoundError(PillarboxError, code="PB-050"):
-    """No dead letter has this event id."""
+class DeadLetterNotFoundError(OperationError, code="PB-050"):
+    """No dead letter has this event ID."""
 
-    fix = "`pillarbox dead list` shows what there is."
-
-
-class ObjectImportError(PillarboxError, code="PB-051"):
-    """The object named as module:attribute cannot be imported or is not what the command needs."""
-
-    fix = "Name it as package.module:attribute and run the command where that module can be imported."
+    fix = "Run `pillarbox dead list` to see the dead letters."
 
 
-class ReadOnlyModelError(PillarboxError, code="PB-054"):
-    """A Django model of Pillarbox's tables was to be saved, changed or deleted."""
+class PruneLockedError(OperationError, code="PB-070"):
+    """Another process is already pruning this database."""
 
-    fix = "Use outbox.add(), `manage.py pillarbox dead | held | prune`, or in tests clear_tables()."
-
-
-class DemoFailedError(PillarboxError, code="PB-060"):
-    """The demo's own processes did not do their work in time."""
-
-    fix = "Read the log that the message quotes; on a slow machine, run it with fewer --orders."
+    fix = (
+        "No action is needed, because the other process removes the same rows. If it hangs, end its database session "
+        "to release the lock."
+    )
 
 
-class AuthenticationRequiredError(PillarboxError, code="PB-082"):
-    """The page would be open to people whom nobody has logged in."""
+class ArchiveFailedError(OperationError, code="PB-071"):
+    """The archive function raised an error, so the events passed to it were not removed."""
 
-    fix = "Keep it on 127.0.0.1 and come by `ssh -L`, or mount it in your application: Page(…, login=function)."
-
-
-class MetricsUnavailableError(PillarboxError, code="PB-083"):
-    """A consumer's metrics cannot be read."""
-
-    fix = "Run it with `pillarbox consume --http HOST:PORT`, and name http://HOST:PORT/metrics."
+    fix = "Fix the function. The next run passes it the same events again."
 
 
-class ListenError(PillarboxError, code="PB-080"):
-    """An address cannot be listened on: that of the health and metrics endpoints, or of a proxy of the lab."""
+class UnsupportedPartitioningError(OperationError, code="PB-072"):
+    """The tables are partitioned in a way that does not allow dropping whole partitions."""
 
-    fix = "Give a free port and an address of this machine: --http 127.0.0.1:9464."
-
-
-# Retention --------------------------------------------------------------------------------------------------------
+    fix = "Partition outbox_event and outbox_receipt by RANGE (id). See the retention chapter of docs/operations.md."
 
 
-class PruneLockedError(PillarboxError, code="PB-070"):
-    """Another pruner is at work on this database."""
-
-    fix = "Nothing to do: it removes what this one would have. If it hangs, its database session holds the lock."
-
-
-class ArchiveFailedError(PillarboxError, code="PB-071"):
-    """The function that archives events raised an error; nothing that it was given has been removed."""
-
-    fix = "Correct the function; the next run gives it the same events again."
-
-
-class UnsupportedPartitioningError(PillarboxError, code="PB-072"):
-    """The tables are not partitioned in a way that lets whole partitions be dropped."""
-
-    fix = "Partition outbox_event and outbox_receipt by RANGE (id), see the retention chapter of docs/operations.md."
-
-
-class DeadlineExceededError(PillarboxError, code="PB-075"):
-    """The doctor's time was over before every server had been asked."""
+class DeadlineExceededError(OperationError, code="PB-075"):
+    """The doctor reached its deadline before it had checked every server."""
 
     fix = "Raise --deadline, or run fewer checks with --only."
 
 
-class CheckCrashedError(PillarboxError, code="PB-158"):
+class CheckCrashedError(OperationError, code="PB-158"):
     """One of the doctor's checks raised an unexpected error, so its result is unknown."""
 
     fix = "Run `pillarbox doctor --only CHECK` with PILLARBOX_LOG__LEVEL=debug, and report the traceback."
 
 
-class PrometheusUnavailableError(PillarboxError, code="PB-076"):
-    """Prometheus does not answer the doctor."""
+class PrometheusUnavailableError(OperationError, code="PB-076"):
+    """The doctor cannot reach Prometheus."""
 
-    fix = "Give the address of Prometheus itself, as in --prometheus http://host:9090."
-
-
-# The database's log -----------------------------------------------------------------------------------------------
+    fix = "Pass the address of the Prometheus server, for example --prometheus http://host:9090."
 
 
-class LogMisconfiguredError(DatabaseUnavailableError, code="PB-101"):
-    """The database's log cannot be read with these settings or rights."""
+class MetricsUnavailableError(OperationError, code="PB-083"):
+    """A consumer's metrics cannot be read."""
 
-    @classmethod
-    def lacking(cls, needs: dict[str, str]) -> LogMisconfiguredError:
-        """From what is wrong, each with what cures it."""
-        return cls(
-            f"The log cannot be read: {'; '.join(needs)}.", fix=f"As an administrator: {' '.join(needs.values())}"
-        )
+    fix = (
+        "Run the consumer with `pillarbox consume --http HOST:PORT`, and pass http://HOST:PORT/metrics as its address."
+    )
 
 
-class LogPositionLostError(DatabaseUnavailableError, code="PB-102"):
-    """The log cannot be read on from the stored position without leaving events out."""
+class InvalidEventIdError(OperationError, code="PB-077"):
+    """The event ID is not a UUID."""
 
-    fix = "Run `pillarbox init --source log`: it queues every unsent event from the table, and takes a new position."
-
-
-class SourceMismatchError(DatabaseUnavailableError, code="PB-103"):
-    """The relay was told to use one source, and the outbox is set to another."""
+    fix = "Pass the complete UUID. To look it up, run `pillarbox find --aggregate ID` or `pillarbox find --key KEY`."
 
 
-# Finding and reconciling ------------------------------------------------------------------------------------------
+class InvalidFileError(OperationError, code="PB-078"):
+    """A file that `reconcile` uses cannot be read or written."""
+
+    fix = "Check the path, its permissions and the free disk space. `pillarbox reconcile --out FILE` writes a new file."
 
 
-class InvalidEventIdError(PillarboxError, code="PB-077"):
-    """What was given as an event id is not a UUID."""
+class InvalidQueryError(OperationError, code="PB-079"):
+    """The database rejected a query that was passed to `reconcile`."""
 
-    fix = "Give the whole UUID; `pillarbox find --aggregate ID` or `--key KEY` finds it."
-
-
-class InvalidFileError(PillarboxError, code="PB-078"):
-    """A file of `reconcile` cannot be read or written."""
-
-    fix = "Check the path, its rights and the room on its disk; `pillarbox reconcile --out FILE` writes a new one."
+    fix = "Pass one SELECT whose first column is an event ID. Its only parameter is :since."
 
 
-class InvalidQueryError(PillarboxError, code="PB-079"):
-    """The database refused a query that was given to `reconcile`."""
+class KafkaConnectUnavailableError(OperationError, code="PB-112"):
+    """Kafka Connect is unavailable."""
 
-    fix = "Give one SELECT whose first column is an event id; :since is its only parameter."
-
-
-# Debezium ---------------------------------------------------------------------------------------------------------
+    fix = "Check that --connect is the URL of a worker's REST API, such as http://connect:8083."
 
 
-class KafkaConnectUnavailableError(PillarboxError, code="PB-112"):
-    """Kafka Connect does not answer."""
+class ConnectorFailedError(OperationError, code="PB-113"):
+    """Kafka Connect rejected the connector, or the connector's task failed."""
 
-    fix = "Check --connect: the URL of a worker's REST interface, such as http://connect:8083."
-
-
-class ConnectorFailedError(PillarboxError, code="PB-113"):
-    """Kafka Connect refused the connector, or its task has failed."""
-
-    fix = "`pillarbox cdc check` names the usual causes; the worker's log has the rest."
+    fix = "Run `pillarbox cdc check` to test for the usual causes, and read the worker's log."
 
 
-class UnsupportedWithDebeziumError(PillarboxError, code="PB-114"):
-    """This takes a relay: Debezium sends each event at once, to one topic."""
-
-    fix = "Add one event for each topic, when it is due; or keep such events in a second outbox, with a relay."
-
-
-class EventsSkippedError(PillarboxError, code="PB-135"):
-    """Debezium has read past events in the database's log, but these events are not in Kafka."""
+class EventsSkippedError(OperationError, code="PB-135"):
+    """Debezium has read past events in the transaction log, but these events are not in Kafka."""
 
     fix = "Remove the cause, then run `pillarbox cdc register --snapshot` and `pillarbox cdc settle`."
 
 
-# The lab ----------------------------------------------------------------------------------------------------------
+# Fault injection ------------------------------------------------------------------------------------------------------
 
 
-class LabError(PillarboxError, code="PB-100"):
-    """The fault lab cannot run here, or will not: it works among names of its own only."""
-
-    fix = "The message names what is in the way; the lab has touched nothing that it did not make itself."
+class FaultInjectionError(PillarboxError):
+    """The base class for errors in the fault injection tools."""
 
 
-class ProxyClosedError(PillarboxError, code="PB-110"):
-    """A fault was asked of a proxy that is closed, or that does not come round to it."""
+class LabError(FaultInjectionError, code="PB-100"):
+    """The fault lab cannot run here, or it would have to change something that it did not create."""
 
-    fix = "Use the proxy inside its `with` block, or before its close()."
+    fix = "Resolve the problem in the message. The lab has changed only what it created itself."
 
 
-class FaultPointNotReachedError(PillarboxError, code="PB-111"):
-    """A fault was to strike at a named point, and the point was never reached."""
+class ProxyClosedError(FaultInjectionError, code="PB-110"):
+    """The fault proxy is closed or does not respond."""
 
-    fix = "Check the point's name (pillarbox.faultpoints.POINTS), and that the code comes past it in the block."
+    fix = "Use the proxy inside its `with` block, or before calling close()."
+
+
+class FaultPointNotReachedError(FaultInjectionError, code="PB-111"):
+    """A fault was set at a fault point, but the code never reached that point."""
+
+    fix = (
+        "Check the point's name against pillarbox.testing.FAULT_POINTS, and check that the code in the block reaches "
+        "it."
+    )

@@ -157,11 +157,11 @@ class HeldKeyAdmin(_WithEvent):
 @admin.register(Overview)
 class OverviewAdmin(_ReadOnlyAdmin):
     def get_urls(self) -> list[URLPattern]:
-        answer = self.admin_site.admin_view(answer, cacheable=True)  # the page says what may be kept
+        view = self.admin_site.admin_view(answer, cacheable=True)  # the page says what may be kept
         return [
             path("", self.admin_site.admin_view(first), name="pillarbox_overview_changelist"),
-            path("<str:alias>/", answer),
-            path("<str:alias>/<str:screen>", answer),
+            path("<str:alias>/", view),
+            path("<str:alias>/<str:screen>", view),
         ]
 
 

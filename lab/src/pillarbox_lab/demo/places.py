@@ -21,9 +21,10 @@ from sqlalchemy import Engine, create_engine
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.tls import enforce_tls
-from pillarbox.errors import BrokerUnavailableError, DemoFailedError
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.demo.options import DemoOptions
+from pillarbox_lab.errors import DemoFailedError
 
 PREFIX = "pillarbox_demo_"
 _SECONDS = 10.0  # for one question to NATS

@@ -39,7 +39,7 @@ class MysqlSource:
         found = _variables(connection, *_WANTED)
         needs = {f"{name} is {value}": _WANTED[name][1] for name, value in found.items() if value != _WANTED[name][0]}
         if needs:
-            raise LogMisconfiguredError.lacking(needs)
+            raise LogMisconfiguredError.from_problems(needs)
         _places(connection)
         with _rights(connection):
             check_database_is_logged(connection)
@@ -175,4 +175,4 @@ def _rights(connection: Connection) -> Iterator[None]:
             raise
         user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
         grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{user}'@'{host}';"
-        raise LogMisconfiguredError.lacking({f"{user} may not read the binary log": grant}) from error
+        raise LogMisconfiguredError.from_problems({f"{user} may not read the binary log": grant}) from error

@@ -92,7 +92,7 @@ class PostgresSource:
         for (function,) in fetch(connection, _MAY_NOT_EMIT):
             needs[f"{user} may not mark the end of the log"] = f"GRANT EXECUTE ON FUNCTION {function} TO {user};"
         if needs:
-            raise LogMisconfiguredError.lacking(needs)
+            raise LogMisconfiguredError.from_problems(needs)
 
     def slot_name(self, connection: Connection) -> str:
         """See Source.slot_name. Names of slots are server-wide."""
@@ -125,7 +125,7 @@ class PostgresSource:
             if code != _NO_SLOT_LEFT:
                 raise
             more = "drop one that nobody reads, or raise max_replication_slots and restart the server."
-            raise LogMisconfiguredError.lacking({"all replication slots are in use": more}) from error
+            raise LogMisconfiguredError.from_problems({"all replication slots are in use": more}) from error
 
     def remove(self, connection: Connection, slot: str) -> None:
         """See Source.remove. A publication of somebody else's stays, and costs nothing."""
@@ -262,7 +262,7 @@ def _publish(connection: Connection, name: str) -> None:
     except exc.DBAPIError as error:
         if fault_of(error) is not Fault.REFUSED:
             raise
-        raise LogMisconfiguredError.lacking(
+        raise LogMisconfiguredError.from_problems(
             {"this user may not create the publication": naming_of(connection)(sql)}
         ) from error
 

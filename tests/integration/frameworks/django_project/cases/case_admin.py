@@ -12,8 +12,8 @@ from django.urls import path
 
 from pillarbox import Event, relay_for
 from pillarbox.brokers.outcomes import Rejected, Withheld
-from pillarbox.django import admin as page
 from pillarbox.django import clear_tables, conf, engines, outbox
+from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
 from pillarbox.testing import MemoryPublisher
 
@@ -57,7 +57,7 @@ class Admin(TransactionTestCase):
     @patch("pillarbox.dashboard.readings.PATIENCE", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
         self.addCleanup(clear_tables)
-        self.addCleanup(page.get_site(conf.current(), "default").close)
+        self.addCleanup(get_site(conf.current(), "default").close)
         with atomic():
             outbox.add(Event({"item": "teapot", "password": "hush"}, type="order.placed", headers={"shop": "north"}))
         user = User.objects.create(username="ada", is_staff=True)
@@ -84,7 +84,7 @@ class Admin(TransactionTestCase):
     @patch("pillarbox.dashboard.readings.PATIENCE", 60)
     def test_the_page_is_behind_the_admins_login_and_permissions(self):
         self.addCleanup(clear_tables)
-        self.addCleanup(page.get_site(conf.current(), "default").close)
+        self.addCleanup(get_site(conf.current(), "default").close)
         with atomic():
             queued = outbox.add(Event({}, type="order.placed"))
         relay_for(engines.standalone_engine("default"), Refusing()).run(until_empty=True)
