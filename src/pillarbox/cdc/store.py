@@ -25,7 +25,6 @@ from pillarbox.db.ranges import in_log
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
 from pillarbox.relay.batch import ids_of
 from pillarbox.relay.polling import leases as ownership
-from pillarbox.relay.polling.leases import Wanted
 from pillarbox.relay.polling.statements import Renewal
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import (
@@ -121,7 +120,7 @@ class LogStore(PollingStore):
             self._resign()
             self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
             self._log, self._progress = None, {}
-        taken = super().acquire(partition_nos)
+        taken = super().acquire(partition_nos, self._on_claim)
         if self._by_log:
             taken = [one._replace(low_watermark=0) for one in taken]  # commits come in any order of ids
             self._claimed |= {one.lease.partition_no: one._replace(holds=()) for one in taken}
@@ -195,10 +194,8 @@ class LogStore(PollingStore):
 
     # The log --------------------------------------------------------------------------------------------------------
 
-    def _claim(self, connection: Connection, wanted: Wanted) -> list[Partition]:
-        taken = super()._claim(connection, wanted)
+    def _on_claim(self, connection: Connection) -> None:
         self._by_log = self._is_by_log(connection)
-        return taken
 
     def _look_at_mode(self) -> bool:
         """A relay that refuses the source is to have no share: nobody would send it. True: it is a member again."""

@@ -221,9 +221,9 @@ def _locked(connection: Connection, dialect: PruneDialect, holds: Sequence[HoldK
 
 
 # JOINED Which dead and buried events may go. Only on request, only whole events, and never one that others wait behind.
-_KEYS_PER_STATEMENT: Final = 250
-_KEY: Final = "partition_no, key_hash, id, destination_no"
-_BY_KEY: Final = LookUp(_KEY, "outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+_KEYS_PER_STATEMENT_PARKED: Final = 250
+_KEY_PARKED: Final = "partition_no, key_hash, id, destination_no"
+_BY_KEY_PARKED: Final = LookUp(_KEY_PARKED, "outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
 
 
 class ParkedKey(NamedTuple):
@@ -273,7 +273,7 @@ def removable_ended(
     places = {(key.partition_no, key.key_hash) for rows in parked.values() for key in rows}
     followed, free = heads(connection, dialect, places, parked, lock=lock)
     if lock:
-        parked = _locked(connection, dialect, parked)
+        parked = _locked_parked(connection, dialect, parked)
     numbers = sorted(parked)
     found = {one.id: one for one in events(connection, dialect, numbers, lock=lock)}
     busy = with_work(connection, dialect, numbers, bounds.partitions, UNFINISHED) | followed
@@ -301,8 +301,8 @@ def removable_ended(
 def remove_parked(connection: Connection, dialect: PruneDialect, keys: Sequence[ParkedKey]) -> int:
     """Delete these parked rows."""
     return sum(
-        connection.exec_driver_sql(_BY_KEY.delete(dialect, part)).rowcount
-        for part in in_parts(keys, _KEYS_PER_STATEMENT)
+        connection.exec_driver_sql(_BY_KEY_PARKED.delete(dialect, part)).rowcount
+        for part in in_parts(keys, _KEYS_PER_STATEMENT_PARKED)
     )
 
 
@@ -311,7 +311,7 @@ def _parked(
 ) -> dict[int, set[ParkedKey]]:
     """The parked rows of those ids of which no parked row is too young."""
     old = f"CASE WHEN error_at <= '{bounds.dead_until}' THEN 1 ELSE 0 END"
-    by_id = LookUp(f"{_KEY}, {old}", "outbox_parked", ("id",), "outbox_parked_state")
+    by_id = LookUp(f"{_KEY_PARKED}, {old}", "outbox_parked", ("id",), "outbox_parked_state")
     found: dict[int, set[ParkedKey]] = defaultdict(set)
     young: set[int] = set()
     for part in in_parts(sorted(set(ids)), IDS_PER_STATEMENT):
@@ -324,14 +324,14 @@ def _parked(
     return {number: rows for number, rows in found.items() if number not in young}
 
 
-def _locked(
+def _locked_parked(
     connection: Connection, dialect: PruneDialect, parked: dict[int, set[ParkedKey]]
 ) -> dict[int, set[ParkedKey]]:
     """Those ids of which every row could be locked and is still dead or buried."""
     still = f"state IN ({quoted(ENDED)})"
     got: dict[int, set[ParkedKey]] = defaultdict(set)
-    for part in in_parts(sorted(key for rows in parked.values() for key in rows), _KEYS_PER_STATEMENT):
-        for row in fetch(connection, _BY_KEY.sql(dialect, part, also=still, lock=True)):
+    for part in in_parts(sorted(key for rows in parked.values() for key in rows), _KEYS_PER_STATEMENT_PARKED):
+        for row in fetch(connection, _BY_KEY_PARKED.sql(dialect, part, also=still, lock=True)):
             got[row[2]].add(ParkedKey(*row))
     return {number: rows for number, rows in got.items() if rows == parked[number]}
 

@@ -32,7 +32,7 @@ from pillarbox.relay.polling.postgres import PostgresStatements
 from pillarbox.relay.polling.reading import RowReader
 from pillarbox.relay.polling.settling import Settling
 from pillarbox.relay.polling.sqlite import SqliteStatements
-from pillarbox.relay.polling.statements import Statements
+from pillarbox.relay.polling.statements import Renewal, Statements
 from pillarbox.relay.store import (
     DeliveryKey,
     Hold,
@@ -158,13 +158,15 @@ class PollingStore:
         self._database.write(add_missing_partitions)
         return self._database.read(ownership.members)
 
-    def acquire(self, partition_nos: Sequence[int]) -> Sequence[Partition]:
-        """See ports.Ownership.acquire."""
+    def acquire(
+        self, partition_nos: Sequence[int], on_claim: Callable[[Connection], None] | None = None
+    ) -> Sequence[Partition]:
+        """Claim free partitions. ``on_claim`` runs in the same transaction, and cancels the claim if it raises."""
         if not partition_nos:
             return []
         wanted = Wanted.of(partition_nos, self.relay_id, self._lease)
         self._look()
-        taken = self._database.write(lambda connection: self._claim(connection, wanted))
+        taken = self._database.write(lambda connection: self._claim(connection, wanted, on_claim))
         self._tell_of_locks(set(partition_nos) - {one.lease.partition_no for one in taken})
         return taken
 
@@ -255,6 +257,35 @@ class PollingStore:
         self._renewals.close()
         self._engine.dispose()
 
+    # The stores in pillarbox.cdc.store share this store's connection and leases through the following members.
+
+    @property
+    def database(self) -> Database:
+        """The connection of the relay's main thread."""
+        return self._database
+
+    @property
+    def newest_events(self) -> NewestRead:
+        """The newest events that this relay has seen. If they disappear, the database has lost commits."""
+        return self._newest
+
+    @property
+    def partition_count(self) -> int:
+        """The number of partitions of the outbox."""
+        return self._look()[1]
+
+    def write_progress(self, connection: Connection, progress: Sequence[Progress]) -> None:
+        """Store the progress of partitions and renew their leases, in the caller's transaction."""
+        self._statements.advance(connection, Renewal(self.relay_id, self._lease), progress)
+
+    def end_leases(self) -> None:
+        """End all leases of this relay without storing any progress."""
+        self._database.write(lambda connection: ownership.end_leases(connection, self.relay_id))
+
+    def set_standby(self, *, standby: bool) -> None:
+        """Record whether the other relays should leave this one out when they divide the partitions."""
+        self._database.write(lambda connection: self._registration.want_share(connection, wanted=not standby))
+
     def _look(self) -> tuple[Capabilities, int]:
         """What the server can do, and the number of partitions; asked once."""
         if self._known is None:
@@ -286,8 +317,13 @@ class PollingStore:
             numbers = ", ".join(map(str, locked))
             log.warning("partitions %s are free, but locked by %s; they are waited for", numbers, who)
 
-    def _claim(self, connection: Connection, wanted: Wanted) -> list[Partition]:
-        return ownership.acquire(connection, wanted, self._locked, skip_locked=self._look()[0].skip_locked)
+    def _claim(
+        self, connection: Connection, wanted: Wanted, on_claim: Callable[[Connection], None] | None
+    ) -> list[Partition]:
+        partitions = ownership.acquire(connection, wanted, self._locked, skip_locked=self._look()[0].skip_locked)
+        if on_claim is not None:
+            on_claim(connection)
+        return partitions
 
     def _tell_of_loss(self, database: Database, lost: Sequence[Lease], therefore: str) -> None:
         if not lost:
