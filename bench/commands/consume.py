@@ -22,7 +22,7 @@ from bench import machine
 from bench.raw import consumer as raw_consumer
 from bench.servers import DATABASES, fresh_database, server_of
 from pillarbox.brokers.consuming import Incoming
-from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 
@@ -131,7 +131,13 @@ def by_product(url: str, messages: Sequence[Incoming], batch: int) -> None:
     """As a user writes it."""
     engine = consumer_engine(url)
     feed = Feed(messages)
-    consumer = Consumer("bench", database=engine, broker=feed, sources=["orders"], batch=batch, ahead=1_000)
+    consumer = Consumer(
+        "bench",
+        database=engine,
+        broker=feed,
+        sources=["orders"],
+        settings=ConsumerSettings(batch=batch, prefetch=1_000),
+    )
     feed.when_done = consumer.stop
     if batch == 1:
 

@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 import msgspec
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox import Consumer, ConsumerSettings, Event, FailurePolicy, Outbox, Received, relay_for
 
 from . import settings
 from .events import AlarmChanged, AlarmEscalated, SmsRequested
@@ -25,17 +25,17 @@ grouper = Consumer(
     database=engine,
     broker=settings.kafka(),
     sources=[settings.named("alarms"), settings.named("escalations")],
-    batch=500,
-    options=settings.MEMBER,
+    broker_options=settings.MEMBER,
+    settings=ConsumerSettings(batch=500),
 )
 sender = Consumer(
     settings.named("sender"),
     database=engine,
     broker=settings.kafka(),
     sources=[settings.named("sms")],
-    batch=20,
-    retry=settings.PATIENT,
-    options=settings.MEMBER,
+    broker_options=settings.MEMBER,
+    settings=ConsumerSettings(batch=20),
+    failures=FailurePolicy(retry=settings.PATIENT),
 )
 
 

@@ -8,7 +8,7 @@ from uuid import UUID, uuid5
 from sqlalchemy import func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox import Consumer, ConsumerSettings, Event, Outbox, Received, relay_for
 
 from . import settings
 from .events import AlarmChanged, AlarmEscalated
@@ -23,8 +23,8 @@ consumer = Consumer(
     database=engine,
     broker=settings.kafka(),
     sources=[settings.named("alarms")],
-    batch=500,
-    options=settings.MEMBER,
+    broker_options=settings.MEMBER,
+    settings=ConsumerSettings(batch=500),
 )
 
 

@@ -5,7 +5,7 @@ from collections import Counter
 from sqlalchemy.dialects.mysql import insert
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, ConsumerSettings, Received
 
 from . import settings
 from .events import AlarmChanged
@@ -16,8 +16,8 @@ consumer = Consumer(
     database=settings.engine(),
     broker=settings.kafka(),
     sources=[settings.named("alarms")],
-    batch=500,
-    options=settings.MEMBER,
+    broker_options=settings.MEMBER,
+    settings=ConsumerSettings(batch=500),
 )
 
 

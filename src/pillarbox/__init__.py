@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
-    from pillarbox.consumer import Consumer, Received
+    from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy, Received
     from pillarbox.db.engines import sqlite_engine, use_explicit_begin
     from pillarbox.db.migrations.ddl import include_object
     from pillarbox.db.migrations.install import install
@@ -35,9 +35,11 @@ _WHERE = {
     "AsyncInbox": "pillarbox.inbox.inbox",
     "AsyncOutbox": "pillarbox.outbox",
     "Consumer": "pillarbox.consumer",
+    "ConsumerSettings": "pillarbox.consumer",
     "Destination": "pillarbox.events.destination",
     "Event": "pillarbox.events.event",
     "Exchange": "pillarbox.events.destination",
+    "FailurePolicy": "pillarbox.consumer",
     "Inbox": "pillarbox.inbox.inbox",
     "Outbox": "pillarbox.outbox",
     "Pillarbox": "pillarbox.application",
@@ -64,9 +66,11 @@ __all__ = [
     "AsyncInbox",
     "AsyncOutbox",
     "Consumer",
+    "ConsumerSettings",
     "Destination",
     "Event",
     "Exchange",
+    "FailurePolicy",
     "Inbox",
     "Outbox",
     "Pillarbox",

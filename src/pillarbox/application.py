@@ -10,15 +10,14 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict
 from datetime import datetime
-from typing import Any, Final, Unpack, overload
+from typing import Any, Final, overload
 
 from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 from pillarbox.brokers.publishing import Publisher
-from pillarbox.consumer import Consumer
+from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.engine import is_async_url
-from pillarbox.consumer.hints import ConsumerOptions
 from pillarbox.db.application import AsyncTarget, Target
 from pillarbox.db.failures import shown
 from pillarbox.db.logins import Database, url_of
@@ -149,18 +148,38 @@ class Pillarbox:
         """The same for several, as :meth:`.Outbox.add_all`."""
         return self._outbox_for(session).add_all(session, events, to, available_at=available_at)
 
-    def consumer(self, name: str, *, sources: Sequence[str], **settings: Unpack[ConsumerOptions]) -> Consumer:
+    def consumer(
+        self,
+        name: str,
+        *,
+        sources: Sequence[str],
+        broker: str | Broker | None = None,
+        settings: ConsumerSettings | None = None,
+        failures: FailurePolicy | None = None,
+        broker_options: Mapping[str, Any] | None = None,
+    ) -> Consumer:
         """A :class:`.Consumer` on this database and broker. InvalidConsumerError (PB-041) for a name that is taken."""
         if name in self.consumers:
             raise InvalidConsumerError(
                 f"There is a consumer {name!r} already.", fix="Give each its own name, or add the handler to the first."
             )
-        if not isinstance(self.broker, str) and "broker" not in settings:
-            raise InvalidConsumerError(f"The consumer {name!r} cannot read from a publisher.", fix="Pass broker=URL.")
-        ours: dict[str, Any] = {"database": self._consumers_database, "broker": self.broker}
-        if self._options and "config" in self._options and "broker" not in settings:
-            ours["options"] = {"config": self._options["config"]}  # how Kafka's client logs in
-        self.consumers[name] = Consumer(name, sources=sources, **{**ours, **settings})
+        if broker is None:
+            if not isinstance(self.broker, str):
+                raise InvalidConsumerError(
+                    f"The consumer {name!r} cannot read from a publisher.", fix="Pass broker=URL."
+                )
+            broker = self.broker
+            if broker_options is None and self._options and "config" in self._options:
+                broker_options = {"config": self._options["config"]}  # the Kafka client's credentials
+        self.consumers[name] = Consumer(
+            name,
+            database=self._consumers_database,
+            broker=broker,
+            sources=sources,
+            settings=settings,
+            failures=failures,
+            broker_options=broker_options,
+        )
         return self.consumers[name]
 
     # Tables ------------------------------------------------------------------------------------------------------

@@ -18,10 +18,8 @@ Problems that an operator can fix without a restart, such as a missing table, th
 """
 
 from __future__ import annotations
-
-from typing import ClassVar
-
 from pillarbox.masking import mask_url
+from typing import ClassVar
 
 __all__ = [
     "AccessDeniedError",
@@ -282,7 +280,7 @@ class DeserializationError(EventError, code="PB-016"):
 class NewerSchemaVersionError(DeserializationError, code="PB-017"):
     """The event has a higher schema version than the consumer supports."""
 
-    fix = "Deploy a consumer that supports this version and replay the dead letter, or set Consumer(newer=...)."
+    fix = "Deploy a consumer that supports this version and replay the dead letter, or set FailurePolicy(on_newer_version=...)."
 
 
 class UnsupportedWithDebeziumError(EventError, code="PB-114"):
@@ -515,7 +513,7 @@ class HandlerEndedTransactionError(ConsumerError, code="PB-043"):
 class UnknownEventTypeError(ConsumerError, code="PB-048"):
     """The consumer has no handler for the event's type and is not configured to skip such events."""
 
-    fix = "Register a handler for this type, or skip such events with Consumer(unknown='skip')."
+    fix = "Register a handler for this type, or skip such events with FailurePolicy(on_unknown_type='skip')."
 
 
 class HandlerTimeoutError(ConsumerError, code="PB-049"):

@@ -34,10 +34,13 @@ from tests.waiting import wait_until
 SHORT_LEASE = {"PILLARBOX_RELAY__LEASE": "4", "PILLARBOX_RELAY__BROKER_DEADLINE": "1.5"}
 APPLICATION = """
 import os, signal
-from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.brokers.registry import make_publisher
 
-consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=[{to!r}], retry=RetryPolicy(0.1, 0.1, 2))
+consumer = Consumer(
+    "stock", database={database!r}, broker={broker!r}, sources=[{to!r}],
+    failures=FailurePolicy(retry=RetryPolicy(0.1, 0.1, 2)),
+)
 
 @consumer.on("order.created")
 def reserve(event: Received[dict]):

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.db import clock
 from pillarbox.events.ids import EventIds
 from pillarbox.inbox.effects import Effects
@@ -63,7 +63,7 @@ class World:
     @contextmanager
     def consuming(self) -> Iterator[Consumer]:
         where = {"database": self.shop.database, "broker": self.shop.broker, "sources": [self.source]}
-        consumer = Consumer("stock", **where, retry=RetryPolicy(max_attempts=1))
+        consumer = Consumer("stock", **where, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
 
         @consumer.on("order.created")
         def reserve(event: Received, session: Session) -> None:

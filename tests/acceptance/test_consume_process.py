@@ -8,9 +8,12 @@ from tests.acceptance.processes import Cli
 
 MODULE = """
     import time
-    from pillarbox import Consumer, Received
+    from pillarbox import Consumer, ConsumerSettings, Received
 
-    consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=["orders"], drain={drain})
+    consumer = Consumer(
+        "stock", database={database!r}, broker={broker!r}, sources=["orders"],
+        settings=ConsumerSettings(shutdown_timeout={drain}),
+    )
 
     @consumer.on("order.created")
     def reserve(event: Received) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from pillarbox import Consumer, Event, Outbox, Received, RetryPolicy
+from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, RetryPolicy
 from pillarbox.brokers.broker_url import parse_broker_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
@@ -104,7 +104,9 @@ def test_a_handlers_error_is_escaped_for_the_applications_own_log_handlers_and_s
     add_forged_event(shop)
     assert inline.run("relay", "--until-empty", env=shop.env).code == 0
     retry = RetryPolicy(max_attempts=1)
-    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"], retry=retry)
+    consumer = Consumer(
+        "stock", database=shop.database, broker=shop.broker, sources=["orders"], failures=FailurePolicy(retry=retry)
+    )
 
     @consumer.on("order.created")
     def reserve(event: Received[dict[str, str]]) -> None:

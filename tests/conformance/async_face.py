@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer
-from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld
+from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, ConsumerWorld, group_consumer_arguments
 
 H = TypeVar("H", bound=Callable[..., object])
 
@@ -63,4 +63,4 @@ class AsyncWorld(ConsumerWorld):
             "sources": [self.source],
             "retry": QUICK_RETRY,
         }
-        return AsyncFaced(name or f"c-{uuid4().hex[:12]}", **(arguments | changes))
+        return AsyncFaced(name or f"c-{uuid4().hex[:12]}", **group_consumer_arguments(arguments | changes))

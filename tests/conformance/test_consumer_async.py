@@ -15,7 +15,7 @@ from pillarbox.errors import InvalidHandlerError, TablesMissingError
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
 from pillarbox_lab.conformance.consumer_policies import PolicyConformance
-from pillarbox_lab.conformance.consumer_world import WAIT, Thing, effect
+from pillarbox_lab.conformance.consumer_world import WAIT, Thing, effect, group_consumer_arguments
 from tests.conformance.async_face import AsyncWorld
 from tests.conformance.shared_database import shared_database
 from tests.conformance.test_consumer_in_memory import InMemory
@@ -101,7 +101,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
     @staticmethod
     def consumer(world: AsyncWorld, **changes: object) -> Consumer:
         arguments = {"database": world.engine, "broker": world.under_test.broker, "sources": [world.source]}
-        return Consumer("one-loop", **(arguments | changes))  # type: ignore[arg-type]
+        return Consumer("one-loop", **group_consumer_arguments(arguments | changes))
 
     def test_handlers_of_different_keys_wait_at_the_same_time_in_one_thread(self, world: AsyncWorld) -> None:
         consumer, inside, threads = self.consumer(world, workers=3), [0], set[int]()
@@ -161,7 +161,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
         assert "in wait_for_nothing" in next(r.getMessage() for r in caplog.records if "out of time" in r.getMessage())
 
     def test_a_stop_waits_for_handlers_and_cancels_them_at_the_deadline(self, world: AsyncWorld) -> None:
-        consumer, entered = self.consumer(world, workers=2, drain=0.3), threading.Event()
+        consumer, entered = self.consumer(world, workers=2, shutdown_timeout=0.3), threading.Event()
 
         @consumer.on("thing.happened")
         async def handle(event: Received[Thing], session: AsyncSession) -> None:

@@ -19,7 +19,7 @@ _SCRIPT = """
     from sqlalchemy import text
     from sqlalchemy.orm import Session
     from sqlalchemy.ext.asyncio import AsyncSession
-    from pillarbox import Consumer, Received, faultpoints
+    from pillarbox import Consumer, ConsumerSettings, Received, faultpoints
 
     point, times = sys.argv[1], int(sys.argv[2])
     passages = 0
@@ -32,7 +32,8 @@ _SCRIPT = """
 
     faultpoints.attach(kill)
     consumer = Consumer(
-        {name!r}, database={database!r}, broker={broker!r}, sources=[{source!r}], {mode}, ahead=20, options={options!r}
+        {name!r}, database={database!r}, broker={broker!r}, sources=[{source!r}], broker_options={options!r},
+        settings=ConsumerSettings({mode}, prefetch=20),
     )
     insert = text("INSERT INTO conformance_effect (event_id, note) VALUES (:id, '')")
 

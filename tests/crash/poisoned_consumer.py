@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, faultpoints
+from pillarbox_lab.conformance.consumer_world import group_consumer_arguments
 
 INSERT = text("INSERT INTO conformance_effect (event_id, note) VALUES (:id, '')")
 
@@ -25,7 +26,7 @@ def die() -> None:
 
 def consume(arguments: dict[str, Any], poison: list[str], lifetime: float) -> None:
     """With a ``lifetime`` the poison merely hangs, and the process is killed so long after its first message."""
-    consumer = Consumer(**arguments)
+    consumer = Consumer(**group_consumer_arguments(arguments))
 
     def handle(event: Received[Any], session: Session) -> None:
         if event.id in poison:

@@ -89,7 +89,7 @@ def test_it_is_found_on_kafka_which_tells_of_no_redelivery(
 ) -> None:
     kafka = Kafka(kafka_url, kafka_admin, make_topic)
     options = {"config": {"group.instance.id": "stock-1"}}
-    only_the_poison_is_set_aside(ConsumerWorld(kafka, engine), tmp_path, [9], options=options)
+    only_the_poison_is_set_aside(ConsumerWorld(kafka, engine), tmp_path, [9], broker_options=options)
     kafka.clean_up()
 
 

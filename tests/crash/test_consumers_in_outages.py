@@ -87,7 +87,7 @@ def test_a_consumer_waits_a_minute_for_its_broker_and_goes_on(
         world.assert_all_acknowledged(consumer, timeout=30)
         assert sorted(world.effects()) == sorted(one.event_id for one in sent), "lost or twice"
         # Kafka's client hides the outage itself; that much comes again, and is known, it cannot hide.
-        assert consumer.stats.broker_away + consumer.stats.duplicates > 0, "it did not notice"
-        assert (consumer.stats.dead, consumer.stats.retried, consumer.stats.discarded) == (0, 0, 0)
+        assert consumer.stats.broker_errors + consumer.stats.duplicates > 0, "it did not notice"
+        assert (consumer.stats.dead, consumer.stats.retried, consumer.stats.dropped) == (0, 0, 0)
         for key, numbers in ran.items():
             assert list(dict.fromkeys(numbers)) == sorted(set(numbers)), key

@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange
 from tests.conformance.shared_database import shared_database
@@ -62,7 +62,9 @@ def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
     what its successor was given first: a dead node's consumers are only suspected to be gone.
     """
     declare(cluster, single_active=single_active)
-    consumer = Consumer("stock", database=engine, broker=cluster.url, sources=[QUEUE], workers=2)
+    consumer = Consumer(
+        "stock", database=engine, broker=cluster.url, sources=[QUEUE], settings=ConsumerSettings(workers=2)
+    )
 
     @consumer.on("thing.happened")
     def handle(event: Received[bytes], session: Session) -> None:
@@ -102,6 +104,6 @@ def test_the_leaders_death_loses_nothing_and_is_over_in_seconds(
     print(
         f"{len(pump.sent)} events, {consumer.stats.duplicates} duplicates, "
         f"outcomes {dict(pump.outcomes)}, 100 confirms after the kill in {[round(gap, 2) for gap in gaps]} s, "
-        f"consumer lost its broker {consumer.stats.broker_away} times, "
+        f"consumer lost its broker {consumer.stats.broker_errors} times, "
         f"{late} steps back in {len(by_key)} keys"
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox import Consumer
+from pillarbox import Consumer, Pillarbox
 
 SAMPLE = Path(__file__).with_name("typing_mistakes.py")
 
@@ -31,8 +31,9 @@ def test_a_type_checker_reports_exactly_the_planted_mistakes(command: list[str])
     assert reported == planted, output
 
 
-def test_the_typed_consumer_options_match_the_constructor() -> None:
-    from pillarbox.consumer.hints import ConsumerOptions
+def test_the_integrations_accept_every_argument_of_a_consumer() -> None:
+    from pillarbox.django.consumer import Consumer as DjangoConsumer
 
-    parameters = inspect.signature(Consumer).parameters.keys()
-    assert ConsumerOptions.__annotations__.keys() == parameters - {"name", "sources", "database"}
+    expected = inspect.signature(Consumer).parameters.keys() - {"database"}
+    assert inspect.signature(Pillarbox.consumer).parameters.keys() - {"self"} == expected
+    assert inspect.signature(DjangoConsumer).parameters.keys() - {"using"} == expected

@@ -7,7 +7,7 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox import Event, Pillarbox, Received, event_type
+from pillarbox import ConsumerSettings, Event, FailurePolicy, Pillarbox, Received, event_type
 from pillarbox.django import Consumer as DjangoConsumer
 from pillarbox.django import outbox
 
@@ -29,9 +29,11 @@ class B:
 
 
 box = Pillarbox(create_engine("sqlite://"), broker="embedded:log.db", routes={A: "a"})
-stock = box.consumer("stock", sources=["a"], workers=8)
-box.consumer("other", sources=["a"], wokers=8)  # WRONG
-DjangoConsumer("third", sources=["a"], workers="8")  # WRONG
+stock = box.consumer("stock", sources=["a"], settings=ConsumerSettings(workers=8))
+box.consumer("other", sources=["a"], workers=8)  # WRONG
+box.consumer("misspelled", sources=["a"], settings=ConsumerSettings(wokers=8))  # WRONG
+box.consumer("policy", sources=["a"], failures=FailurePolicy(on_malformed="ignore"))  # WRONG
+DjangoConsumer("third", sources=["a"], settings=ConsumerSettings(workers="8"))  # WRONG
 
 
 @stock.on(A)

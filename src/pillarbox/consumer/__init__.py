@@ -1,9 +1,10 @@
-"""Consuming: each event's effect once per consumer, on Kafka, RabbitMQ, NATS and the embedded log."""
+"""Read events from a broker and apply each one exactly once. See ``loop.py`` for the life of a message."""
 
 from pillarbox.brokers.sources import Broker
 from pillarbox.consumer.consumer import Consumer
 from pillarbox.consumer.lifecycle import Running
 from pillarbox.consumer.received import Received
+from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 
-__all__ = ["Broker", "Consumer", "ConsumerStats", "Received", "Running"]
+__all__ = ["Broker", "Consumer", "ConsumerSettings", "ConsumerStats", "FailurePolicy", "Received", "Running"]

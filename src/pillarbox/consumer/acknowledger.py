@@ -53,7 +53,7 @@ class Acknowledger:
             self._source.acknowledge(done)
         except BrokerUnavailableError as error:
             # Not lost: they come again, and the inbox knows them.
-            self._stats.broker_away += 1
+            self._stats.broker_errors += 1
             _log.warning("consumer %s: %d messages could not be acknowledged: %s", self._name, len(done), error)
             return
         self._stats.acknowledged += len(done)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from pillarbox.consumer.settings import Verdict
+from pillarbox.consumer.settings import ErrorAction
 from pillarbox.errors import EffectInDoubtError, EffectPendingError, EffectRefusedError
 from pillarbox.events.codec import error_text
 from pillarbox.masking import mask_url
@@ -19,8 +19,8 @@ MAX_BREAKS: Final = 10
 """How often in a row one event's handlers may lose a database that was there just before. After that it is the event:
 a statement larger than the server's packet, or longer than its idle time-out, ends the connection each time."""
 
-_OF_EFFECTS: Final[Mapping[type[Exception], Verdict]] = MappingProxyType(
-    {EffectInDoubtError: "give up", EffectRefusedError: "give up", EffectPendingError: "retry"}
+_OF_EFFECTS: Final[Mapping[type[Exception], ErrorAction]] = MappingProxyType(
+    {EffectInDoubtError: "dead_letter", EffectRefusedError: "dead_letter", EffectPendingError: "retry"}
 )
 """For errors that the user says nothing about: what a person has to decide, and an answer that stays the same, come out
 no better in the next attempt."""
@@ -84,13 +84,13 @@ class Gone(NamedTuple):
 Step = Finish | RetryLater | WaitOut | SetAside | PutBack | Discard | Untouched | Postponed | Gone
 
 
-def verdict_on(error: BaseException, classes: Mapping[type[Exception], Verdict]) -> Verdict:
+def verdict_on(error: BaseException, classes: Mapping[type[Exception], ErrorAction]) -> ErrorAction:
     """The verdict of the most specific class that the user named, else ours on effects, else ``retry``.
 
-    >>> verdict_on(FileNotFoundError(), {OSError: "retry", FileNotFoundError: "give up"})
-    'give up'
+    >>> verdict_on(FileNotFoundError(), {OSError: "retry", FileNotFoundError: "dead_letter"})
+    'dead_letter'
     >>> verdict_on(EffectRefusedError("card declined"), {}), verdict_on(EffectRefusedError("no"), {Exception: "retry"})
-    ('give up', 'retry')
+    ('dead_letter', 'retry')
     """
     for named in (classes, _OF_EFFECTS):
         for kind in type(error).__mro__:
@@ -105,7 +105,7 @@ def after_failure(
     policy: RetryPolicy,
     chance: float,
     *,
-    verdict: Verdict = "retry",
+    verdict: ErrorAction = "retry",
     final: bool = False,
 ) -> RetryLater | SetAside | Discard:
     """Decide on a failed attempt, the ``attempts``-th (from 1); ``final`` ones must not be repeated.
@@ -114,7 +114,7 @@ def after_failure(
     """
     if verdict == "drop" and not final:
         return Discard(reason_of(error))
-    if final or verdict == "give up" or policy.exhausted(attempts):
+    if final or verdict == "dead_letter" or policy.exhausted(attempts):
         return SetAside(reason_of(error), attempts)
     pause = error.seconds if isinstance(error, EffectPendingError) else 0.0
     return RetryLater(max(pause, policy.delay(attempts, chance)), attempts)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from pillarbox.consumer.consumer import Consumer
+from pillarbox.consumer.consumer import Consumer, runtime_of
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, PillarboxError
@@ -33,13 +33,13 @@ def serving(address: ListenAddress, consumer: Consumer) -> Iterator[ListenAddres
     probe = _Probe(consumer)
     pages = ConsumerPages(consumer.name, consumer.stats.as_dict, probe.health)
     with serving_pages(address, pages.by_path) as bound:
-        consumer.instruments.timed = pages.timed
+        runtime_of(consumer).instruments.timed = pages.timed
         threading.Thread(target=probe.run, name="pillarbox-inbox-probe", daemon=True).start()
         try:
             yield bound
         finally:
             probe.ended.set()
-            consumer.instruments.timed = None
+            runtime_of(consumer).instruments.timed = None
 
 
 class _Probe:
@@ -48,7 +48,7 @@ class _Probe:
     def __init__(self, consumer: Consumer) -> None:
         self.ended = threading.Event()
         self._consumer = consumer
-        self._engine = relay_engine(consumer.login(), pool_size=1, timeouts=Timeouts(lock=1))
+        self._engine = relay_engine(runtime_of(consumer).database_for_probe(), pool_size=1, timeouts=Timeouts(lock=1))
         self._in_doubt: int | None = None
         self._trouble: tuple[str, ...] = ()
 

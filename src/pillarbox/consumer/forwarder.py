@@ -56,7 +56,7 @@ class Forwarder:
             else:
                 self.source.set_aside(incoming, step.reason, step.attempts)
         except PillarboxError as error:
-            self.stats.broker_away += 1
+            self.stats.broker_errors += 1
             where = "retry" if again else "dead-letter"
             _log.warning("consumer %s: the %s destination did not take %s: %s", self.name, where, incoming, error)
             self.queue.postpone(forward, retries.OUTAGE_RETRY.delay(forward.tries + 1, self.chance()))

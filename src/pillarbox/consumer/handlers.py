@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.consumer.handler_signature import HandlerKind, Signature, read_signature
 from pillarbox.consumer.received import Received, receive
-from pillarbox.consumer.settings import Policy
+from pillarbox.consumer.settings import MessageAction
 from pillarbox.errors import (
     DeserializationError,
     DuplicateEventTypeError,
@@ -26,9 +26,12 @@ from pillarbox.logs import get_logger
 _log = get_logger("pillarbox.consumer")
 
 _MAX_TYPES_LOGGED: Final = 1_000
-_FATES: Final[Mapping[Policy, tuple[int, str]]] = {
+_FATES: Final[Mapping[MessageAction, tuple[int, str]]] = {
     "skip": (logging.INFO, "such events are skipped"),
-    "set aside": (logging.WARNING, "such events are set aside; if it is to leave them to others, say unknown='skip'"),
+    "dead_letter": (
+        logging.WARNING,
+        "such events are set aside; if it is to leave them to others, say on_unknown_type='skip'",
+    ),
     "raise": (logging.ERROR, "that ends it"),
 }
 
@@ -157,7 +160,7 @@ class HandlerRegistry:
         """The handlers of a type, in order; none for a type that nobody registered."""
         return self._by_type.get(event_type, ())
 
-    def note_unhandled(self, event_type: str, consumer: str, policy: Policy) -> None:
+    def note_unhandled(self, event_type: str, consumer: str, policy: MessageAction) -> None:
         """Log, once per type, what becomes of events of it."""
         if event_type not in self._told and len(self._told) < _MAX_TYPES_LOGGED:
             self._told.add(event_type)

@@ -39,7 +39,7 @@ def judge(vitals: Vitals, now: datetime, *, running: bool, paused: bool, handler
     elif moved_ago > max(SLOW, allowed):
         problems.append(f"the loop has not moved for {moved_ago:.0f} s")
     behind = max([0.0, *(_age(one, now) for one in vitals.in_hand)])
-    details = {"paused": paused, "in_hand": len(vitals.in_hand), "behind_seconds": behind}
+    details = {"paused": paused, "buffered": len(vitals.in_hand), "lag_seconds": behind}
     return Health(running and moved_ago <= max(DEAD, allowed), not problems, tuple(problems), details)
 
 

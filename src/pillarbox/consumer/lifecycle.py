@@ -50,7 +50,13 @@ class Running:
     """
 
     def __init__(
-        self, name: str, run: Callable[[Callable[[], None]], None], stop: StopFlag, stats: ConsumerStats, drain: float
+        self,
+        name: str,
+        run: Callable[[Callable[[], None]], None],
+        stop: StopFlag,
+        stats: ConsumerStats,
+        drain: float,
+        timeout: float,
     ) -> None:
         self.stats = stats
         self._name = name
@@ -60,8 +66,9 @@ class Running:
         self._error: BaseException | None = None
         self._awaited = True
         self._thread = threading.Thread(target=self._main, args=(run,), name=f"pillarbox-consumer-{name}", daemon=True)
+        self._begin(timeout)
 
-    def begin(self, timeout: float) -> None:
+    def _begin(self, timeout: float) -> None:
         """Start the thread and wait until the source is open, unless ``timeout`` is 0; raises what went wrong."""
         self._awaited = timeout != 0
         self._thread.start()

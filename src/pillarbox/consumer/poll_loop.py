@@ -9,12 +9,8 @@
 """
 
 from __future__ import annotations
-
-from collections.abc import Callable
-from typing import Final
-
-from pillarbox.brokers.consuming import Incoming, Source
-from pillarbox.clock import Clock
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import Source
 from pillarbox.consumer.acknowledger import Acknowledger
 from pillarbox.consumer.crash_loop import CrashGuard
 from pillarbox.consumer.forwarder import Forwarder
@@ -22,14 +18,17 @@ from pillarbox.consumer.handler_timeout import HandlerWatchdog
 from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.consumer.health import Vitals
 from pillarbox.consumer.instruments import Instruments
-from pillarbox.consumer.lifecycle import DrainInterrupted, StopFlag
+from pillarbox.consumer.lifecycle import DrainInterrupted
+from pillarbox.consumer.lifecycle import StopFlag
 from pillarbox.consumer.processor import Processor
 from pillarbox.consumer.scheduler import Scheduler
 from pillarbox.consumer.settings import ConsumerSettings
+from pillarbox.consumer.settings import FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
 from pillarbox.memory_limit import cap_to_memory_limit
+from typing import Final
 
 POLL_SECONDS: Final = 0.1  # also the longest a stop goes unnoticed
 BUSY_SECONDS: Final = 0.01  # while workers have something that may be finished at any moment
@@ -47,6 +46,7 @@ class PollLoop:
         self,
         name: str,
         settings: ConsumerSettings,
+        failures: FailurePolicy,
         *,
         source: Source,
         workers: Workers,
@@ -55,12 +55,11 @@ class PollLoop:
         instruments: Instruments,
         stop: StopFlag,
         pause: StopFlag,
-        clock: Clock,
-        chance: Callable[[], float],
-        guarded: bool,
+        detect_poison: bool,
     ) -> None:
-        many = settings.in_hand
-        scheduler = Scheduler(many, cap_to_memory_limit(settings.ahead_bytes))
+        clock, chance = settings.clock, failures.rng
+        many = max(settings.prefetch, 2 * settings.workers * settings.batch)
+        scheduler = Scheduler(many, cap_to_memory_limit(settings.prefetch_bytes))
         queue = WorkQueue(scheduler, stats, clock, stop, pause, limit=settings.batch, many=many)
         holds = source.holds if workers.one_thread else lambda _: True  # a source is used by one thread only
         self._name = name
@@ -68,15 +67,15 @@ class PollLoop:
         self._queue = queue
         self._workers = workers
         self._processor = Processor(
-            name, handlers, settings, chance, holds, queue.count, lambda: queue.closed, instruments
+            name, handlers, failures, chance, holds, queue.count, lambda: queue.closed, instruments
         )
         process = self._processor.process
-        self._process = CrashGuard(name, process, clock.monotonic).process if guarded else process
+        self._process = CrashGuard(name, process, clock.monotonic).process if detect_poison else process
         self._watchdog = HandlerWatchdog(name, settings.handler_timeout, lambda: queue.count("timeouts", 1))
         self._acknowledger = Acknowledger(name, queue, source, stats, clock, many)
         self._forwarder = Forwarder(name, queue, source, stats, chance)
         self._stop = stop
-        self._drain_seconds = settings.drain
+        self._drain_seconds = settings.shutdown_timeout
         self._clock = clock
         self._served = 0.0
         self._looked = 0.0

@@ -30,7 +30,7 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
 from pillarbox.consumer.instruments import Instruments
 from pillarbox.consumer.scheduler import Job
-from pillarbox.consumer.settings import ConsumerSettings, Policy
+from pillarbox.consumer.settings import FailurePolicy, MessageAction
 from pillarbox.consumer.work_queue import Settled
 from pillarbox.db.reconnect import Waiting
 from pillarbox.errors import DeserializationError, NewerSchemaVersionError, PillarboxError, UnknownEventTypeError
@@ -52,7 +52,7 @@ class Processor:
 
     name: str
     handlers: HandlerRegistry
-    settings: ConsumerSettings
+    settings: FailurePolicy
     chance: Callable[[], float]
     holds: Callable[[Incoming], bool]
     count: Callable[[str, int], None]
@@ -86,9 +86,9 @@ class Processor:
         try:
             event = prepare(job.incoming, self.handlers)
         except ForeignMessage as error:
-            return self._unwanted(job, self.settings.foreign, "skipped", error)
+            return self._unwanted(job, self.settings.on_malformed, "skipped", error)
         except NewerSchemaVersionError as error:
-            return self._unwanted(job, self.settings.newer, "skipped", error)
+            return self._unwanted(job, self.settings.on_newer_version, "skipped", error)
         except DeserializationError as error:
             return SetAside(reason_of(error), job.failures + 1)
         except MemoryError:
@@ -97,17 +97,17 @@ class Processor:
             _log.exception("consumer %s: %s could not be parsed", self.name, job.incoming)
             return SetAside(reason_of(error), job.failures + 1)
         if isinstance(event, Unhandled):
-            self.handlers.note_unhandled(event.event_type, self.name, self.settings.unknown)
+            self.handlers.note_unhandled(event.event_type, self.name, self.settings.on_unknown_type)
             unknown = UnknownEventTypeError(f"The consumer {self.name!r} has no handler for {event.event_type!r}.")
-            return self._unwanted(job, self.settings.unknown, "unhandled", unknown)
+            return self._unwanted(job, self.settings.on_unknown_type, "unhandled", unknown)
         return event
 
-    def _unwanted(self, job: Job, policy: Policy, counter: str, error: PillarboxError) -> Step:
+    def _unwanted(self, job: Job, policy: MessageAction, counter: str, error: PillarboxError) -> Step:
         """A message that no handler is for."""
         match policy:
             case "raise":
                 raise error
-            case "set aside":
+            case "dead_letter":
                 return SetAside(reason_of(error), job.failures + 1, told=counter == "unhandled")
             case "skip":
                 self.count(counter, 1)
@@ -141,7 +141,7 @@ class Processor:
         if isinstance(results, Failed | DatabaseAway):
             text = "consumer %s: a batch of %d events failed, each is tried alone now: %s"
             _log.warning(text, self.name, len(events), reason_of(results.error))
-            self.count("split", 1)
+            self.count("batches_split", 1)
             return self._one_by_one(events, inbox)
         return [
             (job, self._judge(job, event, results[place], inbox) if place in results else Untouched())
@@ -188,18 +188,18 @@ class Processor:
 
     def _failed(self, job: Job, event: Prepared, error: Exception, inbox: InboxConnection, *, final: bool) -> Step:
         verdict, attempts = verdict_on(error, self.settings.on_error), job.failures + 1
-        if verdict == "retry" and self.settings.retry_in == "place" and not final:
+        if verdict == "retry" and self.settings.retry_mode == "blocking" and not final:
             attempts = failed_attempts(inbox, self.name, job, event, error)
         step: RetryLater | PutBack | SetAside | Discard = after_failure(
             error, attempts, self.settings.retry, self.chance(), verdict=verdict, final=final
         )
-        if isinstance(step, RetryLater) and self.settings.retry_in == "broker":
+        if isinstance(step, RetryLater) and self.settings.retry_mode == "non_blocking":
             step = PutBack(step.seconds, reason_of(error), step.attempts)
         match step:
             case SetAside():
                 _log.error("consumer %s: %s failed %d times", self.name, event, step.attempts, exc_info=error)
             case Discard():
-                self.count("discarded", 1)
+                self.count("dropped", 1)
                 _log.warning("consumer %s: %s is dropped: %s", self.name, event, step.reason)
             case RetryLater() | PutBack():
                 text = "consumer %s: %s failed (attempt %d), again in %.1f s"

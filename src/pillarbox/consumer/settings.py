@@ -1,75 +1,146 @@
-"""What a user chose for a consumer, checked."""
+"""The options of a consumer: throughput and timeouts, and the handling of failures."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, Final, Literal, get_args
+from typing import Final, Literal, get_args
 
+from pillarbox.clock import Clock, SystemClock
 from pillarbox.errors import InvalidConsumerError
 from pillarbox.retry import RetryPolicy
 
-Verdict = Literal["retry", "give up", "drop"]
-"""Try again until ``retry`` is exhausted; set aside at once; acknowledge as if nothing had been there."""
+ErrorAction = Literal["retry", "dead_letter", "drop"]
+"""The action to take when a handler raises an exception."""
 
-Policy = Literal["set aside", "skip", "raise"]
-"""Into the dead letters; acknowledged and counted; or the consumer ends with the error, and the message stays."""
+MessageAction = Literal["dead_letter", "skip", "raise"]
+"""The action to take for a message that cannot be passed to a handler."""
 
-RetryIn = Literal["place", "broker"]
-"""A failed event waits here, and its key with it; or in a retry topic or queue, while its key goes on."""
-
-NO_CLASSES: Final[Mapping[type[Exception], Verdict]] = MappingProxyType({})
+RetryMode = Literal["blocking", "non_blocking"]
+"""Whether an event that waits for a retry blocks the later events of its key."""
 
 DEFAULT_RETRY: Final = RetryPolicy(base=1.0, cap=30.0, max_attempts=5)
-"""Half a minute at most. While one event waits, the events of its key wait, too: order is kept."""
+"""Short delays, because a blocking retry also delays the later events of the same key."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerSettings:
-    """See :class:`~.consumer.Consumer`. Raises InvalidConsumerError (PB-041)."""
+    """The concurrency, buffer sizes and timeouts of a consumer.
 
-    retry: RetryPolicy
-    drain: float
-    workers: int
-    batch: int
-    ahead: int
-    ahead_bytes: int
-    on_error: Mapping[type[Exception], Verdict]
-    foreign: Policy
-    unknown: Policy
-    newer: Policy
-    handler_timeout: float | None
-    retry_in: RetryIn
+    Args:
+        workers: The number of handlers that run at the same time, each with its own database connection.
+            Events with the same key are still handled in order. Defaults to 1.
+        batch: The maximum number of events in one transaction. Defaults to 1.
+        prefetch: The maximum number of messages that are fetched but not yet finished. Defaults to 100.
+            The consumer always allows at least ``2 * workers * batch``.
+        prefetch_bytes: Stop fetching when the unfinished messages take this many bytes. Defaults to 64 MiB,
+            and is lowered automatically in a process with a small memory limit.
+        handler_timeout: Interrupt a handler after this many seconds. Its stack is logged, and the call counts
+            as a failed attempt. Defaults to no timeout.
+        shutdown_timeout: The number of seconds that running handlers get to finish after a stop. Defaults to 10.
+        clock: The source of time, for tests. Defaults to the system clock.
+
+    Raises:
+        InvalidConsumerError: A value is out of range (PB-041).
+
+    Example:
+        >>> from pillarbox import Consumer, ConsumerSettings
+        >>> consumer = Consumer(
+        ...     "stock",
+        ...     database="postgresql://db/stock",
+        ...     broker="kafka://kafka:9092",
+        ...     sources=["orders"],
+        ...     settings=ConsumerSettings(workers=8, handler_timeout=30),
+        ... )
+    """
+
+    workers: int = 1
+    batch: int = 1
+    prefetch: int = 100
+    prefetch_bytes: int = 64 * 1024 * 1024
+    handler_timeout: float | None = None
+    shutdown_timeout: float = 10.0
+    clock: Clock = field(default_factory=SystemClock, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        for name in ("drain", "handler_timeout"):
+        for name in ("shutdown_timeout", "handler_timeout"):
             seconds = getattr(self, name)
             if seconds is not None and seconds <= 0:
-                raise InvalidConsumerError(f"{name} must be > 0 seconds, got {seconds}.", fix="Correct it.")
-        for name in ("workers", "batch", "ahead", "ahead_bytes"):
-            if getattr(self, name) < 1:
-                raise InvalidConsumerError(f"{name} must be at least 1, got {getattr(self, name)}.", fix="Correct it.")
-        for name, allowed in (("retry_in", RetryIn), ("foreign", Policy), ("unknown", Policy), ("newer", Policy)):
-            if getattr(self, name) not in get_args(allowed):
-                fix = f"Say {' or '.join(map(repr, get_args(allowed)))}."
-                raise InvalidConsumerError(f"{name} is {getattr(self, name)!r}.", fix=fix)
-        object.__setattr__(self, "on_error", _checked_classes(self.on_error))
-
-    @property
-    def in_hand(self) -> int:
-        """The most messages fetched and not finished: at least what all workers need, and as much again."""
-        return max(self.ahead, 2 * self.workers * self.batch)
+                raise InvalidConsumerError(
+                    f"{name} must be > 0 seconds, got {seconds}.", fix="Pass a positive number, or omit the setting."
+                )
+        for name in ("workers", "batch", "prefetch", "prefetch_bytes"):
+            if (value := getattr(self, name)) < 1:
+                raise InvalidConsumerError(
+                    f"{name} must be at least 1, got {value}.", fix="Pass a positive integer, or omit the setting."
+                )
 
 
-def _checked_classes(given: Mapping[Any, Any]) -> Mapping[type[Exception], Verdict]:
-    for kind, verdict in given.items():
-        if not isinstance(kind, type) or not issubclass(kind, Exception):
-            raise InvalidConsumerError(
-                f"on_error names {kind!r}, which is no class of exceptions.", fix="Name exception classes."
-            )
-        if verdict not in get_args(Verdict):
-            raise InvalidConsumerError(
-                f"on_error says {verdict!r} about {kind.__name__}.", fix="Say 'retry', 'give up' or 'drop'."
-            )
-    return MappingProxyType(dict(given))
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailurePolicy:
+    """How a consumer treats failing handlers and messages that it cannot handle.
+
+    ``on_malformed``, ``on_unknown_type`` and ``on_newer_version`` take one of three actions. ``"dead_letter"``
+    (the default) moves the message to the dead-letter topic or queue, ``<source>.<consumer>.dead``. ``"skip"``
+    acknowledges and counts it. ``"raise"`` stops the consumer with an error and leaves the message at the broker.
+
+    Args:
+        retry: The backoff and the number of attempts before an event is dead-lettered.
+            Defaults to 5 attempts, with delays that start at 1 second and never exceed 30 seconds.
+        retry_mode: With ``"blocking"`` (the default), a failed event waits in memory. Later events with the same
+            source and key wait for it, which keeps their order; other keys continue. With ``"non_blocking"``,
+            the event waits in a retry topic or queue, and later events of its key may be applied before it.
+        on_error: Maps exception classes to ``"retry"``, ``"dead_letter"`` (without a retry) or ``"drop"``
+            (acknowledge and log). The most specific class wins. By default, exceptions are retried.
+        on_malformed: The action for a message that is not a Pillarbox event: it has no ID or type, an unexpected
+            content type, or invalid JSON.
+        on_unknown_type: The action for an event whose type has no handler. Use ``"skip"`` if the consumer
+            needs only some of the event types in its sources.
+        on_newer_version: The action for an event whose schema version is higher than the handler's payload class.
+        rng: Returns a random number in [0, 1) for the jitter of retry delays. Defaults to ``random.random``.
+
+    Raises:
+        InvalidConsumerError: A value is not one of the allowed choices (PB-041).
+
+    Example:
+        >>> from pillarbox import Consumer, FailurePolicy
+        >>> consumer = Consumer(
+        ...     "stock",
+        ...     database="postgresql://db/stock",
+        ...     broker="kafka://kafka:9092",
+        ...     sources=["orders"],
+        ...     failures=FailurePolicy(on_error={LookupError: "dead_letter"}, on_unknown_type="skip"),
+        ... )
+    """
+
+    retry: RetryPolicy = DEFAULT_RETRY
+    retry_mode: RetryMode = "blocking"
+    on_error: Mapping[type[Exception], ErrorAction] = field(default_factory=dict)
+    on_malformed: MessageAction = "dead_letter"
+    on_unknown_type: MessageAction = "dead_letter"
+    on_newer_version: MessageAction = "dead_letter"
+    rng: Callable[[], float] = field(default=random.random, repr=False)
+
+    def __post_init__(self) -> None:
+        _check_choice("retry_mode", self.retry_mode, RetryMode)
+        for name in ("on_malformed", "on_unknown_type", "on_newer_version"):
+            _check_choice(name, getattr(self, name), MessageAction)
+        for error_class, action in self.on_error.items():
+            _check_error_action(error_class, action)
+        object.__setattr__(self, "on_error", MappingProxyType(dict(self.on_error)))
+
+
+def _check_error_action(error_class: object, action: object) -> None:
+    if not isinstance(error_class, type) or not issubclass(error_class, Exception):
+        raise InvalidConsumerError(
+            f"The on_error key {error_class!r} is not a subclass of Exception.", fix="Use exception classes as keys."
+        )
+    _check_choice(f"on_error[{error_class.__name__}]", action, ErrorAction)
+
+
+def _check_choice(name: str, value: object, literal: object) -> None:
+    choices = get_args(literal)
+    if value not in choices:
+        raise InvalidConsumerError(f"{name} cannot be {value!r}.", fix=f"Use {' or '.join(map(repr, choices))}.")

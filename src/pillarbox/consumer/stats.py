@@ -13,7 +13,7 @@ class ConsumerStats:
     it), ``unhandled`` (no handler for its type), ``skipped`` (no event at all), ``discarded`` (its error is of a class
     to drop), ``dead`` (set aside) or ``dropped`` (the broker took it back), or stays unfinished at a stop.
     ``acknowledged`` counts what the broker was told. ``retried`` counts failed attempts that were tried again,
-    ``database_away`` the waits for the database, ``broker_away`` failures of the broker, ``split`` the batches that
+    ``database_unavailable`` the waits for the database, ``broker_errors`` failures of the broker, ``split`` the batches that
     failed and were applied event by event, ``timeouts`` the handlers that were interrupted.
     """
 
@@ -22,14 +22,14 @@ class ConsumerStats:
     duplicates: int = 0
     unhandled: int = 0
     skipped: int = 0
-    discarded: int = 0
-    dead: int = 0
     dropped: int = 0
+    dead: int = 0
+    revoked: int = 0
     acknowledged: int = 0
     retried: int = 0
-    database_away: int = 0
-    broker_away: int = 0
-    split: int = 0
+    database_unavailable: int = 0
+    broker_errors: int = 0
+    batches_split: int = 0
     timeouts: int = 0
 
     def as_dict(self) -> dict[str, int]:

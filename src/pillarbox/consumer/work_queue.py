@@ -152,7 +152,7 @@ class WorkQueue:
     def forget_lost(self, holds: Callable[[Incoming], bool]) -> None:
         """Drop what waits here and went back to the broker meanwhile."""
         with self._lock:
-            self._stats.dropped += self._scheduler.forget_lost(holds)
+            self._stats.revoked += self._scheduler.forget_lost(holds)
 
     @property
     def room(self) -> int:
@@ -219,7 +219,7 @@ class WorkQueue:
         """It is where it should go, or the broker took it back meanwhile."""
         with self._lock:
             if gone:
-                self._stats.dropped += 1
+                self._stats.revoked += 1
             else:
                 if isinstance(forward.step, SetAside):
                     self._stats.dead += 1
@@ -282,7 +282,7 @@ class WorkQueue:
                 self._stats.retried += 1
                 self._scheduler.back(job, now + seconds)
             case WaitOut(seconds, everybody):
-                self._stats.database_away += 1
+                self._stats.database_unavailable += 1
                 self._scheduler.back(job, 0.0 if everybody else now + seconds)
                 if everybody:
                     self._held_until = now + seconds
@@ -293,7 +293,7 @@ class WorkQueue:
             case Postponed(seconds):
                 self._scheduler.back(job, now + seconds)
             case Gone():
-                self._stats.dropped += 1
+                self._stats.revoked += 1
                 self._scheduler.done(job)
             case _:
                 assert_never(step)

@@ -136,7 +136,7 @@ def consumers(inboxes: Sequence[InboxFacts], samples: Sequence[tuple[str, str, f
         ConsumerRow(
             name,
             newest.get(name),
-            max(values["behind_seconds", name], default=None),
+            max(values["lag_seconds", name], default=None),
             round(sum(values["duplicates_total", name])) if values["duplicates_total", name] else None,
             aside.count(name),
             doubts.count(name),

@@ -1,43 +1,47 @@
 """Consumers whose handlers use the ORM: its writes and the inbox mark are one ``atomic`` block."""
 
 from __future__ import annotations
-
-import inspect
-import re
-import time
-import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
+from collections.abc import Mapping
+from collections.abc import Sequence
+from django.apps import apps
+from django.db import Error
+from django.db import connections
+from django.db import reset_queries
+from django.utils.module_loading import module_has_submodule
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, Unpack
-
-from django.apps import apps
-from django.db import Error, connections, reset_queries
-from django.utils.module_loading import module_has_submodule
-from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
-
 from pillarbox import consumer as consume
+from pillarbox.consumer import Broker
+from pillarbox.consumer import ConsumerSettings
+from pillarbox.consumer import FailurePolicy
 from pillarbox.consumer.consumer import H
 from pillarbox.consumer.handlers import Handler
-from pillarbox.consumer.hints import ConsumerOptions
 from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.workers import check_pool
 from pillarbox.django import conf
 from pillarbox.django.engines import standalone_engine
 from pillarbox.django.transactions import atomic_engine
-from pillarbox.errors import (
-    HandlerEndedTransactionError,
-    InvalidConsumerError,
-    InvalidHandlerError,
-    ObjectImportError,
-    PillarboxError,
-)
+from pillarbox.errors import HandlerEndedTransactionError
+from pillarbox.errors import InvalidConsumerError
+from pillarbox.errors import InvalidHandlerError
+from pillarbox.errors import ObjectImportError
+from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.relay_factory import broker_to_read
+from sqlalchemy import Connection
+from sqlalchemy import Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+from typing import Any
+from typing import Final
+import inspect
+import re
+import time
+import traceback
 
 log = get_logger("pillarbox.consumer")
 
@@ -149,6 +153,33 @@ def _after_commit(function: Callable[[], object], whose: str) -> None:
         log.exception("an on_commit function of the handler %s failed", whose)
 
 
+class _DjangoRuntime(ConsumerRuntime):
+    """Runs handlers on Django's own connections."""
+
+    connection_class = _DjangoConnection
+
+    def is_async(self) -> bool:
+        """Return False, because Django's transactions are synchronous."""
+        return False
+
+    def database_for_probe(self) -> Engine:
+        """Return an engine that opens new connections with Django's credentials."""
+        return standalone_engine(self._alias())
+
+    def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
+        """Refuse to run inside a transaction, because the handlers' writes would not be committed."""
+        django = connections[self._alias()]
+        if django.in_atomic_block or not django.settings_dict["AUTOCOMMIT"]:
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} would acknowledge events that nobody commits.",
+                fix="Run it outside atomic(), with AUTOCOMMIT on; in a TestCase use events.deliver_to(consumer).",
+            )
+        super().connect_and_consume(on_ready)
+
+    def _alias(self) -> str:
+        return str(self.resolve_database().dialect.alias)  # type: ignore[union-attr]
+
+
 class Consumer(consume.Consumer):
     """A :class:`pillarbox.Consumer` on a database of ``DATABASES`` and the broker of ``PILLARBOX``.
 
@@ -156,23 +187,29 @@ class Consumer(consume.Consumer):
     ``using`` is an alias or a model, by default the routers' choice. All other arguments are those of the base class.
     """
 
-    _inbox_connection = _DjangoConnection
+    _runtime_class = _DjangoRuntime
 
     def __init__(
-        self, name: str, *, sources: Sequence[str], using: conf.Using = None, **settings: Unpack[ConsumerOptions]
+        self,
+        name: str,
+        *,
+        sources: Sequence[str],
+        using: conf.Using = None,
+        broker: str | Broker | None = None,
+        settings: ConsumerSettings | None = None,
+        failures: FailurePolicy | None = None,
+        broker_options: Mapping[str, Any] | None = None,
     ) -> None:
         self.using = using
-        settings["broker"] = settings.get("broker") or broker_to_read(conf.current().broker)
-        super().__init__(name, sources=sources, database=lambda: atomic_engine(conf.resolve_alias(using)), **settings)
-
-    @property
-    def asynchronous(self) -> bool:
-        """Never: Django's transactions are not."""
-        return False
-
-    def login(self) -> Engine:
-        """As Django logs in."""
-        return standalone_engine(conf.resolve_alias(self.using))
+        super().__init__(
+            name,
+            database=lambda: atomic_engine(conf.resolve_alias(using)),
+            broker=broker or broker_to_read(conf.current().broker),
+            sources=sources,
+            settings=settings,
+            failures=failures,
+            broker_options=broker_options,
+        )
 
     def check_pool(self) -> None:
         """Check that Django's connection pool has a connection for each worker.
@@ -180,10 +217,10 @@ class Consumer(consume.Consumer):
         Raises:
             InvalidConsumerError: The pool is too small (PB-041).
         """
-        check_pool(atomic_engine(conf.resolve_alias(self.using)), self._settings.workers, _DjangoConnection)
+        check_pool(atomic_engine(conf.resolve_alias(self.using)), self._runtime.settings.workers, _DjangoConnection)
 
-    def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, many: bool) -> Callable[[H], H]:
-        register: Callable[[H], H] = super()._register(event_type, local_names, many=many)
+    def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
+        register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched)
 
         def checked(function: H) -> H:
             if inspect.iscoroutinefunction(function):
@@ -194,15 +231,6 @@ class Consumer(consume.Consumer):
             return register(function)
 
         return checked
-
-    def _consume(self, ready: Callable[[], None]) -> None:
-        django = connections[conf.resolve_alias(self.using)]
-        if django.in_atomic_block or not django.settings_dict["AUTOCOMMIT"]:
-            raise InvalidConsumerError(
-                f"The consumer {self.name!r} would acknowledge events that nobody commits.",
-                fix="Run it outside atomic(), with AUTOCOMMIT on; in a TestCase use events.deliver_to(consumer).",
-            )
-        super()._consume(ready)
 
 
 def discover(on_import_error: Callable[[ObjectImportError], None] | None = None) -> dict[str, consume.Consumer]:

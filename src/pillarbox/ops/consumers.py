@@ -26,7 +26,7 @@ MOST: Final = 50
 _SECONDS: Final = 3.0
 _MOST_BYTES: Final = 1 << 20
 _SAMPLE: Final = re.compile(
-    r'^pillarbox_consumer_(behind_seconds|duplicates_total)\{consumer="([^"\n]*)"\}'
+    r'^pillarbox_consumer_(lag_seconds|duplicates_total)\{consumer="([^"\n]*)"\}'
     r" (\d{1,18}(?:\.\d+)?(?:e[+-]\d\d)?)$",
     re.M,
 )

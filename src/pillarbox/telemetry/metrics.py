@@ -82,14 +82,14 @@ CONSUMER_COUNTERS: Final[Mapping[str, str]] = {
     "duplicates": "Events that the inbox had already",
     "unhandled": "Events that were skipped for want of a handler",
     "skipped": "Messages that were skipped as foreign or too new",
-    "discarded": "Events dropped by on_error",
+    "dropped": "Events dropped by on_error",
     "dead": "Messages set aside as dead letters",
-    "dropped": "Messages that the broker took back",
+    "revoked": "Messages that the broker took back",
     "acknowledged": "Messages that the broker was told are finished",
     "retried": "Failed attempts that are tried again",
-    "database_away": "Waits for the database",
-    "broker_away": "Calls to the broker that failed",
-    "split": "Batches that failed and were applied event by event",
+    "database_unavailable": "Waits for the database",
+    "broker_errors": "Calls to the broker that failed",
+    "batches_split": "Batches that failed and were applied event by event",
     "timeouts": "Handlers that were interrupted",
 }
 """Exported as ``pillarbox_consumer_<name>_total``."""
@@ -98,8 +98,8 @@ CONSUMER_GAUGES: Final[Mapping[str, str]] = {
     "live": "1 while the loop moves",
     "ready": "1 while it has its database and its broker",
     "paused": "1 while it is paused",
-    "in_hand": "Messages fetched and not finished",
-    "behind_seconds": "Age of the oldest event in hand, since it occurred; 0 with none",
+    "buffered": "Messages fetched and not finished",
+    "lag_seconds": "Age of the oldest event in hand, since it occurred; 0 with none",
     "effects_in_doubt": "Calls to the outside in doubt for over a minute, counted up to 1,000",
 }
 """Exported as ``pillarbox_consumer_<name>``."""

@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Consumer, ConsumerStats
-from pillarbox.consumer.deliver import deliver
+from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.handlers import event_type_name
 from pillarbox.consumer.received import decode_payload
 from pillarbox.db import pending
@@ -78,8 +78,8 @@ class OutboxRecorder:
         had = self._delivered.setdefault(consumer.name, set())
         stats = ConsumerStats()
         for message in messages:
-            if consumer.reads(message.destination) and (again or message.event_id not in had):
-                stats = stats.plus(deliver(consumer, [message]))
+            if runtime_of(consumer).may_receive(message.destination) and (again or message.event_id not in had):
+                stats = stats.plus(runtime_of(consumer).deliver([message]))
                 had.add(message.event_id)
         return stats
 

@@ -140,7 +140,7 @@ def test_relay_and_consumer_ask_the_applications_function_for_a_token(broker: Ka
     relay.run(until_empty=True, broker_timeout=20)
     assert (relay.stats.sent, bool(asked)) == (1, True)
     asked.clear()
-    consumer = Consumer("stock", database=engine, broker=url, sources=[topic], options=options)
+    consumer = Consumer("stock", database=engine, broker=url, sources=[topic], broker_options=options)
 
     @consumer.on("order.created")
     def take(event: Received[object]) -> None: ...

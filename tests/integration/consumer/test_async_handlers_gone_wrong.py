@@ -10,7 +10,7 @@ from sqlalchemy import Engine, insert
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received
 from pillarbox.consumer.engine import consumer_async_engine
 from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, WAIT, Thing, effect
 from tests.conformance.async_face import AsyncWorld
@@ -34,7 +34,12 @@ def world(database: Engine) -> AsyncWorld:
 def a_consumer(world: AsyncWorld, drain: float = 10.0) -> Consumer:
     broker = world.under_test.broker
     return Consumer(
-        "gone-wrong", database=world.engine, broker=broker, sources=[world.source], retry=QUICK_RETRY, drain=drain
+        "gone-wrong",
+        database=world.engine,
+        broker=broker,
+        sources=[world.source],
+        settings=ConsumerSettings(shutdown_timeout=drain),
+        failures=FailurePolicy(retry=QUICK_RETRY),
     )
 
 

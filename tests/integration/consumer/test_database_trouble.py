@@ -81,7 +81,7 @@ def test_an_outage_between_events_is_waited_out_and_charged_to_nobody(behind: Be
         running.wait_until(lambda: consumer.stats.applied == 1)
         behind.proxy.refuse()
         behind.world.send(behind.world.message(2), behind.world.message(3))
-        running.wait_until(lambda: consumer.stats.database_away > 3)
+        running.wait_until(lambda: consumer.stats.database_unavailable > 3)
         behind.proxy.heal()
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
     assert behind.world.notes() == ["1", "2", "3"]
@@ -103,7 +103,7 @@ def test_a_connection_that_breaks_while_a_handler_works_is_not_the_handlers_faul
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
     assert (len(tries), len(behind.world.effects()), consumer.stats.dead) == (2, 1, 0)
-    assert consumer.stats.database_away >= 1
+    assert consumer.stats.database_unavailable >= 1
 
 
 @pytest.mark.parametrize(("mysql", "postgres"), [(1290, "25006"), (1114, "53100")], ids=["read-only", "full"])
@@ -149,7 +149,7 @@ def test_an_event_whose_handler_loses_the_database_each_time_is_set_aside(
         running.wait_until(lambda: consumer.stats.acknowledged == 2)
     assert behind.world.notes() == ["2"]
     assert (consumer.stats.dead, consumer.stats.retried) == (1, 0)
-    assert consumer.stats.database_away >= 9  # more where the server keeps the mark for a moment after the cut
+    assert consumer.stats.database_unavailable >= 9  # more where the server keeps the mark for a moment after the cut
 
 
 @pytest.mark.parametrize("write", [write_effect, write_and_swallow])
@@ -211,7 +211,7 @@ def test_a_commit_whose_answer_was_lost_is_found_done_by_its_mark(behind: Behind
 
     with crash_at("consumer.after-handler", when=lose_it), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
-    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_away) == (0, 1, 1)
+    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_unavailable) == (0, 1, 1)
     assert len(behind.world.effects()) == 1
 
 
@@ -220,7 +220,7 @@ def test_a_stop_during_an_outage_is_prompt_and_acknowledges_nothing(behind: Behi
     with consumer.start() as running:
         behind.proxy.refuse()
         behind.world.send(behind.world.message())
-        running.wait_until(lambda: consumer.stats.database_away > 0)
+        running.wait_until(lambda: consumer.stats.database_unavailable > 0)
     assert consumer.stats.acknowledged == 0
     assert behind.world.under_test.unacknowledged(behind.world.source, consumer.name) == 1
 
@@ -255,7 +255,7 @@ def test_a_duplicate_leaves_the_connection_usable(behind: BehindProxy) -> None:
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 3)
     assert behind.world.notes() == ["1", "2"]
-    assert (consumer.stats.database_away, consumer.stats.dead) == (0, 0)
+    assert (consumer.stats.database_unavailable, consumer.stats.dead) == (0, 0)
 
 
 def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received, RetryPolicy
+from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -87,7 +87,9 @@ def test_a_lookup_that_finds_nothing_is_waited_for_and_not_given_up(database_url
     install(engine, ["inbox"])
     effects = Effects("billing", engine)
     thrice = RetryPolicy(base=0.01, cap=0.01, max_attempts=3)
-    consumer = Consumer("billing", database=engine, broker=broker, sources=["orders"], retry=thrice)
+    consumer = Consumer(
+        "billing", database=engine, broker=broker, sources=["orders"], failures=FailurePolicy(retry=thrice)
+    )
     asked: list[float] = []
 
     def charge(_: str) -> object:

@@ -28,7 +28,7 @@ def world(tmp_path: Path) -> Iterator[ConsumerWorld]:
 
 
 def test_two_members_share_the_partitions_and_apply_everything_once(world: ConsumerWorld) -> None:
-    first, second = (world.consumer_of_things("shared", options={"lease": 1.0}) for _ in range(2))
+    first, second = (world.consumer_of_things("shared", broker_options={"lease": 1.0}) for _ in range(2))
     with first.start(), second.start() as running:
         running.wait_until(lambda: world.send(world.message(key=str(time.monotonic()))) or second.stats.applied > 0)
         sent = len(world.under_test.log.records(world.source))  # type: ignore[attr-defined]
@@ -40,7 +40,7 @@ def test_two_members_share_the_partitions_and_apply_everything_once(world: Consu
 
 def test_a_handler_may_take_longer_than_the_lease(world: ConsumerWorld) -> None:
     entered, runs = threading.Event(), list[int]()
-    first, second = (world.consumer("shared", options={"lease": 0.4}) for _ in range(2))
+    first, second = (world.consumer("shared", broker_options={"lease": 0.4}) for _ in range(2))
 
     def slow(event: Received[Thing], session: Session) -> None:
         runs.append(event.payload.n)
@@ -56,7 +56,7 @@ def test_a_handler_may_take_longer_than_the_lease(world: ConsumerWorld) -> None:
         with second.start():
             running.wait_until(lambda: first.stats.acknowledged == 1)
     assert runs == [1]
-    assert (second.stats.received, first.stats.dropped) == (0, 0)
+    assert (second.stats.received, first.stats.revoked) == (0, 0)
 
 
 def test_a_file_that_cannot_be_used_is_named_at_the_start(tmp_path: Path) -> None:

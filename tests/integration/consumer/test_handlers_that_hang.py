@@ -46,7 +46,7 @@ def test_a_statement_that_takes_too_long_is_cancelled_and_the_event_tried_again(
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
     assert tries[1] - tries[0] < 10
     assert (len(world.effects()), world.marks(consumer)) == (1, 1)
-    assert (consumer.stats.timeouts, consumer.stats.retried, consumer.stats.database_away) == (1, 1, 0)
+    assert (consumer.stats.timeouts, consumer.stats.retried, consumer.stats.database_unavailable) == (1, 1, 0)
 
 
 def test_a_wait_for_a_lock_ends_with_the_handlers_time(world: ConsumerWorld) -> None:

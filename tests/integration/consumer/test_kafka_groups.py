@@ -46,7 +46,10 @@ def things_in_order(consumer: Consumer, seen: dict[str | None, list[int]], pause
 
 def test_a_second_member_takes_over_partitions_and_nothing_is_lost_doubled_or_reordered(world: ConsumerWorld) -> None:
     seen: dict[str | None, list[int]] = defaultdict(list)
-    first, second = world.consumer("shared", options=QUICK_GROUP), world.consumer("shared", options=QUICK_GROUP)
+    first, second = (
+        world.consumer("shared", broker_options=QUICK_GROUP),
+        world.consumer("shared", broker_options=QUICK_GROUP),
+    )
     for consumer in (first, second):
         things_in_order(consumer, seen, pause=0.002)
     numbers = count()
@@ -75,8 +78,8 @@ def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow
 
     What the slow one did stands, and is recognised when it comes again.
     """
-    waiting = world.consumer(options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))
-    slow = world.consumer(options=QUICK_GROUP)
+    waiting = world.consumer(broker_options=QUICK_GROUP, retry=RetryPolicy(base=7.5, cap=7.5, jitter=False))
+    slow = world.consumer(broker_options=QUICK_GROUP)
     tries, runs = list[float](), list[int]()
 
     @waiting.on("thing.happened")
@@ -97,7 +100,7 @@ def test_waiting_for_a_retry_keeps_the_partitions_and_a_handler_that_is_too_slow
     with waiting.start() as running, slow.start():
         running.wait_until(lambda: waiting.stats.acknowledged == 2 and slow.stats.duplicates >= 1, 40)
     assert tries[1] - tries[0] >= 7.5
-    assert (waiting.stats.dropped, waiting.stats.received, waiting.stats.duplicates) == (0, 2, 0)
+    assert (waiting.stats.revoked, waiting.stats.received, waiting.stats.duplicates) == (0, 2, 0)
     assert runs == [1, 2]
     assert sorted(world.notes()) == ["slow", "slow", "waiting", "waiting"]
     world.assert_all_acknowledged(waiting)
@@ -126,7 +129,7 @@ def test_a_cluster_that_is_away_at_the_start_is_a_clear_error(sqlite_url: str) -
     engine = consumer_engine(sqlite_url)
     install(engine, ["inbox"])
     consumer = Consumer(
-        "x", database=engine, broker="kafka://127.0.0.1:1", sources=["orders"], options={"deadline": 1.0}
+        "x", database=engine, broker="kafka://127.0.0.1:1", sources=["orders"], broker_options={"deadline": 1.0}
     )
     consumer.on("thing.happened")(_ignore)
     with pytest.raises(BrokerUnavailableError, match="PB-005"):

@@ -21,10 +21,11 @@ MODULE = """
     import time, os
     from sqlalchemy import text
     from sqlalchemy.orm import Session
-    from pillarbox import Consumer, Received
+    from pillarbox import Consumer, ConsumerSettings, Received
 
     consumer = Consumer(
-        "stock", database={database!r}, broker={broker!r}, sources=[{source!r}], options={{"prefetch": 200}}, ahead=200
+        "stock", database={database!r}, broker={broker!r}, sources=[{source!r}], broker_options={{"prefetch": 200}},
+        settings=ConsumerSettings(prefetch=200)
     )
 
     @consumer.on("thing.happened")

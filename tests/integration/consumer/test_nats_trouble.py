@@ -13,11 +13,12 @@ import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, FailurePolicy, Received
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.dead_letters import Choice, chosen, replay
 from pillarbox.brokers.nats.own_streams import durable_of
 from pillarbox.brokers.sources import make_source, open_dead_letters
+from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
@@ -61,7 +62,7 @@ def world(nats: Nats, engine: Engine) -> ConsumerWorld:
 
 
 def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(world: ConsumerWorld, server: OwnNats) -> None:
-    consumer = world.consumer_of_things(options={"ack_wait": 2.0})
+    consumer = world.consumer_of_things(broker_options={"ack_wait": 2.0})
     world.send(*[world.message(n) for n in range(20)])
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied >= 20, WAIT)
@@ -74,7 +75,7 @@ def test_a_server_that_is_killed_costs_a_pause_and_nothing_else(world: ConsumerW
 
 @pytest.mark.long
 def test_a_server_that_freezes_is_waited_for(world: ConsumerWorld, server: OwnNats) -> None:
-    consumer = world.consumer_of_things(options={"ack_wait": 1.0, "deadline": 1.0})
+    consumer = world.consumer_of_things(broker_options={"ack_wait": 1.0, "deadline": 1.0})
     world.send(world.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
@@ -92,7 +93,7 @@ def test_a_server_that_freezes_is_waited_for(world: ConsumerWorld, server: OwnNa
 
 @pytest.mark.long
 def test_a_consumer_that_is_stopped_while_the_server_is_frozen_ends(world: ConsumerWorld, server: OwnNats) -> None:
-    consumer = world.consumer_of_things(options={"deadline": 1.0})
+    consumer = world.consumer_of_things(broker_options={"deadline": 1.0})
     with consumer.start() as running:
         running.wait_until(lambda: running.alive, WAIT)
         server.send(signal.SIGSTOP)
@@ -139,7 +140,7 @@ def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_on
 
 
 def test_a_handler_may_take_longer_than_the_server_waits(world: ConsumerWorld) -> None:
-    consumer, calls = world.consumer(options={"ack_wait": 0.6}, ahead=5), list[int]()
+    consumer, calls = world.consumer(broker_options={"ack_wait": 0.6}, prefetch=5), list[int]()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -199,7 +200,13 @@ def test_patterns_and_several_sources_of_one_stream_come_by_one_consumer(nats: N
     name = nats.streams.make("{}.>")
     pattern, plain = f"{name}.orders.*", f"{name}.payments"
     seen = list[str]()
-    consumer = Consumer(f"c.{name}", database=engine, broker=nats.broker, sources=[pattern, plain], retry=QUICK_RETRY)
+    consumer = Consumer(
+        f"c.{name}",
+        database=engine,
+        broker=nats.broker,
+        sources=[pattern, plain],
+        failures=FailurePolicy(retry=QUICK_RETRY),
+    )
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
@@ -207,8 +214,8 @@ def test_patterns_and_several_sources_of_one_stream_come_by_one_consumer(nats: N
         if event.payload.n == 2:
             raise ValueError("never")
 
-    assert consumer.reads(f"{name}.orders.created")
-    assert not consumer.reads(f"{name}.other")
+    assert runtime_of(consumer).may_receive(f"{name}.orders.created")
+    assert not runtime_of(consumer).may_receive(f"{name}.other")
     nats.send([a_message(f"{name}.orders.{kind}", n) for n, kind in enumerate(["created", "paid", "sent"])])
     nats.send([a_message(plain, 3), a_message(f"{name}.other", 4)])
     with consumer.start() as running:

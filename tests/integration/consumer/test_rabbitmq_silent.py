@@ -15,7 +15,9 @@ __all__ = ["behind", "behind_consumer", "engine"]
 
 def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take(behind_consumer: BehindProxy) -> None:
     world, proxy = behind_consumer.world, behind_consumer.proxy
-    consumer = world.consumer_of_things(broker=behind_consumer.url, batch=10, options={"deadline": 1.0}, drain=1.0)
+    consumer = world.consumer_of_things(
+        broker=behind_consumer.url, batch=10, broker_options={"deadline": 1.0}, shutdown_timeout=1.0
+    )
     consumer.pause()
     running = consumer.start()
     for _ in range(6):
@@ -29,7 +31,7 @@ def test_a_stop_does_not_wait_for_every_message_that_a_silent_broker_cannot_take
     stopped_while_frozen = not running._thread.is_alive()
     proxy.heal()
     assert stopped_while_frozen
-    assert consumer.stats.broker_away < 6
+    assert consumer.stats.broker_errors < 6
 
 
 def test_an_attempt_that_its_caller_gave_up_ends_with_it(behind: Behind) -> None:

@@ -129,7 +129,7 @@ def test_a_dead_letter_is_not_acknowledged_before_its_queue_has_it(behind: Behin
     time.sleep(0.1)
     behind.world.send(behind.world.message(payload=b"{"))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.broker_away >= 2, 20)
+        running.wait_until(lambda: consumer.stats.broker_errors >= 2, 20)
         assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
         behind.rabbit.channel.queue_purge(dead)
         running.wait_until(lambda: consumer.stats.acknowledged == 1, 20)
@@ -154,7 +154,7 @@ def test_dead_letters_keep_their_properties_and_the_queue_has_the_arguments_that
     behind: BehindProxy,
 ) -> None:
     quorum = {"dead_queue_arguments": {"x-queue-type": "quorum"}}
-    consumer = behind.world.consumer_of_things(broker=behind.url, options=quorum)
+    consumer = behind.world.consumer_of_things(broker=behind.url, broker_options=quorum)
     properties = pika.BasicProperties(
         content_type="text/x-strange",
         message_id="m-1",

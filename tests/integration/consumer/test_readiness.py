@@ -87,10 +87,10 @@ def test_a_handler_that_hangs_shows_as_lag_and_then_as_death(
         go_on.wait(60)
 
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.health().details["behind_seconds"] > 86_400, 30)
+        running.wait_until(lambda: consumer.health().details["lag_seconds"] > 86_400, 30)
         assert consumer.health().live
         monkeypatch.setattr(health, "DEAD", 0.2)
         running.wait_until(lambda: not consumer.health().live, 30)
         go_on.set()
-        running.wait_until(lambda: consumer.health().live and not consumer.health().details["behind_seconds"], 30)
+        running.wait_until(lambda: consumer.health().live and not consumer.health().details["lag_seconds"], 30)
     assert consumer.health().problems == ("the consumer does not run",)

@@ -15,9 +15,10 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Destination, Event, Exchange, Outbox, Received, event_type, install, relay_for, upcaster
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consumer.engine import consumer_engine
-from pillarbox.consumer.settings import Policy
+from pillarbox.consumer.settings import MessageAction
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import NewerSchemaVersionError
+from pillarbox_lab.conformance.consumer_world import group_consumer_arguments
 from tests.services_fixtures import MakeTopic
 
 WAIT = 60.0
@@ -104,13 +105,15 @@ def newer(n: int) -> tuple[bytes, dict[str, str]]:
 
 @pytest.fixture
 def consumer(sqlite_url: str) -> Callable[..., tuple[Consumer, MemoryBroker, list[Any]]]:
-    def make(**choices: Policy) -> tuple[Consumer, MemoryBroker, list[Any]]:
+    def make(**choices: MessageAction) -> tuple[Consumer, MemoryBroker, list[Any]]:
         engine = relay_engine(sqlite_url)
         install(engine, ["inbox"])
         engine.dispose()
         broker, seen = MemoryBroker(), list[Any]()
         broker.publish("orders", *newer(1))
-        made = Consumer("stock", database=sqlite_url, broker=broker, sources=["orders"], **choices)  # type: ignore[arg-type]
+        made = Consumer(
+            "stock", database=sqlite_url, broker=broker, sources=["orders"], **group_consumer_arguments(choices)
+        )
 
         @made.on(OrderCreated)
         def reserve(event: Received[OrderCreated]) -> None:
@@ -137,7 +140,7 @@ def test_an_unknown_newer_version_is_a_dead_letter_with_a_clear_reason(
 def test_a_newer_version_may_be_skipped_and_is_counted(
     consumer: Callable[..., tuple[Consumer, MemoryBroker, list[Any]]], caplog: pytest.LogCaptureFixture
 ) -> None:
-    made, broker, seen = consumer(newer="skip")
+    made, broker, seen = consumer(on_newer_version="skip")
     with made.start() as running:
         running.wait_until(lambda: made.stats.skipped == 1, WAIT)
     assert (seen, broker.records("orders.stock.dead")) == ([], [])
@@ -147,7 +150,7 @@ def test_a_newer_version_may_be_skipped_and_is_counted(
 def test_a_newer_version_may_end_the_consumer_so_that_nothing_passes_before_it_is_deployed(
     consumer: Callable[..., tuple[Consumer, MemoryBroker, list[Any]]],
 ) -> None:
-    made, broker, seen = consumer(newer="raise")
+    made, broker, seen = consumer(on_newer_version="raise")
     with pytest.raises(NewerSchemaVersionError):
         made.run()
     assert (seen, made.stats.acknowledged, broker.records("orders.stock.dead")) == ([], 0, [])

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import create_engine
 
-from pillarbox import Consumer, install
+from pillarbox import Consumer, ConsumerSettings, install
 from pillarbox.errors import InvalidConsumerError
 
 
@@ -13,7 +13,13 @@ def test_a_consumer_is_refused_while_another_needs_the_rest_of_the_pool(postgres
     engine = create_engine(postgres_url, pool_size=3, max_overflow=0)
     install(engine)
     stock, mail = (
-        Consumer(name, database=engine, broker=f"embedded:{tmp_path}/log.db", sources=["orders"], workers=2)
+        Consumer(
+            name,
+            database=engine,
+            broker=f"embedded:{tmp_path}/log.db",
+            sources=["orders"],
+            settings=ConsumerSettings(workers=2),
+        )
         for name in ("stock", "mail")
     )
     for consumer in (stock, mail):

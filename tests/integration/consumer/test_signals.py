@@ -20,10 +20,13 @@ SCRIPT = """
     import signal, time
     from sqlalchemy import text
     from sqlalchemy.orm import Session
-    from pillarbox import Consumer, Received
+    from pillarbox import Consumer, ConsumerSettings, Received
 
     before = signal.getsignal(signal.SIGTERM)
-    consumer = Consumer("stock", database={database!r}, broker={broker!r}, sources=[{source!r}], drain={drain})
+    consumer = Consumer(
+        "stock", database={database!r}, broker={broker!r}, sources=[{source!r}],
+        settings=ConsumerSettings(shutdown_timeout={drain}),
+    )
 
     @consumer.on("thing.happened")
     def handle(event: Received, session: Session) -> None:

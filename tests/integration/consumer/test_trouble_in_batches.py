@@ -53,7 +53,7 @@ def test_a_batch_whose_commit_had_no_answer_is_found_done_by_its_marks(behind: B
 
     with crash_at("consumer.after-handler", when=lose_it), consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 6, 20)
-    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_away) == (0, 6, 1)
+    assert (consumer.stats.applied, consumer.stats.duplicates, consumer.stats.database_unavailable) == (0, 6, 1)
     assert behind.world.notes() == [str(n) for n in range(6)]
 
 

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.routing import Mount
 from starlette.testclient import TestClient
 
-from pillarbox import Consumer, Event, Outbox, Received, Relay, RetryPolicy, relay_for
+from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, RetryPolicy, relay_for
 from pillarbox.dashboard import Page, PageOptions, User
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.effects import Effects
@@ -105,7 +105,7 @@ class Office:
 
     def consumer(self) -> Consumer:
         where = {"database": self.shop.database, "broker": self.shop.broker, "sources": ["orders"]}
-        consumer = Consumer("stock", **where, retry=RetryPolicy(max_attempts=1))
+        consumer = Consumer("stock", **where, failures=FailurePolicy(retry=RetryPolicy(max_attempts=1)))
 
         @consumer.on("order.created")
         def reserve(event: Received) -> None:

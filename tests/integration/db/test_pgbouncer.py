@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from pillarbox import Consumer, Event, Inbox, Outbox, Received, install, relay_for
+from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.wakeup import Listener
 from pillarbox.errors import DatabaseUnavailableError
@@ -95,7 +95,7 @@ def test_an_async_consumer_works_behind_a_pooler(pooled_url: str, tmp_path: Path
     engine, broker = client(pooled_url), f"embedded:{tmp_path}/log.db"
     install(engine)
     url = pooled_url.replace("+psycopg", f"+{driver}")
-    consumer = Consumer("stock", database=url, broker=broker, sources=["orders"], workers=2)
+    consumer = Consumer("stock", database=url, broker=broker, sources=["orders"], settings=ConsumerSettings(workers=2))
 
     @consumer.on("order.created")
     async def apply(event: Received[dict[str, int]], session: AsyncSession) -> None:

@@ -87,12 +87,13 @@ def test_workers_never_wait_for_a_pooled_connection_that_is_idle(postgres_url: s
     consumers = """
         import threading
         from django.db import connections
+        from pillarbox import ConsumerSettings
         from pillarbox.django import Consumer
 
-        too_many = Consumer("too-many", sources=["orders"], workers=8)
+        too_many = Consumer("too-many", sources=["orders"], settings=ConsumerSettings(workers=8))
         too_many.on("order.placed")(lambda event: None)
 
-        report = Consumer("report", sources=["orders"], workers=2)
+        report = Consumer("report", sources=["orders"], settings=ConsumerSettings(workers=2))
         both_workers = threading.Barrier(2)
 
         @report.on("order.placed")

@@ -19,7 +19,19 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from pillarbox import AsyncOutbox, Consumer, Event, Outbox, Received, RetryPolicy, Topic, relay_for, sqlite_engine
+from pillarbox import (
+    AsyncOutbox,
+    Consumer,
+    ConsumerSettings,
+    Event,
+    FailurePolicy,
+    Outbox,
+    Received,
+    RetryPolicy,
+    Topic,
+    relay_for,
+    sqlite_engine,
+)
 from pillarbox.brokers.dead_letters import dead_name
 from pillarbox.brokers.outcomes import Confirmed, Rejected, Withheld
 from pillarbox.brokers.retries import retry_name
@@ -107,7 +119,13 @@ def test_one_trace_goes_from_the_request_to_the_handler(
 
 def test_async_writers_and_handlers_are_in_the_trace_and_so_is_each_failure(spans: Spans, shop: Shop) -> None:
     url = shop.database.replace("sqlite:", "sqlite+aiosqlite:")
-    consumer = Consumer("stock", database=url, broker=shop.broker, sources=["orders"], retry=RetryPolicy(base=0.01))
+    consumer = Consumer(
+        "stock",
+        database=url,
+        broker=shop.broker,
+        sources=["orders"],
+        failures=FailurePolicy(retry=RetryPolicy(base=0.01)),
+    )
 
     @consumer.on("placed")
     async def reserve(event: Received) -> None:
@@ -140,7 +158,9 @@ def test_headers_that_name_a_trace_or_leave_no_room_stay_as_they_are(spans: Span
 
 
 def test_a_batch_of_a_consumer_begins_a_trace_with_128_links(spans: Spans, shop: Shop) -> None:
-    consumer = Consumer("stock", database=shop.database, broker=shop.broker, sources=["orders"], batch=200)
+    consumer = Consumer(
+        "stock", database=shop.database, broker=shop.broker, sources=["orders"], settings=ConsumerSettings(batch=200)
+    )
 
     @consumer.on("order.created")
     def reserve(event: Received) -> None: ...

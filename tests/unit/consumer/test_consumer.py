@@ -68,7 +68,7 @@ def test_waiting_in_vain_shows_the_counters(world: ConsumerWorld) -> None:
 
 
 def test_an_error_of_the_test_itself_is_not_hidden_by_the_consumers(world: ConsumerWorld) -> None:
-    consumer, entered, go_on = world.consumer(drain=0.1), threading.Event(), threading.Event()
+    consumer, entered, go_on = world.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
@@ -82,7 +82,7 @@ def test_an_error_of_the_test_itself_is_not_hidden_by_the_consumers(world: Consu
 
 
 def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(world: ConsumerWorld) -> None:
-    consumer, entered, go_on = world.consumer(drain=0.1), threading.Event(), threading.Event()
+    consumer, entered, go_on = world.consumer(shutdown_timeout=0.1), threading.Event(), threading.Event()
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing]) -> None:
@@ -102,7 +102,7 @@ def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(world: Consu
 
 
 def test_a_stop_does_not_wait_for_a_retry_that_is_due_later(world: ConsumerWorld) -> None:
-    consumer = world.consumer(retry=RetryPolicy(base=FOREVER, cap=FOREVER, jitter=False), drain=FOREVER)
+    consumer = world.consumer(retry=RetryPolicy(base=FOREVER, cap=FOREVER, jitter=False), shutdown_timeout=FOREVER)
 
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
@@ -122,14 +122,14 @@ def test_an_unknown_event_type_is_logged_once(world: ConsumerWorld, caplog: pyte
         running.wait_until(lambda: consumer.stats.dead == 5)
     (told,) = [record for record in caplog.records if "something.else" in record.getMessage()]
     assert told.levelno == logging.WARNING
-    assert "unknown='skip'" in told.getMessage()
+    assert "on_unknown_type='skip'" in told.getMessage()
 
 
-@pytest.mark.parametrize("foreign", ["set aside", "skip"])
+@pytest.mark.parametrize("foreign", ["dead_letter", "skip"])
 def test_the_log_names_the_event_that_was_given_up(
     world: ConsumerWorld, caplog: pytest.LogCaptureFixture, foreign: str
 ) -> None:
-    consumer = world.consumer_of_things(foreign=foreign)
+    consumer = world.consumer_of_things(on_malformed=foreign)
     broken = world.message(payload=b"{")
     world.send(broken)
     with consumer.start() as running:
@@ -142,7 +142,7 @@ def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(world: Consu
     under_test.broker.dead_letters_away = True
     world.send(world.message(payload=b"{"), world.message(2))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.broker_away >= 3)
+        running.wait_until(lambda: consumer.stats.broker_errors >= 3)
     assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
     under_test.broker.dead_letters_away = False
     with consumer.start() as running:
@@ -162,7 +162,7 @@ def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
 
     world.send(world.message(1))
     with consumer.start() as running:
-        running.wait_until(lambda: consumer.stats.broker_away == 1)
+        running.wait_until(lambda: consumer.stats.broker_errors == 1)
         under_test.broker.away = False
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)

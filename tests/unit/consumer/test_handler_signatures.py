@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox.brokers.sources import make_source
 from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer.consumer import runtime_of
 from pillarbox.errors import (
     DuplicateEventTypeError,
     InvalidConsumerError,
@@ -62,7 +63,7 @@ def test_parameters_are_found_by_annotation_in_any_order_and_under_any_name(cons
     @consumer.on(OrderCreated)
     def three(*, e: Received) -> None: ...
 
-    found = consumer.handlers.of("order.created")
+    found = runtime_of(consumer).handlers.of("order.created")
     assert [handler.signature.fills for handler in found] == [
         (("db", "session"), ("what", "event")),
         (("c", "connection"), ("e", "event")),
@@ -80,7 +81,7 @@ def test_types_defined_in_the_same_function_are_resolved(consumer: Consumer) -> 
     @consumer.on(Happened)
     def handle(event: Received[Happened]) -> None: ...
 
-    assert consumer.handlers.of("local.happened")[0].into is Happened
+    assert runtime_of(consumer).handlers.of("local.happened")[0].into is Happened
 
 
 def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered(consumer: Consumer) -> None:
@@ -113,7 +114,7 @@ def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered
         @consumer.on(AnotherView)
         def other(event: Received[AnotherView]) -> None: ...
 
-    assert len(consumer.handlers.of("order.created")) == 4
+    assert len(runtime_of(consumer).handlers.of("order.created")) == 4
 
 
 def test_methods_and_callable_objects_can_be_handlers(consumer: Consumer) -> None:
@@ -124,7 +125,7 @@ def test_methods_and_callable_objects_can_be_handlers(consumer: Consumer) -> Non
 
     consumer.on(OrderCreated)(Handlers().reserve)
     consumer.on(OrderCreated)(Handlers())
-    assert len(consumer.handlers.of("order.created")) == 2
+    assert len(runtime_of(consumer).handlers.of("order.created")) == 2
 
 
 def test_a_return_type_that_exists_only_for_type_checkers_does_not_matter(consumer: Consumer) -> None:

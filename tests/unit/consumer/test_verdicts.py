@@ -14,22 +14,23 @@ from pillarbox.errors import (
     EffectRefusedError,
     InvalidConsumerError,
 )
+from pillarbox_lab.conformance.consumer_world import group_consumer_arguments
 
 ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
 
 
 def test_the_nearest_named_ancestor_decides_and_nobody_named_means_retry() -> None:
-    assert verdict_on(FileNotFoundError(), {OSError: "drop", Exception: "give up"}) == "drop"
-    assert verdict_on(ValueError(), {OSError: "drop", Exception: "give up"}) == "give up"
+    assert verdict_on(FileNotFoundError(), {OSError: "drop", Exception: "dead_letter"}) == "drop"
+    assert verdict_on(ValueError(), {OSError: "drop", Exception: "dead_letter"}) == "dead_letter"
     assert verdict_on(ValueError(), {OSError: "drop"}) == "retry"
 
 
 def test_effects_that_no_attempt_makes_any_better_are_given_up_unless_the_user_says_otherwise() -> None:
     silent: dict[type[Exception], Any] = {ValueError: "drop"}
-    assert verdict_on(EffectInDoubtError("?"), silent) == verdict_on(EffectRefusedError("no"), silent) == "give up"
+    assert verdict_on(EffectInDoubtError("?"), silent) == verdict_on(EffectRefusedError("no"), silent) == "dead_letter"
     assert verdict_on(EffectPendingError("?"), silent) == verdict_on(EffectNotDoneError("?"), silent) == "retry"
     assert verdict_on(EffectRefusedError("no"), {EffectRefusedError: "drop"}) == "drop"
-    assert verdict_on(EffectPendingError("?"), {EffectInDoubtError: "give up"}) == "give up"
+    assert verdict_on(EffectPendingError("?"), {EffectInDoubtError: "dead_letter"}) == "dead_letter"
     assert verdict_on(EffectInDoubtError("?"), {Exception: "retry"}) == "retry"
 
 
@@ -41,7 +42,7 @@ def test_an_effect_that_will_be_known_is_looked_at_when_it_is() -> None:
 def test_what_follows_from_a_verdict() -> None:
     error = ValueError("x")
     assert after_failure(error, 1, ONCE, 0.5, verdict="retry") == RetryLater(1.0, 1)
-    assert after_failure(error, 1, ONCE, 0.5, verdict="give up") == SetAside("ValueError: x", 1)
+    assert after_failure(error, 1, ONCE, 0.5, verdict="dead_letter") == SetAside("ValueError: x", 1)
     assert after_failure(error, 1, ONCE, 0.5, verdict="drop") == Discard("ValueError: x")
     assert after_failure(error, 1, ONCE, 0.5, verdict="drop", final=True) == SetAside("ValueError: x", 1)
 
@@ -49,17 +50,23 @@ def test_what_follows_from_a_verdict() -> None:
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"on_error": {ValueError: "ignore"}}, "'ignore' about ValueError"),
-        ({"on_error": {KeyboardInterrupt: "drop"}}, "no class of exceptions"),
-        ({"on_error": {"ValueError": "drop"}}, "no class of exceptions"),
-        ({"foreign": "ignore"}, "foreign is 'ignore'"),
-        ({"unknown": "drop"}, "unknown is 'drop'"),
+        ({"on_error": {ValueError: "ignore"}}, r"on_error\[ValueError\] cannot be 'ignore'"),
+        ({"on_error": {KeyboardInterrupt: "drop"}}, "not a subclass of Exception"),
+        ({"on_error": {"ValueError": "drop"}}, "not a subclass of Exception"),
+        ({"on_malformed": "ignore"}, "on_malformed cannot be 'ignore'"),
+        ({"on_unknown_type": "drop"}, "on_unknown_type cannot be 'drop'"),
         ({"workers": 0}, "workers must be at least 1"),
         ({"batch": 0}, "batch must be at least 1"),
-        ({"ahead": 0}, "ahead must be at least 1"),
-        ({"drain": 0}, "drain must be > 0"),
+        ({"prefetch": 0}, "prefetch must be at least 1"),
+        ({"shutdown_timeout": 0}, "shutdown_timeout must be > 0"),
     ],
 )
 def test_what_cannot_be_meant_is_refused_when_the_consumer_is_made(changes: Mapping[str, Any], says: str) -> None:
     with pytest.raises(InvalidConsumerError, match=says):
-        Consumer("stock", database="sqlite://", broker="embedded:///nowhere", sources=["orders"], **changes)
+        Consumer(
+            "stock",
+            database="sqlite://",
+            broker="embedded:///nowhere",
+            sources=["orders"],
+            **group_consumer_arguments(dict(changes)),
+        )

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from sqlalchemy import create_engine
 
-from pillarbox import Consumer, Received
+from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.clock import SystemClock
@@ -50,7 +50,7 @@ def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() 
     world.put("a", "a", "b")
     world.settle(Gone())
     world.queue.forget_lost(lambda incoming: incoming.key == "b")
-    assert (world.stats.dropped, world.finished()) == (2, [])
+    assert (world.stats.revoked, world.finished()) == (2, [])
     assert world.queue.take()[0].incoming.key == "b"
 
 
@@ -82,7 +82,7 @@ def test_a_message_that_went_back_and_was_to_be_forwarded_is_dropped() -> None:
     world.settle(SetAside("bad", 3))
     (forward,) = world.queue.to_forward()
     world.queue.forwarded(forward, gone=True)
-    assert (world.finished(), world.stats.dropped, world.stats.dead) == ([], 1, 0)
+    assert (world.finished(), world.stats.revoked, world.stats.dead) == ([], 1, 0)
 
 
 def test_while_the_database_is_away_nobody_is_sent_there_and_after_a_busy_mark_only_its_key_waits() -> None:
@@ -138,7 +138,9 @@ def test_a_pool_that_is_too_small_for_the_workers_is_refused_at_the_start(postgr
     broker = MemoryBroker()
     broker.declare("orders")
     engine = create_engine(postgres_url, pool_size=2, max_overflow=1)
-    consumer = Consumer("stock", database=engine, broker=broker, sources=["orders"], workers=4)
+    consumer = Consumer(
+        "stock", database=engine, broker=broker, sources=["orders"], settings=ConsumerSettings(workers=4)
+    )
     consumer.on("order.created")(_ignore)
     with pytest.raises(
         InvalidConsumerError, match=r"PB-041.*4 workers need a connection each; the connection pool has 3"

@@ -84,9 +84,9 @@ class BatchConformance:
         (dead,) = world.dead(consumer)
         assert dead.headers[dead_letters.ATTEMPTS] == "3"
         assert world.marks(consumer) == consumer.stats.applied == 9
-        assert consumer.stats.split <= 1
-        assert calls.pop(5) == 3 + consumer.stats.split
-        assert max(calls.values()) <= 1 + consumer.stats.split
+        assert consumer.stats.batches_split <= 1
+        assert calls.pop(5) == 3 + consumer.stats.batches_split
+        assert max(calls.values()) <= 1 + consumer.stats.batches_split
 
     def test_the_events_behind_a_failing_one_of_their_key_wait_for_it(self, world: ConsumerWorld) -> None:
         consumer, failed = world.consumer(batch=20), list[int]()
@@ -138,12 +138,12 @@ class BatchConformance:
             assert [int(note[3:]) for note in world.notes() if note.startswith(f"k{k}")] == list(range(k, 40, 3))
 
     def test_what_cannot_be_decoded_does_not_fail_the_batch_it_came_with(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer_of_things(batch=10, unknown="skip")
+        consumer = world.consumer_of_things(batch=10, on_unknown_type="skip")
         world.send(world.message(1), world.message(payload=b"{"), world.message(event_type="other"), world.message(4))
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
         assert sorted(world.notes()) == ["1", "4"]
-        assert (consumer.stats.dead, consumer.stats.unhandled, consumer.stats.split) == (1, 1, 0)
+        assert (consumer.stats.dead, consumer.stats.unhandled, consumer.stats.batches_split) == (1, 1, 0)
 
     @pytest.mark.parametrize("point", ["consumer.after-handler", "consumer.after-commit"])
     def test_a_crash_applies_a_batch_once_all_of_it_or_nothing(self, world: ConsumerWorld, point: str) -> None:

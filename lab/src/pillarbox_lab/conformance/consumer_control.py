@@ -99,7 +99,7 @@ class ControlConformance:
     def test_workers_that_outlast_the_drain_deadline_are_interrupted_and_their_events_come_again(
         self, world: ConsumerWorld
     ) -> None:
-        consumer, entered, hang = world.consumer(workers=2, drain=0.3), threading.Event(), [True]
+        consumer, entered, hang = world.consumer(workers=2, shutdown_timeout=0.3), threading.Event(), [True]
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:

@@ -152,7 +152,7 @@ class DeliveryConformance:
         assert consumer.stats.retried == 0
 
     def test_an_event_without_handler_can_be_skipped_and_is_counted(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer_of_things(unknown="skip")
+        consumer = world.consumer_of_things(on_unknown_type="skip")
         world.send(world.message(event_type="something.else"), world.message())
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 2, WAIT)

@@ -34,7 +34,7 @@ class PolicyConformance:
         return ConsumerWorld(under_test, database)
 
     def test_errors_are_classed_by_their_most_specific_type(self, world: ConsumerWorld) -> None:
-        consumer = world.consumer(on_error={LookupError: "retry", NoSuchOrder: "give up", OldNews: "drop"})
+        consumer = world.consumer(on_error={LookupError: "retry", NoSuchOrder: "dead_letter", OldNews: "drop"})
         errors = {1: KeyError("x"), 2: NoSuchOrder("y"), 3: OldNews("z"), 4: ValueError("w")}
 
         @consumer.on("thing.happened")
@@ -54,7 +54,7 @@ class PolicyConformance:
             letter.headers["id"]: letter.headers[dead_letters.ATTEMPTS] for letter in world.dead(consumer, at_least=3)
         }
         assert attempts == {sent[1].event_id: "3", sent[2].event_id: "1", sent[4].event_id: "3"}
-        assert (consumer.stats.discarded, consumer.stats.dead, consumer.stats.retried) == (1, 3, 4)
+        assert (consumer.stats.dropped, consumer.stats.dead, consumer.stats.retried) == (1, 3, 4)
 
     def test_attempts_are_counted_over_restarts_and_begin_again_with_a_replay(self, world: ConsumerWorld) -> None:
         calls: list[str] = []
@@ -89,7 +89,7 @@ class PolicyConformance:
     def test_foreign_messages_can_be_skipped_and_are_counted_but_not_an_event_that_does_not_fit(
         self, world: ConsumerWorld
     ) -> None:
-        consumer = world.consumer_of_things(foreign="skip")
+        consumer = world.consumer_of_things(on_malformed="skip")
         world.under_test.send_foreign(world.source, b"\x00\xffhello")
         world.send(
             world.message(payload=b"{"),
@@ -109,11 +109,11 @@ class PolicyConformance:
         self, world: ConsumerWorld, workers: int
     ) -> None:
         world.under_test.send_foreign(world.source, b"hello")
-        consumer = world.consumer_of_things("strict", foreign="raise", workers=workers)
+        consumer = world.consumer_of_things("strict", on_malformed="raise", workers=workers)
         with pytest.raises(DeserializationError, match="PB-016"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         assert consumer.stats.acknowledged == 0
-        lenient = world.consumer_of_things("strict", foreign="skip")
+        lenient = world.consumer_of_things("strict", on_malformed="skip")
         with lenient.start() as running:
             running.wait_until(lambda: lenient.stats.skipped == lenient.stats.acknowledged == 1, WAIT)
 
@@ -130,7 +130,7 @@ class PolicyConformance:
         self, world: ConsumerWorld
     ) -> None:
         world.send(world.message(event_type="something.else"))
-        consumer = world.consumer_of_things("strict", unknown="raise")
+        consumer = world.consumer_of_things("strict", on_unknown_type="raise")
         with pytest.raises(UnknownEventTypeError, match=r"PB-048.*something\.else"), consumer.start() as running:
             running.wait_until(lambda: False, WAIT)
         later = Consumer("strict", database=world.database, broker=world.under_test.broker, sources=[world.source])

@@ -27,14 +27,14 @@ class RetryInBrokerConformance:
     def test_a_failed_event_comes_again_as_it_was_and_its_key_does_not_wait(
         self, world: ConsumerWorld, batch: int
     ) -> None:
-        consumer, seen = world.consumer(retry=SHORT, retry_in="broker", batch=batch), list[Received[Thing]]()
+        consumer, seen = world.consumer(retry=SHORT, retry_mode="non_blocking", batch=batch), list[Received[Thing]]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
             if event.payload.n == 1:
                 seen.append(event)
             write_effect(session, event.id, str(event.payload.n))
-            if event.payload.n == 1 and len(seen) <= 1 + consumer.stats.split:
+            if event.payload.n == 1 and len(seen) <= 1 + consumer.stats.batches_split:
                 raise ConnectionError("once")
 
         message = world.message(1, headers='{"trace":"t-1"}', key="k")
@@ -49,7 +49,7 @@ class RetryInBrokerConformance:
         assert (consumer.stats.received, consumer.stats.retried, consumer.stats.applied) == (4, 1, 3)
 
     def test_attempts_are_counted_across_returns_and_the_dead_letter_tells_all(self, world: ConsumerWorld) -> None:
-        consumer, tries = world.consumer(retry=SHORT, retry_in="broker"), list[int]()
+        consumer, tries = world.consumer(retry=SHORT, retry_mode="non_blocking"), list[int]()
 
         @consumer.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -68,7 +68,7 @@ class RetryInBrokerConformance:
 
     def test_what_waits_at_the_broker_outlives_the_consumer(self, world: ConsumerWorld) -> None:
         name, message = world.consumer_of_things().name, world.message(1)
-        first = world.consumer(name, retry=LONG, retry_in="broker")
+        first = world.consumer(name, retry=LONG, retry_mode="non_blocking")
 
         @first.on("thing.happened")
         def handle(event: Received[Thing], session: Session) -> None:
@@ -77,7 +77,7 @@ class RetryInBrokerConformance:
         world.send(message)
         with first.start() as running:
             running.wait_until(lambda: first.stats.retried == 1, WAIT)
-        second = world.consumer_of_things(name, retry=SHORT, retry_in="broker")
+        second = world.consumer_of_things(name, retry=SHORT, retry_mode="non_blocking")
         with second.start() as running:
             running.wait_until(lambda: second.stats.acknowledged == 1, WAIT)
         assert world.effects() == [message.event_id]

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 from uuid import uuid4
@@ -16,7 +16,7 @@ from sqlalchemy import Column, Engine, Integer, MetaData, String, Table, delete,
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consumer import Broker, Consumer, Received
+from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy, Received
 from pillarbox.db.schema import inbox_event
 from pillarbox.events.codec import JSON
 from pillarbox.events.message import Message
@@ -98,6 +98,15 @@ class Crash(BaseException):
     """Ends a consumer at a fault point, as a killed process would end: nothing after it runs."""
 
 
+def group_consumer_arguments(flat: dict[str, Any]) -> dict[str, Any]:
+    """Move options such as ``workers`` and ``retry`` into the ``settings`` and ``failures`` that a Consumer takes."""
+    arguments = dict(flat)
+    for argument, options_class in (("settings", ConsumerSettings), ("failures", FailurePolicy)):
+        names = {option.name for option in fields(options_class)} & flat.keys()
+        arguments[argument] = options_class(**{name: arguments.pop(name) for name in names})
+    return arguments
+
+
 @dataclass(slots=True)
 class ConsumerWorld:
     """One test's broker, database and source."""
@@ -133,7 +142,7 @@ class ConsumerWorld:
             "sources": [self.source],
             "retry": QUICK_RETRY,
         }
-        return Consumer(name or f"c-{uuid4().hex[:12]}", **(arguments | changes))
+        return Consumer(name or f"c-{uuid4().hex[:12]}", **group_consumer_arguments(arguments | changes))
 
     def message(self, n: int = 1, **changes: Any) -> Message:
         """An event as the outbox would store it, for this test's source; ``Thing(n)`` is its payload."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from pillarbox.brokers.sources import Broker
-from pillarbox.consumer import Consumer
+from pillarbox.consumer import Consumer, ConsumerSettings
 from pillarbox_lab.plans import Column
 from pillarbox_lab.processes.child import LabConnection
 
@@ -45,9 +45,8 @@ class Consuming:
             database=self.database,
             broker=self.reads_from,
             sources=[self.source],
-            workers=self.workers,
-            ahead=max(self.limit, self.workers),
-            options=self.options,
+            broker_options=self.options,
+            settings=ConsumerSettings(workers=self.workers, prefetch=max(self.limit, self.workers)),
         )
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.dashboard import PageOptions, User
 from pillarbox.dashboard.standalone import serving
 from pillarbox.db.migrations.install import install
@@ -155,7 +155,13 @@ def living_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterat
 
 def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tuple[Consumer, Consumer]:
     stock, payments = (
-        Consumer(name, database=engine, broker=broker, sources=["orders"], retry=RetryPolicy(0.1, 0.1, 3))
+        Consumer(
+            name,
+            database=engine,
+            broker=broker,
+            sources=["orders"],
+            failures=FailurePolicy(retry=RetryPolicy(0.1, 0.1, 3)),
+        )
         for name in ("stock", "payments")
     )
 

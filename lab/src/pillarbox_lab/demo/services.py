@@ -27,7 +27,7 @@ from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.brokers.sources import make_source
-from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message
 from pillarbox.events.ids import EventIds
@@ -170,8 +170,8 @@ def _apply_once(task: dict[str, Any], engine: Engine) -> None:
         database=engine,
         broker=task["broker_url"],
         sources=[task["source"]],
-        ahead=20,
-        options=task["reading"],
+        broker_options=task["reading"],
+        settings=ConsumerSettings(prefetch=20),
     )
 
     @consumer.on(OrderPlaced)

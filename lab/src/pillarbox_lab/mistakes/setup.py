@@ -11,7 +11,7 @@ from uuid import uuid4
 from sqlalchemy import Engine, Table, func, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer import Consumer, FailurePolicy, Received
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.errors import LabError
 from pillarbox.relay import RelaySettings
@@ -75,7 +75,9 @@ class Setup(ExitStack):
         self.start_relay(outbox)
         self.drain(outbox)
         sources, retry = [self.broker.source(_NAME)], RetryPolicy(base=0.05, cap=0.1)
-        consumer = Consumer(_NAME, database=self.elsewhere, broker=self.broker.url, sources=sources, retry=retry)
+        consumer = Consumer(
+            _NAME, database=self.elsewhere, broker=self.broker.url, sources=sources, failures=FailurePolicy(retry=retry)
+        )
         consumer.on(AlarmRaised)(handler)
         with consumer.start():
             _until(lambda: self.broker.committed(_NAME)["lag"] == 0, "consumed")

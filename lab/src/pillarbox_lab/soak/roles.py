@@ -13,7 +13,7 @@ from sqlalchemy import BigInteger, Column, Connection, Engine, MetaData, String,
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer import Consumer, Received
+from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy, Received
 from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Destination
@@ -157,10 +157,9 @@ def consumer(task: Task, lab: LabConnection) -> None:
         broker=task["broker_url"],
         sources=[task["source"]],
         # Handlers fail here only because their database is disturbed: such a fault must not end in a dead letter.
-        retry=RetryPolicy(cap=5.0, max_attempts=1000),
-        ahead=50,
-        drain=5.0,
-        options=task["options"],
+        failures=FailurePolicy(retry=RetryPolicy(cap=5.0, max_attempts=1000)),
+        broker_options=task["options"],
+        settings=ConsumerSettings(prefetch=50, shutdown_timeout=5.0),
     )
 
     @consuming.on(NumberedAlarm)

@@ -13,7 +13,7 @@ from django.test import TransactionTestCase
 from shop.models import Reservation
 from shop.orders import OrderPlaced, place_order
 
-from pillarbox import RetryPolicy
+from pillarbox import ConsumerSettings, FailurePolicy, RetryPolicy
 from pillarbox.django import Consumer, clear_tables
 
 from .case_adding import column, refused, with_settings
@@ -40,7 +40,12 @@ class Consuming(TransactionTestCase):
         """The first calls of the handler each do one mischief after their write; every order is reserved once."""
         placed, left = [place_order(1).pk for _ in range(orders)], list(mischief)
         call_command("pillarbox", "relay", "--until-empty", stderr=StringIO())
-        consumer = Consumer("stock", sources=["orders"], retry=RetryPolicy(0.01, 0.01, attempts), **settings)
+        consumer = Consumer(
+            "stock",
+            sources=["orders"],
+            settings=ConsumerSettings(**settings),
+            failures=FailurePolicy(retry=RetryPolicy(0.01, 0.01, attempts)),
+        )
 
         @consumer.on(OrderPlaced)
         def reserve(event):

@@ -1,0 +1,226 @@
+"""The internal side of a consumer: connect to the database and the broker, run the loop, and reconnect."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, closing
+from typing import Any, ClassVar, Final
+
+from sqlalchemy.engine import URL, Engine
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.sources import Broker, make_source, may_reach
+from pillarbox.consumer.async_workers import AsyncWorkers
+from pillarbox.consumer.crash_loop import keeps_restarting
+from pillarbox.consumer.engine import consumer_async_engine, consumer_engine, is_async_url
+from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, prepare
+from pillarbox.consumer.health import Vitals, judge
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, apply_event
+from pillarbox.consumer.instruments import Instruments
+from pillarbox.consumer.lifecycle import PauseFlag, StopFlag
+from pillarbox.consumer.poll_loop import POLL_SECONDS, PollLoop
+from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
+from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.workers import PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.db.logins import Database
+from pillarbox.db.reconnect import Waiting, may_pass
+from pillarbox.errors import InvalidConsumerError, PillarboxError
+from pillarbox.events.message import Message, to_headers
+from pillarbox.logs import get_logger
+from pillarbox.relay.health import Health
+
+_log = get_logger("pillarbox.consumer")
+
+_MIN_RECONNECT_SECONDS: Final = 1.0
+
+
+class ConsumerRuntime:
+    """The state and the connections behind one ``Consumer``.
+
+    Other Pillarbox packages get it from ``runtime_of(consumer)``. The Django integration subclasses it.
+    """
+
+    connection_class: ClassVar = InboxConnection
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        database: Database | Callable[[], Database],
+        broker: str | Broker,
+        sources: tuple[str, ...],
+        settings: ConsumerSettings,
+        failures: FailurePolicy,
+        broker_options: Mapping[str, Any],
+    ) -> None:
+        self.name = name
+        self.settings = settings
+        self.handlers = HandlerRegistry()
+        self.stats = ConsumerStats()
+        self.instruments = Instruments(name, broker.partition(":")[0].lower() if isinstance(broker, str) else "other")
+        self.stop_flag = StopFlag()
+        self.pause_flag = PauseFlag()
+        self._database = database
+        self._broker = broker
+        self._sources = sources
+        self._failures = failures
+        self._broker_options = dict(broker_options)
+        self._run_lock = threading.Lock()
+        self._outage = Waiting(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
+        self._loop: PollLoop | None = None
+
+    def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
+        """Consume until the stop flag is set.
+
+        Args:
+            on_ready: Called each time the database and the broker have been connected.
+            retry_on_start: Also wait for the first connection. If false, a failure to connect is raised.
+        """
+        if not len(self.handlers):
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} has no handlers.", fix="Register one with @consumer.on(EventType)."
+            )
+        if not self._run_lock.acquire(blocking=False):
+            raise InvalidConsumerError(
+                f"The consumer {self.name!r} is already running.", fix="Start a second process to consume faster."
+            )
+        try:
+            self._consume_with_reconnects(on_ready, retry_on_start=retry_on_start)
+        finally:
+            self.stop_flag = StopFlag()  # a late stop request for this run must not stop the next run
+            self._run_lock.release()
+
+    def _consume_with_reconnects(self, on_ready: Callable[[], None], *, retry_on_start: bool) -> None:
+        has_connected = False
+
+        def on_connected() -> None:
+            nonlocal has_connected
+            has_connected = True
+            self._outage.over()
+            on_ready()
+
+        while True:
+            try:
+                self.connect_and_consume(on_connected)
+                return
+            except Exception as error:
+                # An unexpected exception before the first connection is probably a configuration mistake.
+                expected = retry_on_start and isinstance(error, PillarboxError)
+                if not (has_connected or expected) or not may_pass(error):
+                    raise
+                retry_at = time.monotonic() + self._outage.pause(error, _MIN_RECONNECT_SECONDS)
+            while time.monotonic() < retry_at and not self.stop_flag.is_set():
+                time.sleep(POLL_SECONDS)
+            if self.stop_flag.is_set():
+                return
+
+    def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
+        """Connect to the database and the broker, run the loop until it stops or fails, and close both."""
+        source = make_source(self._broker, self.name, self._sources, self._broker_options)
+        with ExitStack() as cleanup:
+            workers = cleanup.enter_context(closing(self._create_workers()))
+            workers.check()
+            detect_poison = workers.use(lambda inbox: keeps_restarting(self.name, inbox))
+            cleanup.callback(source.close)
+            source.open()
+            self._loop = PollLoop(
+                self.name,
+                self.settings,
+                self._failures,
+                source=source,
+                workers=workers,
+                handlers=self.handlers,
+                stats=self.stats,
+                instruments=self.instruments,
+                stop=self.stop_flag,
+                pause=self.pause_flag,
+                detect_poison=detect_poison,
+            )
+            cleanup.callback(setattr, self, "_loop", None)
+            on_ready()
+            self._loop.run()
+
+    def _create_workers(self) -> Workers:
+        engine = self.resolve_database()
+        owns_engine = isinstance(engine, str)
+        if isinstance(engine, str):
+            create_engine = consumer_async_engine if self.is_async() else consumer_engine
+            engine = create_engine(engine, connections=self.settings.workers)
+        if isinstance(engine, AsyncEngine):
+            return AsyncWorkers(engine, self.settings, self.name)
+        workers_class = PollingThreadWorker if self.settings.workers == 1 else ThreadWorkers
+        return workers_class(engine, self.settings, self.name, own=owns_engine, connect=self.connection_class)
+
+    def resolve_database(self) -> Engine | AsyncEngine | str:
+        """Return the engine or URL that handlers use, calling the ``database`` function if there is one."""
+        database = self._database() if callable(self._database) else self._database
+        return database.render_as_string(hide_password=False) if isinstance(database, URL) else database
+
+    def database_for_probe(self) -> Database:
+        """Return the engine or URL from which the readiness probe opens its own connection."""
+        return self.resolve_database()
+
+    def is_async(self) -> bool:
+        """Return whether the database uses an async driver."""
+        database = self.resolve_database()
+        return is_async_url(database) if isinstance(database, str) else isinstance(database, AsyncEngine)
+
+    def health(self) -> Health:
+        """Return the current liveness and readiness, without any I/O."""
+        loop = self._loop
+        return judge(
+            Vitals(None, [self._outage.reason]) if loop is None else loop.vitals(),
+            self.settings.clock.now(),
+            running=self._run_lock.locked(),
+            paused=self.pause_flag.is_set(),
+            handler_timeout=self.settings.handler_timeout,
+        )
+
+    # Delivery without a broker, for pillarbox.testing
+
+    def may_receive(self, destination: str) -> bool:
+        """Return False if events sent to ``destination`` certainly do not reach this consumer's sources.
+
+        On RabbitMQ this depends on the bindings, which cannot be checked without the broker.
+        """
+        return may_reach(self._broker, destination, self._sources)
+
+    def deliver(self, messages: Iterable[Message]) -> ConsumerStats:
+        """Apply ``messages`` in order, as if the broker had delivered them, and return the counts.
+
+        Nothing is retried or dead-lettered. If a handler raises, its event is rolled back and the exception propagates.
+
+        Raises:
+            DeserializationError: A payload does not match the handler's type (PB-016).
+            TablesMissingError: The inbox is not installed (PB-006).
+        """
+        stats = ConsumerStats()
+
+        def deliver_all(inbox: InboxConnection) -> None:
+            for message in messages:
+                self._deliver_message(inbox, message, stats)
+
+        with closing(self._create_workers()) as workers:
+            workers.check()
+            workers.use(deliver_all)
+        return stats
+
+    def _deliver_message(self, inbox: InboxConnection, message: Message, stats: ConsumerStats) -> None:
+        headers = dict(to_headers(message))
+        incoming = Incoming(message.destination, headers, message.payload, message.key, None, redelivered=False)
+        stats.received += 1
+        event = prepare(incoming, self.handlers)
+        if isinstance(event, Unhandled):
+            stats.unhandled += 1
+            return
+        match apply_event(inbox, self.name, event):
+            case Applied():
+                stats.applied += 1
+            case Duplicate():
+                stats.duplicates += 1
+            case Failed(error, _) | DatabaseAway(error, _):
+                raise error
