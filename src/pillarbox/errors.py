@@ -18,8 +18,10 @@ Problems that an operator can fix without a restart, such as a missing table, th
 """
 
 from __future__ import annotations
-from pillarbox.masking import mask_url
+
 from typing import ClassVar
+
+from pillarbox.masking import mask_url
 
 __all__ = [
     "AccessDeniedError",

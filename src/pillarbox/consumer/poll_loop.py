@@ -9,8 +9,10 @@
 """
 
 from __future__ import annotations
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.consuming import Source
+
+from typing import Final
+
+from pillarbox.brokers.consuming import Incoming, Source
 from pillarbox.consumer.acknowledger import Acknowledger
 from pillarbox.consumer.crash_loop import CrashGuard
 from pillarbox.consumer.forwarder import Forwarder
@@ -18,17 +20,14 @@ from pillarbox.consumer.handler_timeout import HandlerWatchdog
 from pillarbox.consumer.handlers import HandlerRegistry
 from pillarbox.consumer.health import Vitals
 from pillarbox.consumer.instruments import Instruments
-from pillarbox.consumer.lifecycle import DrainInterrupted
-from pillarbox.consumer.lifecycle import StopFlag
+from pillarbox.consumer.lifecycle import DrainInterrupted, StopFlag
 from pillarbox.consumer.processor import Processor
 from pillarbox.consumer.scheduler import Scheduler
-from pillarbox.consumer.settings import ConsumerSettings
-from pillarbox.consumer.settings import FailurePolicy
+from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
 from pillarbox.consumer.workers import Workers
 from pillarbox.memory_limit import cap_to_memory_limit
-from typing import Final
 
 POLL_SECONDS: Final = 0.1  # also the longest a stop goes unnoticed
 BUSY_SECONDS: Final = 0.01  # while workers have something that may be finished at any moment

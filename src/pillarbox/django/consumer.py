@@ -1,22 +1,27 @@
 """Consumers whose handlers use the ORM: its writes and the inbox mark are one ``atomic`` block."""
 
 from __future__ import annotations
-from collections.abc import Callable
-from collections.abc import Mapping
-from collections.abc import Sequence
-from django.apps import apps
-from django.db import Error
-from django.db import connections
-from django.db import reset_queries
-from django.utils.module_loading import module_has_submodule
+
+import inspect
+import re
+import time
+import traceback
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any, Final
+
+from django.apps import apps
+from django.db import Error, connections, reset_queries
+from django.utils.module_loading import module_has_submodule
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
 from pillarbox import consumer as consume
-from pillarbox.consumer import Broker
-from pillarbox.consumer import ConsumerSettings
-from pillarbox.consumer import FailurePolicy
+from pillarbox.consumer import Broker, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.consumer import H
 from pillarbox.consumer.handlers import Handler
 from pillarbox.consumer.inbox_connection import InboxConnection
@@ -25,23 +30,15 @@ from pillarbox.consumer.workers import check_pool
 from pillarbox.django import conf
 from pillarbox.django.engines import standalone_engine
 from pillarbox.django.transactions import atomic_engine
-from pillarbox.errors import HandlerEndedTransactionError
-from pillarbox.errors import InvalidConsumerError
-from pillarbox.errors import InvalidHandlerError
-from pillarbox.errors import ObjectImportError
-from pillarbox.errors import PillarboxError
+from pillarbox.errors import (
+    HandlerEndedTransactionError,
+    InvalidConsumerError,
+    InvalidHandlerError,
+    ObjectImportError,
+    PillarboxError,
+)
 from pillarbox.logs import get_logger
 from pillarbox.relay_factory import broker_to_read
-from sqlalchemy import Connection
-from sqlalchemy import Engine
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
-from typing import Any
-from typing import Final
-import inspect
-import re
-import time
-import traceback
 
 log = get_logger("pillarbox.consumer")
 

@@ -47,7 +47,7 @@ def test_a_consumer_runs_once_at_a_time_and_may_be_started_again(world: Consumer
     consumer = world.consumer_of_things()
     for number in (1, 2):
         with consumer.start() as running:
-            with pytest.raises(InvalidConsumerError, match="runs already"):
+            with pytest.raises(InvalidConsumerError, match="is already running"):
                 consumer.run()
             world.send(world.message(number))
             running.wait_until(lambda expected=number: consumer.stats.applied == expected)
