@@ -8,8 +8,8 @@ from sqlalchemy import Connection, Engine, text
 
 from pillarbox.db.clock import after
 from pillarbox.db.engines import relay_engine
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
-from pillarbox.db.server import detect
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.outbox.sql import insert
@@ -41,7 +41,7 @@ TABLES = (
 """Those that are empty after `init`."""
 MOMENTS = {
     "outbox_partition": "leased_until",
-    "outbox_relay": "seen_until",
+    "outbox_relay": "alive_until",
     "outbox_parked": "due_at",
     "outbox_hold": "due_at",
 }
@@ -61,7 +61,7 @@ class SqlOutbox:
         self._stores: list[PollingStore] = []
         install(self.engine, ["outbox"])
         with self.engine.connect() as connection:
-            server = detect(connection)
+            server = detect_capabilities(connection)
         self.capabilities = StoreCapabilities(
             sees_open_writers=self.dialect != "sqlite", skips_locked=server.skip_locked
         )
@@ -98,7 +98,7 @@ class SqlOutbox:
     # Events -----------------------------------------------------------------------------------------------------------
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination] = ()) -> list[int]:
-        rows = [insert.row_of(message, more) for message in messages]
+        rows = [insert.build_row(message, more) for message in messages]
         with self.engine.begin() as connection:
             return [
                 number for i in range(0, len(rows), 1_000) for number in insert.insert(connection, rows[i : i + 1_000])
@@ -107,7 +107,7 @@ class SqlOutbox:
     def schedule(self, message: Message, seconds: float) -> int:
         due = datetime.now(UTC) + timedelta(seconds=seconds)
         with self.engine.begin() as connection:
-            return insert.insert(connection, [insert.row_of(message, due=due)])[0]
+            return insert.insert(connection, [insert.build_row(message, due=due)])[0]
 
     def begin(self) -> "Writer":
         return Writer(self.engine.connect())
@@ -203,7 +203,7 @@ class Writer:
         self.connection = connection
 
     def add(self, messages: Sequence[Message]) -> list[int]:
-        return insert.insert(self.connection, [insert.row_of(message) for message in messages])
+        return insert.insert(self.connection, [insert.build_row(message) for message in messages])
 
     def commit(self) -> None:
         self.connection.commit()

@@ -32,7 +32,7 @@ from sqlalchemy import (
 from bench import machine
 from bench.servers import DATABASES, fresh_database, installed, server_of
 from pillarbox.db.engines import sqlite_engine
-from pillarbox.db.raw import styled
+from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.sql.rows import COLUMNS, MARKS
@@ -134,7 +134,9 @@ def _work(
     payload = {"text": "x" * max(0, options.payload - 11)}
     turns = options.transactions * len(KINDS)
     own: dict[str, list[float]] = {kind: [] for kind in KINDS}
-    bare = styled(f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, ?)", engine.dialect.paramstyle)
+    bare = with_paramstyle(
+        f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, ?)", engine.dialect.paramstyle
+    )
     at, body = "2026-01-01 00:00:00", b"x" * options.payload
     row = ("order.created", 1, "order", "1", "1", at, None, "application/json", body, "orders", None, None, at)
     with engine.connect() as connection:

@@ -18,9 +18,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.engine import is_async_url
-from pillarbox.db.application import AsyncTarget, Target
-from pillarbox.db.failures import shown
-from pillarbox.db.logins import Database, url_of
+from pillarbox.db.credentials import Database, url_of
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import ConfigError, InvalidConsumerError
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event
@@ -295,7 +295,9 @@ class Pillarbox:
         elif not self._warned and engine.url.database != make_url(given := url_of(self._given())).database:
             self._warned = True
             log.warning(
-                "events are added to %s, not to %s: they need a relay of their own", shown(engine.url), shown(given)
+                "events are added to %s, not to %s: they need a relay of their own",
+                mask_database_url(engine.url),
+                mask_database_url(given),
             )
 
 

@@ -16,7 +16,7 @@ from pillarbox.brokers.one_by_one import one_by_one
 from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
 from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
-from pillarbox.db.application import AsyncTarget, Target
+from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Exchange

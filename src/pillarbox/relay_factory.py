@@ -13,9 +13,10 @@ from sqlalchemy import URL, Engine, event, make_url
 from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox import __version__
-from pillarbox.db.engines import Timeouts, check_schema, connect_error, relay_engine
-from pillarbox.db.failures import parse_url
-from pillarbox.db.logins import Database, url_of
+from pillarbox.db.credentials import Database, url_of
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.errors import parse_url, translate_error
+from pillarbox.db.inspection import check_schema
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, ObjectImportError, TablesMissingError
 from pillarbox.masking import mask_whole_url
@@ -40,11 +41,11 @@ def open_engine(config: Config, *, pool_size: int = 4, timeouts: Timeouts | None
     try:
         yield engine
     except SQLAlchemyError as error:
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     except RuntimeError as error:
         if "cryptography" not in str(error):  # PyMySQL's way to say that caching_sha2_password needs that package
             raise
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     finally:
         engine.dispose()
 

@@ -50,7 +50,7 @@ class World:
         ids = [str(self.ids.new()) for _ in range(count)]
         base = event(event_type="order.created", schema_version=1, destination=self.topic)
         for start in range(0, count, 1_000):
-            rows = [insert.row_of(base._replace(event_id=one, key=key or one)) for one in ids[start : start + 1_000]]
+            rows = [insert.build_row(base._replace(event_id=one, key=key or one)) for one in ids[start : start + 1_000]]
             with self.engine.begin() as connection:
                 first = min(insert.insert(connection, rows))
                 connection.execute(text(f"INSERT INTO orders SELECT event_id FROM outbox_event WHERE id >= {first}"))

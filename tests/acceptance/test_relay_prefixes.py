@@ -109,7 +109,7 @@ def test_each_command_works_on_the_outbox_that_is_named(inline: Inline, tmp_path
         return done.json  # type: ignore[no-any-return]
 
     assert run("status")["waiting"] == 3
-    assert run("init", "--part", "outbox")["done"] == ["The outbox is up to date (revision 0006)."]
+    assert run("init", "--part", "outbox")["done"] == ["The outbox is up to date (revision 1)."]
     assert "two_outbox_event" in str(run("init", "--sql")["sql"])
     shops[1].kill_all()
     ids = [one["event_id"] for one in run("dead", "list")["dead_letters"]]  # type: ignore[attr-defined]

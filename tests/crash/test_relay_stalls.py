@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.db.engines import SILENT_FOR_MORE, Timeouts
+from pillarbox.db.engines import MYSQL_IDLE_MARGIN, Timeouts
 from pillarbox.events.partitions import PARTITIONS, hash_of, partition_of
 from tests.acceptance.processes import Started
 from tests.crash.relay_lab import Lab
@@ -19,7 +19,7 @@ from tests.servers import bootstrap_of
 from tests.waiting import wait_until
 
 LEASE, DEADLINE = 3.0, 1.4
-SESSION_TIMEOUT = Timeouts().statement + SILENT_FOR_MORE
+SESSION_TIMEOUT = Timeouts().statement + MYSQL_IDLE_MARGIN
 """Seconds. A relay that is frozen inside a transaction keeps its row locks until the server closes its session."""
 
 

@@ -14,7 +14,7 @@ from pillarbox.db import modes
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.outbox.sql.insert import OverCore, row_of
+from pillarbox.outbox.sql.insert import ConnectionExecutor, build_row
 from pillarbox.outbox.sql.writer import Writer
 from tests.property.worlds import UNORDERED, Receipt, Rows, SqlWorld, Writing, _SqlWriting
 
@@ -106,5 +106,5 @@ class _Following(_SqlWriting):
         self._mode = modes.POLLING
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination]) -> None:
-        rows = [row_of(one, () if self._plain else more, ordered=one.event_type != UNORDERED) for one in messages]
-        self._mode = self._writer.write(OverCore(self._connection), rows, self._mode)
+        rows = [build_row(one, () if self._plain else more, ordered=one.event_type != UNORDERED) for one in messages]
+        self._mode = self._writer.write(ConnectionExecutor(self._connection), rows, self._mode)

@@ -272,7 +272,7 @@ class _SqlWriting:
             self._connection.exec_driver_sql(f"UPDATE aggregate SET version = version + 1 WHERE name = '{key}'")
 
     def add(self, messages: Sequence[Message], more: Sequence[Destination]) -> None:
-        rows = [insert.row_of(one, more, ordered=one.event_type != UNORDERED) for one in messages]
+        rows = [insert.build_row(one, more, ordered=one.event_type != UNORDERED) for one in messages]
         insert.insert(self._connection, rows)
 
 

@@ -19,10 +19,10 @@ from pillarbox.cli.output import print_lines, table
 from pillarbox.consumer.decisions import MAX_REASON, reason_of
 from pillarbox.dashboard import language
 from pillarbox.dashboard.payloads import masked
-from pillarbox.db import session_parts
-from pillarbox.db.endings import ends_transaction
-from pillarbox.db.failures import fault_of
-from pillarbox.db.limits import MAX_ERROR, storable_error
+from pillarbox.db import multi_engine
+from pillarbox.db.errors import classify_error
+from pillarbox.db.schema import MAX_ERROR, sanitize_error
+from pillarbox.db.transaction_state import ends_transaction
 from pillarbox.doctor.sql.grants import _like
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
@@ -56,7 +56,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "url": (lambda text: mask_whole_url(f"amqp://{text}"), ("?pwd", ":@", "[", "a")),
     "log": (log_error, ("?pwd", "a://b ", "\n", "\x1b")),
     "error": (lambda text: reason_of(DeserializationError(text)), ("?pwd", " ")),
-    "stored error": (lambda text: reason_id(storable_error(text)), ("?pwd", "1,")),
+    "stored error": (lambda text: reason_id(sanitize_error(text)), ("?pwd", "1,")),
     "table": (lambda text: print_lines([table(["key"], [[text]])]), ("a", " ")),
     "payload": (lambda text: masked(json.dumps({"note": text})), ("?pwd", "a")),
     "dashboard sentence": (language.Language("zh").sentence, (" 'a", "`")),
@@ -64,8 +64,8 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "translation of a timeline": (lambda text: translate(f"sent to {text}"), (" (relay ",)),
     "template fields": (language._FIELD.findall, ("{a:",)),
     "lab report": (said_in_chinese, (" (relay 1)",)),
-    "driver error": (lambda text: fault_of(OperationalError(text[: SIZE // 2])), ("role database ",)),
-    "SQL comments": (lambda text: (session_parts._READS.match(text), ends_transaction(text, "mysql")), ("/*a*/",)),
+    "driver error": (lambda text: classify_error(OperationalError(text[: SIZE // 2])), ("role database ",)),
+    "SQL comments": (lambda text: (multi_engine._READS.match(text), ends_transaction(text, "mysql")), ("/*a*/",)),
     "grant pattern": (lambda text: _like("%a" * 30 + "b", text[:64]), ("a",)),
 }
 
@@ -98,7 +98,7 @@ def test_a_log_record_is_one_bounded_line_and_its_traceback_is_marked(text: str)
 @fuzz
 @given(hostile_text)
 def test_error_texts_can_be_stored_and_json_output_keeps_its_value(text: str) -> None:
-    for stored, limit in ((reason_of(ValueError(text)), MAX_REASON), (storable_error(text), MAX_ERROR)):
+    for stored, limit in ((reason_of(ValueError(text)), MAX_REASON), (sanitize_error(text), MAX_ERROR)):
         assert len(stored) <= limit
         assert b"\0" not in stored.encode()
     assert json.loads(printable_json(json.dumps(text, ensure_ascii=False))) == json.loads(json.dumps(text))

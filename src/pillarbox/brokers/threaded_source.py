@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final, TypeVar
 from pillarbox.brokers import retries
 from pillarbox.brokers.consuming import Incoming
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.db.reconnect import Waiting
+from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import BrokerUnavailableError, PillarboxError
 from pillarbox.logs import get_logger
 
@@ -42,7 +42,7 @@ class ThreadedSource(ABC):
         self.consumer = consumer
         self.deadline = deadline
         self._broker = broker
-        self._waiting = Waiting(_log, f"consumer {consumer}", broker, time.monotonic)
+        self._waiting = OutageTracker(_log, f"consumer {consumer}", broker, time.monotonic)
         self._loop = LoopThread(f"pillarbox-{broker.split()[0].lower()}-{consumer}")
         self._arrived: deque[Incoming] = deque()  # as long as the prefetch limits at most
         self.arrived_bytes = 0
@@ -143,18 +143,18 @@ class ThreadedSource(ABC):
                 try:
                     await self.subscribe()
                     tries = 0
-                    self._waiting.over()
+                    self._waiting.record_success()
                     if not self._opened.done():
                         self._opened.set_result(None)
                     why = await self.until_lost()
-                    self._waiting.pause(f"the subscription was lost: {why}", 0.0)
+                    self._waiting.record_failure(f"the subscription was lost: {why}", 0.0)
                 except failures as failure:
                     error = failure if isinstance(failure, PillarboxError) else self.explain(failure)
                     if not self._opened.done():
                         await self.leave()
                         self._opened.set_exception(error)
                         return
-                    self._waiting.pause(error, 0.0)
+                    self._waiting.record_failure(error, 0.0)
                 await self.leave()
                 tries += 1
                 await asyncio.sleep(retries.OUTAGE_RETRY.delay(tries, random.random()))

@@ -17,7 +17,7 @@ from pillarbox.cdc.source import Logged, Source
 from pillarbox.cdc.state import Fence, highest_id
 from pillarbox.db.event_rows import IDS_PER_STATEMENT, PruneDialect
 from pillarbox.db.ranges import runs_of, untouched
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.db")
@@ -76,7 +76,7 @@ class Admission:
 def missing(connection: Connection, dialect: PruneDialect, events: Sequence[Logged]) -> list[Logged]:
     """Return the events that have no row in the table."""
     sql = f"SELECT id, event_id FROM outbox_event{dialect.by_key} WHERE "
-    parts = in_parts(sorted(one.id for one in events), IDS_PER_STATEMENT)
+    parts = chunked(sorted(one.id for one in events), IDS_PER_STATEMENT)
     there = {row for part in parts for row in fetch(connection, sql + dialect.among(part))}
     return [one for one in events if (one.id, one.message.event_id) not in there]
 

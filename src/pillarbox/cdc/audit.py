@@ -14,7 +14,7 @@ from pillarbox.cdc.source import Source
 from pillarbox.cdc.state import highest_id
 from pillarbox.db.event_rows import PruneDialect
 from pillarbox.db.ranges import alone, untouched, waiting
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 
 NEWEST: Final = 2_000
 """The ids that each audit looks at, beside the gaps between ranges."""

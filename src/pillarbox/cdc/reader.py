@@ -23,8 +23,8 @@ from pillarbox.cdc.source import Logged, Piece
 from pillarbox.cdc.sources import source_of
 from pillarbox.cdc.state import Deposed, Fence
 from pillarbox.db import incidents as notes
+from pillarbox.db.errors import translate_error
 from pillarbox.db.event_rows import PruneDialect
-from pillarbox.db.failures import connect_error
 from pillarbox.db.ranges import Range
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
 from pillarbox.logs import get_logger
@@ -190,7 +190,7 @@ class LogReader:
         except PillarboxError:
             raise
         except Exception as error:  # its driver may be another than the engine's
-            raise connect_error(error, self._engine.url) from error
+            raise translate_error(error, self._engine.url) from error
         return Feed(stream, position, self._wake, self._share), admission
 
     def _take(self, feed: Feed, seconds: float) -> Piece:
@@ -200,7 +200,7 @@ class LogReader:
             raise
         except Exception as error:
             self._database.read(self.fence.check)
-            raise connect_error(error, self._engine.url) from error
+            raise translate_error(error, self._engine.url) from error
 
     def _admit(self, piece: Piece, admission: Admission) -> None:
         events: list[Logged] = []

@@ -9,8 +9,8 @@ from sqlalchemy import Connection, Engine
 from pillarbox.cdc import state
 from pillarbox.cdc.source import Retained, Source
 from pillarbox.db import modes
-from pillarbox.db.catalog import has_table
-from pillarbox.db.failures import missing_driver, shown
+from pillarbox.db.errors import mask_database_url, missing_driver
+from pillarbox.db.inspection import has_table
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError
 
@@ -26,7 +26,7 @@ def source_of(engine: Engine) -> Source:
             return PostgresSource()
         from pillarbox.cdc.mysql.source import MysqlSource
     except ImportError as error:
-        raise missing_driver(error.name or "", shown(engine.url)) from error
+        raise missing_driver(error.name or "", mask_database_url(engine.url)) from error
     return MysqlSource()
 
 

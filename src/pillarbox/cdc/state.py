@@ -12,9 +12,9 @@ from pillarbox.cdc.buffer import Mark
 from pillarbox.cdc.source import Logged
 from pillarbox.db import clock, modes
 from pillarbox.db.event_rows import destinations
-from pillarbox.db.limits import storable_error
 from pillarbox.db.ranges import Range, unless_there
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.schema import sanitize_error
 from pillarbox.relay.store import Lease
 
 UNFINISHED: Final = "`pillarbox init --source …` is at work on this outbox, or did not finish."
@@ -63,14 +63,14 @@ class Fence:
 
 def mode_of(connection: Connection) -> str:
     """One of :mod:`..tables.modes`."""
-    found = fetch(connection, "SELECT mode FROM outbox_meta WHERE one = 1")
+    found = fetch(connection, "SELECT mode FROM outbox_meta WHERE singleton = 1")
     return str(found[0][0]) if found else modes.POLLING
 
 
 def load(connection: Connection) -> State | None:
     """None for an outbox that polls."""
     columns = ", ".join([*State._fields[:-1], clock.age(connection, "read_at")])
-    found = connection.execute(text(f"SELECT {columns} FROM outbox_log WHERE one = 1")).first()
+    found = connection.execute(text(f"SELECT {columns} FROM outbox_log WHERE singleton = 1")).first()
     return None if found is None else State._make([*found[:-1], float(found[-1])])
 
 
@@ -81,7 +81,7 @@ def highest_id(connection: Connection) -> int:
 
 def stored_mark(connection: Connection) -> Mark:
     """It came with the tables, and so is of this server's past."""
-    return Mark(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE one = 1")[0])
+    return Mark(*fetch(connection, "SELECT read_to, seen_id FROM outbox_log WHERE singleton = 1")[0])
 
 
 def commit_durably(connection: Connection) -> None:
@@ -96,13 +96,15 @@ def commit_durably(connection: Connection) -> None:
 
 def store_mark(connection: Connection, mark: Mark) -> None:
     """From here the next reader begins."""
-    sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE one = 1"
+    sql = f"UPDATE outbox_log SET read_to = %s, seen_id = %s, read_at = {clock.now(connection)} WHERE singleton = 1"
     connection.exec_driver_sql(sql, tuple(mark))
 
 
 def store_loss(connection: Connection, reason: str) -> None:
     """No reader goes on until a relay or `init` has queued the unsent events and taken a new position."""
-    connection.exec_driver_sql("UPDATE outbox_log SET lost = %s WHERE one = 1 AND lost = ''", (storable_error(reason),))
+    connection.exec_driver_sql(
+        "UPDATE outbox_log SET lost = %s WHERE singleton = 1 AND lost = ''", (sanitize_error(reason),)
+    )
 
 
 def store_ranges(connection: Connection, relay: str, ranges: Sequence[Range]) -> None:
@@ -112,7 +114,7 @@ def store_ranges(connection: Connection, relay: str, ranges: Sequence[Range]) ->
         again = "ON CONFLICT (last_id) DO UPDATE SET " + ", ".join(f"{name} = excluded.{name}" for name in names)
     else:
         again = "ON DUPLICATE KEY UPDATE " + ", ".join(f"{name} = VALUES({name})" for name in names)
-    for part in in_parts(ranges, 1_000):
+    for part in chunked(ranges, 1_000):
         rows = ",".join([f"({last:d},{first:d},%s,{clock.now(connection)},%s)" for first, last, _ in part])
         sql = f"INSERT INTO outbox_range (last_id, {', '.join(names)}) VALUES {rows} {again}"
         connection.exec_driver_sql(sql, tuple(value for one in part for value in (one.event_id, relay)))
@@ -125,7 +127,7 @@ def queue(connection: Connection, events: Sequence[Logged], partitions: int) -> 
 
 def queue_rows(connection: Connection, ids: Sequence[int], partitions: int) -> None:
     """The same for events in the table that were written alone."""
-    for part in in_parts(ids, 1_000):
+    for part in chunked(ids, 1_000):
         sql = f"SELECT id, log_key_hash, more_destinations FROM outbox_event WHERE id IN ({','.join(map(str, part))})"
         _make_ready(connection, fetch(connection, sql), partitions)
 
@@ -136,6 +138,6 @@ def _make_ready(connection: Connection, events: Iterable[tuple[int, int, str | N
         for row, key_hash, more in events
         for destination_no in range(destinations(more) or 1)
     ]
-    for part in in_parts(sorted(rows), 2_000):
+    for part in chunked(sorted(rows), 2_000):
         sql = f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES {','.join(map(str, part))}"
         connection.exec_driver_sql(sql + unless_there(connection, "key_hash"))

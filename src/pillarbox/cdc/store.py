@@ -41,7 +41,11 @@ from pillarbox.relay.store import (
 )
 
 _NOTHING: Final = ReadResult((), (), False)
-_ACCEPTS: Final = {"auto": modes.BY_LOG | {modes.POLLING}, "polling": {modes.POLLING}, "log": modes.BY_LOG}
+_ACCEPTS: Final = {
+    "auto": modes.RELAY_READS_LOG | {modes.POLLING},
+    "polling": {modes.POLLING},
+    "log": modes.RELAY_READS_LOG,
+}
 _CATCH_UP: Final = 3.0  # seconds
 _QUEUED_FIRST: Final = 5.0
 """After a recovery, the events that it queued are published before the log is read, for at most this many seconds.
@@ -223,7 +227,7 @@ class LogStore(PollingStore):
                 f"The outbox is in mode {mode!r}, and this relay's source is {self._source!r}.",
                 fix=f"Run `pillarbox init --source {wanted}`; a relay without a source follows polling and log alike.",
             )
-        return mode in modes.BY_LOG
+        return mode in modes.RELAY_READS_LOG
 
     def _current(self) -> LogReader | None:
         """The reader, with all that the log has brought; None during a recovery, or unless all partitions are ours."""

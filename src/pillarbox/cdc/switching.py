@@ -22,12 +22,11 @@ from pillarbox.cdc.debezium.sql import forget_skipped
 from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
-from pillarbox.db.catalog import columns
 from pillarbox.db.event_rows import dialect_of
+from pillarbox.db.inspection import check_server, columns
 from pillarbox.db.naming import naming_of
 from pillarbox.db.ranges import drop_stale, waiting
-from pillarbox.db.raw import fetch
-from pillarbox.db.server import look_at
+from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
     DatabaseBusyError,
@@ -112,7 +111,7 @@ class _Switch:
         before, stored = self._write(self._claim)
         if before == modes.CDC:
             raise SourceMismatchError("Debezium sends this outbox.", fix="Run `pillarbox cdc remove` first.")
-        if before not in modes.BY_LOG:
+        if before not in modes.RELAY_READS_LOG:
             position = self._first_position(stored)
             self._step(lambda c: _begin(c, Mark(position, state.highest_id(c))))
             return ["Relays read the log from now on; running applications follow within a minute."]
@@ -139,17 +138,19 @@ class _Switch:
 
         def finish(connection: Connection) -> None:
             state.store_mark(connection, Mark(position, highest))
-            connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE one = 1")
+            connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE singleton = 1")
             kind = notes.LOG_RECOVERED
             notes.remove(connection, kind)  # only the latest is kept
-            notes.write(connection, kind, by=relay_id, subject=str(queued), body=stored.lost, note_id=kind)
+            notes.write(connection, kind, by=relay_id, subject=str(queued), body=stored.lost, incident_id=kind)
 
         try:
             position = self._new_position(stored)
             queued, highest = self._close_gap()
             self._step(finish)
         except state.Deposed:
-            if self._read(state.mode_of) not in modes.BY_LOG:  # `init` may have dropped the slot before we created it
+            if (
+                self._read(state.mode_of) not in modes.RELAY_READS_LOG
+            ):  # `init` may have dropped the slot before we created it
                 self._read(lambda connection: self._source.remove(connection, stored.slot))
             raise
         log.warning("recovered the log position, and queued %d unsent events from the table", queued)
@@ -158,7 +159,9 @@ class _Switch:
         before, stored = self._write(self._claim)
         queued = 0
         if before != modes.POLLING:
-            self._step(lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE one = 1"))
+            self._step(
+                lambda c: c.exec_driver_sql(f"UPDATE outbox_meta SET mode = '{modes.LEAVING}' WHERE singleton = 1")
+            )
             self._await_permissions()
             self._step(_halt)
             queued, highest = self._close_gap()
@@ -174,7 +177,7 @@ class _Switch:
             _set_mode(connection, modes.CDC)
 
         before, stored = self._write(self._claim)
-        if before in modes.BY_LOG:
+        if before in modes.RELAY_READS_LOG:
             raise MigrationLockedError("Another `pillarbox init --source …` has taken over.")
         if before != modes.CDC:
             self._read(lambda connection: self._source.remove(connection, stored.slot))  # of a run that was killed
@@ -185,10 +188,12 @@ class _Switch:
         _check_log_table(connection)
         _lock_partitions(connection)
         mode = state.mode_of(connection)
-        if not connection.exec_driver_sql(f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE one = 1").rowcount:
-            first = 0 if mode in modes.BY_LOG else state.highest_id(connection)
+        if not connection.exec_driver_sql(
+            f"UPDATE outbox_log SET epoch = {self._epoch:d} WHERE singleton = 1"
+        ).rowcount:
+            first = 0 if mode in modes.RELAY_READS_LOG else state.highest_id(connection)
             connection.exec_driver_sql(
-                "INSERT INTO outbox_log (one, epoch, slot, first_id, seen_id, read_to, read_at, lost)"
+                "INSERT INTO outbox_log (singleton, epoch, slot, first_id, seen_id, read_to, read_at, lost)"
                 f" VALUES (1, %s, %s, %s, 0, '', {clock.now(connection)}, '')",
                 (self._epoch, self._source.slot_name(connection), first),
             )
@@ -247,7 +252,7 @@ class _Switch:
 
     def _await_permissions(self) -> None:
         """Until nobody writes by the mode before."""
-        time.sleep(modes.TRUSTED_FOR * 1.1)
+        time.sleep(modes.CACHE_SECONDS * 1.1)
         self._await_writers()
 
     def _close_gap(self) -> tuple[int, int]:
@@ -276,7 +281,7 @@ class _Switch:
         return queued
 
     def _queue_page(self, connection: Connection, after: int, highest: int) -> tuple[int, int]:
-        partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0]
+        partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0]
         first = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {after:d}")[0][0] or highest
         last = min(first + _PAGE, highest)
         drop_stale(connection, after, last)
@@ -300,7 +305,7 @@ def _first_id(connection: Connection) -> int:
     """No event up to here was written alone, unless ids have begun again: then the row that had it is another."""
     sql = "SELECT e.id FROM outbox_log l JOIN outbox_event e ON e.id = l.first_id WHERE e.log_key_hash IS NULL"
     first = int((fetch(connection, f"{sql} AND l.lost = ''") or [(0,)])[0][0])
-    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first:d} WHERE one = 1")
+    connection.exec_driver_sql(f"UPDATE outbox_log SET first_id = {first:d} WHERE singleton = 1")
     return first
 
 
@@ -321,17 +326,17 @@ def _forget(connection: Connection) -> None:
 
 def _halt(connection: Connection) -> None:
     """Without a position no relay reads anything: a later event would overtake one that is not queued yet."""
-    connection.exec_driver_sql("UPDATE outbox_log SET read_to = '' WHERE one = 1")
+    connection.exec_driver_sql("UPDATE outbox_log SET read_to = '' WHERE singleton = 1")
     _end_leases(connection)
 
 
 def _begin(connection: Connection, mark: Mark) -> None:
     state.store_mark(connection, mark)
-    connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE one = 1")
+    connection.exec_driver_sql("UPDATE outbox_log SET lost = '' WHERE singleton = 1")
     _set_mode(connection, modes.LOG)
 
 
 def _set_mode(connection: Connection, mode: str) -> None:
     if state.mode_of(connection) != mode:  # on MySQL the update waits for writers that have asked for the mode
-        connection.exec_driver_sql("UPDATE outbox_meta SET mode = %s WHERE one = 1", (mode,))
+        connection.exec_driver_sql("UPDATE outbox_meta SET mode = %s WHERE singleton = 1", (mode,))
     _end_leases(connection)

@@ -16,7 +16,7 @@ from celery.exceptions import Ignore, Retry
 
 from pillarbox.celery.sending import setup_of
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
-from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import DatabaseUnavailableError, InvalidConsumerError, PillarboxWarning
 from pillarbox.events.ids import storable_id
 from pillarbox.inbox.inbox import Inbox
@@ -91,7 +91,7 @@ def run_once(consumer: str, transaction: Transaction, work: Callable[[], Any]) -
 def _may_pass(task: Task, error: Exception) -> bool:
     if isinstance(error, (DatabaseUnavailableError, *getattr(task.backend, "connection_errors", ()))):
         return True
-    return any(one is not None and fault_of(one) is not Fault.UNKNOWN for one in (error, error.__cause__))
+    return any(one is not None and classify_error(one) is not ErrorKind.UNKNOWN for one in (error, error.__cause__))
 
 
 def _unless_marked(task: Task, consumer: str, transaction: Transaction, work: Callable[[], Any]) -> Any:

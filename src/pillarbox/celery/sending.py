@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from pillarbox.celery.recording import parts_of, record
 from pillarbox.consumer.once import Sessions
-from pillarbox.db.application import AsyncTarget, Target
+from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import ConfigError, InvalidEventError
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.after_commit import after_commit

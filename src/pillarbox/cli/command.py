@@ -137,7 +137,8 @@ class Given:
 
         ``lock``: seconds that it waits for a lock. TablesMissingError (PB-006) when there is no inbox.
         """
-        from pillarbox.db.engines import Timeouts, check_schema
+        from pillarbox.db.engines import Timeouts
+        from pillarbox.db.inspection import check_schema
         from pillarbox.db.transactions import Transactions
         from pillarbox.relay_factory import open_engine
 

@@ -11,7 +11,7 @@ from pillarbox.consumer.decisions import SetAside, reason_of
 from pillarbox.consumer.handlers import Prepared
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.scheduler import Job
-from pillarbox.db.limits import storable
+from pillarbox.db.schema import sanitize_text
 from pillarbox.errors import PillarboxError
 from pillarbox.events.ids import read_event_id
 from pillarbox.inbox.effects.idempotency import OURS, effect_of, idempotency_key
@@ -42,7 +42,7 @@ def note_set_aside(inbox: InboxConnection, consumer: str, job: Job, step: SetAsi
     """So that `pillarbox status` knows of it without asking a broker."""
     effect = key_of(consumer, job, _DEAD)
     try:
-        inbox.write(lambda c: note_dead(c, effect, job.incoming.source, step.attempts, storable(step.reason)))
+        inbox.write(lambda c: note_dead(c, effect, job.incoming.source, step.attempts, sanitize_text(step.reason)))
     except (SQLAlchemyError, OSError, PillarboxError) as failure:  # it is set aside all the same
         _log.warning("consumer %s: `status` will not know of %s: %s", consumer, job.incoming, reason_of(failure))
 
@@ -55,7 +55,7 @@ def key_of(consumer: str, job: Job, step: str) -> EffectKey:
 
 def of_this_delivery(step: str, job: Job) -> str:
     """The name of a count that begins again when the event is replayed."""
-    return f"{step} {storable(replayed)}" if (replayed := _replayed(job)) else step
+    return f"{step} {sanitize_text(replayed)}" if (replayed := _replayed(job)) else step
 
 
 def _replayed(job: Job) -> str:

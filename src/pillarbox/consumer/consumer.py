@@ -19,7 +19,7 @@ from pillarbox.consumer.lifecycle import Running, draining_signals
 from pillarbox.consumer.received import Received
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.db.logins import Database
+from pillarbox.db.credentials import Database
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError
 from pillarbox.events.limits import check_name
 from pillarbox.relay.health import Health

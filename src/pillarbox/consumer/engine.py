@@ -11,8 +11,8 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from pillarbox.db.engines import sqlite_engine, use_explicit_begin
-from pillarbox.db.failures import connect_error, parse_url
-from pillarbox.db.pooler import bear_poolers
+from pillarbox.db.errors import parse_url, translate_error
+from pillarbox.db.pooler import support_poolers
 from pillarbox.db.tls import enforce_tls
 
 E = TypeVar("E", Engine, AsyncEngine)
@@ -94,11 +94,11 @@ def _made(url: str, for_sqlite: Callable[[URL], E], create: Callable[..., E], co
         pool = {"pool_size": connections, "max_overflow": 1, "pool_timeout": 10, "pool_recycle": 280}
         engine = create(parsed, connect_args=own, **pool)
     except (ArgumentError, ImportError) as error:
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
     enforce_tls(sync_engine)
     if parsed.get_backend_name() == "postgresql":
-        bear_poolers(sync_engine)
+        support_poolers(sync_engine)
     return engine
 
 

@@ -15,11 +15,11 @@ from sqlalchemy.orm import Session
 from pillarbox.consumer.handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
 from pillarbox.consumer.handlers import Handler
 from pillarbox.consumer.received import Received
-from pillarbox.db.drivers import driver_of
-from pillarbox.db.endings import ends_transaction
-from pillarbox.db.engines import BEGIN_OPTION, check_schema
-from pillarbox.db.failures import connect_error, takes_no_writes
-from pillarbox.db.pooler import prepare_nothing
+from pillarbox.db.engines import BEGIN_OPTION
+from pillarbox.db.errors import rejects_all_writes, translate_error
+from pillarbox.db.inspection import check_schema
+from pillarbox.db.pooler import disable_prepare_behind_pooler
+from pillarbox.db.transaction_state import driver_of, ends_transaction
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, InvalidConsumerError
 from pillarbox.logs import get_logger
 
@@ -77,7 +77,7 @@ class InboxConnection:
 
     def is_outage(self, error: BaseException) -> bool:
         """Whether a handler's error is the database's fault, and would be the same for any event."""
-        return self.lost or takes_no_writes(error) or self._is_stuck
+        return self.lost or rejects_all_writes(error) or self._is_stuck
 
     @property
     def _is_stuck(self) -> bool:
@@ -105,7 +105,7 @@ class InboxConnection:
                 self.close()
         except DBAPIError as error:
             self.close()
-            raise connect_error(error, self.engine.url) from error
+            raise translate_error(error, self.engine.url) from error
 
     def begin(self, kind: type[Any] | None = None) -> Session:
         """A session (of the class ``kind``) on the connection, no statement sent yet. Raises SQLAlchemy's errors when
@@ -200,7 +200,7 @@ class InboxConnection:
         self.close()
         connection = self.engine.connect()
         try:
-            prepare_nothing(connection)
+            disable_prepare_behind_pooler(connection)
             if self._ends_silence:
                 limit = f"CAST(LEAST(@@wait_timeout, {self.may_be_silent:.0f}) AS UNSIGNED)"
                 connection.exec_driver_sql(f"SET SESSION wait_timeout = {limit}")

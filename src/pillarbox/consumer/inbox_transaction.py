@@ -12,8 +12,8 @@ from pillarbox import faultpoints
 from pillarbox.consumer.handlers import Handler, Prepared
 from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.received import Received
-from pillarbox.db.failures import Fault, fault_of
-from pillarbox.db.lock_holders import silent_holder
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError
 from pillarbox.inbox.sql.at_once import mark_at_once
 from pillarbox.inbox.sql.inbox import is_marked, unmark
@@ -128,7 +128,7 @@ def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | Data
     try:
         session.commit()
     except (OperationalError, InterfaceError) as error:
-        return Failed(error) if fault_of(error) is Fault.BUSY else _away(inbox, error)
+        return Failed(error) if classify_error(error) is ErrorKind.LOCK_CONFLICT else _away(inbox, error)
     except Exception as error:  # noqa: BLE001 - deferred constraints, and the user's own before_commit hooks
         return _away(inbox, error)._replace(in_handler=lost_before) if inbox.lost else Failed(error)
     return Applied()
@@ -207,18 +207,18 @@ def check_mark(session: Session, consumer: str, event_id: str) -> None:
 
 def _away(inbox: InboxConnection, error: Exception) -> DatabaseAway:
     """The connection is not trusted any more."""
-    fault = fault_of(error)
-    inbox.distrust(elsewhere=fault is Fault.READ_ONLY)
+    fault = classify_error(error)
+    inbox.distrust(elsewhere=fault is ErrorKind.READ_ONLY)
     return DatabaseAway(error)
 
 
 def _holder(session: Session, error: SQLAlchemyError) -> str:
     """Who has locked the mark, if that was the error. SQLite has one lock, for which everybody waits."""
-    if fault_of(error) is not Fault.BUSY or session.get_bind().dialect.name == "sqlite":
+    if classify_error(error) is not ErrorKind.LOCK_CONFLICT or session.get_bind().dialect.name == "sqlite":
         return ""
     try:
         session.rollback()
-        return silent_holder(session.connection(), "inbox_event")
+        return dialect_of(session.connection()).describe_lock_holder(session.connection(), "inbox_event")
     except SQLAlchemyError as failure:
         return f"another session (which one is not to be had: {failure})"
 

@@ -32,7 +32,7 @@ from pillarbox.consumer.instruments import Instruments
 from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import FailurePolicy, MessageAction
 from pillarbox.consumer.work_queue import Settled
-from pillarbox.db.reconnect import Waiting
+from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DeserializationError, NewerSchemaVersionError, PillarboxError, UnknownEventTypeError
 from pillarbox.logs import get_logger
 
@@ -59,10 +59,10 @@ class Processor:
     stopping: Callable[[], bool]
     instruments: Instruments
     outages: int = 0
-    waiting: Waiting = field(init=False)
+    waiting: OutageTracker = field(init=False)
 
     def __post_init__(self) -> None:
-        self.waiting = Waiting(_log, f"consumer {self.name}", "the database", time.monotonic)
+        self.waiting = OutageTracker(_log, f"consumer {self.name}", "the database", time.monotonic)
 
     def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[Settled]:
         """Carry the work out; interrupts (KeyboardInterrupt, …) roll back and pass."""
@@ -150,7 +150,7 @@ class Processor:
 
     def _judge(self, job: Job, event: Prepared, result: Result, inbox: InboxConnection) -> Step:
         if not isinstance(result, DatabaseAway):
-            self.waiting.over()
+            self.waiting.record_success()
             self.outages = job.breaks = 0
         match result:
             case Applied():
@@ -179,7 +179,7 @@ class Processor:
                 text = "consumer %s: %s waits, others go on: its mark in the inbox is locked by %s"
                 _log.warning(text, self.name, event, result.locked_by)
             return WaitOut(retries.OUTAGE_RETRY.delay(job.outages, self.chance()), everybody=False)
-        self.waiting.pause(reason_of(result.error), 0.0)  # one line, however many workers meet it
+        self.waiting.record_failure(reason_of(result.error), 0.0)  # one line, however many workers meet it
         if result.in_handler:
             job.outages += 1
             return WaitOut(retries.OUTAGE_RETRY.delay(job.outages, self.chance()), everybody=False)

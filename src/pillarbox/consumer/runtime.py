@@ -26,8 +26,8 @@ from pillarbox.consumer.poll_loop import POLL_SECONDS, PollLoop
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.workers import PollingThreadWorker, ThreadWorkers, Workers
-from pillarbox.db.logins import Database
-from pillarbox.db.reconnect import Waiting, may_pass
+from pillarbox.db.credentials import Database
+from pillarbox.db.outages import Waiting, is_transient
 from pillarbox.errors import InvalidConsumerError, PillarboxError
 from pillarbox.events.message import Message, to_headers
 from pillarbox.logs import get_logger
@@ -110,7 +110,7 @@ class ConsumerRuntime:
             except Exception as error:
                 # An unexpected exception before the first connection is probably a configuration mistake.
                 expected = retry_on_start and isinstance(error, PillarboxError)
-                if not (has_connected or expected) or not may_pass(error):
+                if not (has_connected or expected) or not is_transient(error):
                     raise
                 retry_at = time.monotonic() + self._outage.pause(error, _MIN_RECONNECT_SECONDS)
             while time.monotonic() < retry_at and not self.stop_flag.is_set():

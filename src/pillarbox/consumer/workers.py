@@ -17,7 +17,7 @@ from pillarbox.consumer.inbox_connection import InboxConnection
 from pillarbox.consumer.processor import Process
 from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
-from pillarbox.db.application import same_engine
+from pillarbox.db.sessions import same_engine
 from pillarbox.errors import InvalidConsumerError
 from pillarbox.logs import get_logger
 

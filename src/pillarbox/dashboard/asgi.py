@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 from pillarbox.dashboard.messages import MOST_BYTES, Request, Response, User, redirect
 from pillarbox.dashboard.options import PageOptions
 from pillarbox.dashboard.site import Site
-from pillarbox.db.logins import Database
+from pillarbox.db.credentials import Database
 from pillarbox.errors import AuthenticationRequiredError
 from pillarbox.relay_factory import config_for
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
-from pillarbox.db.logins import Database
+from pillarbox.db.credentials import Database
 from pillarbox.errors import ConfigError
 
 Payloads = Literal["nobody", "operators", "everybody"]

@@ -10,26 +10,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, create_engine, event, exc, text
+from sqlalchemy import Connection, Engine, create_engine, event, exc
 from sqlalchemy.engine import URL
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pillarbox.db.catalog import has_table, unseen_schemas
-from pillarbox.db.failures import connect_error, missing_driver, parse_url, shown
-from pillarbox.db.logins import Database, for_sync_driver, log_in_like, url_of
-from pillarbox.db.naming import Naming, dedicate, naming_of
-from pillarbox.db.pooler import bear_poolers
-from pillarbox.db.row_security import check_rows_seen
-from pillarbox.db.schema import SCHEMA_VERSION, inbox_event, inbox_metadata, outbox_meta, outbox_metadata
+from pillarbox.db.credentials import Database, copy_credentials, for_sync_driver, url_of
+from pillarbox.db.errors import mask_database_url, missing_driver, parse_url, translate_error
+from pillarbox.db.naming import dedicate
+from pillarbox.db.pooler import support_poolers
 from pillarbox.db.tls import enforce_tls
-from pillarbox.errors import InvalidUrlError, SchemaMismatchError, TablesMissingError
+from pillarbox.errors import InvalidUrlError
 
-__all__ = ["Timeouts", "check_schema", "connect_error", "relay_engine", "sqlite_engine", "use_explicit_begin"]
+__all__ = ["Timeouts", "relay_engine", "sqlite_engine", "translate_error", "use_explicit_begin"]
 
 BEGIN_OPTION: Final = "pillarbox_begin"
 """Execution option of a connection to a :func:`sqlite_engine`: DEFERRED for one that only reads."""
 
-SILENT_FOR_MORE: Final = 10
+MYSQL_IDLE_MARGIN: Final = 10
 """Seconds beyond the longest statement for which a session on MySQL may be silent: more than a third of the usual
 lease, after which each relay speaks again."""
 
@@ -88,7 +85,8 @@ def _relay_engine(database: Database, pool_size: int, limits: Timeouts) -> Engin
     if parsed.get_backend_name() == "sqlite":
         if not parsed.database or parsed.database == ":memory:" or parsed.query.get("mode") == "memory":
             raise InvalidUrlError(
-                f"A relay cannot share the in-memory database {shown(parsed)}.", fix="Use a file: sqlite:///outbox.db."
+                f"A relay cannot share the in-memory database {mask_database_url(parsed)}.",
+                fix="Use a file: sqlite:///outbox.db.",
             )
         return sqlite_engine(parsed, busy_timeout=limits.lock, pool_size=pool_size)
     arguments = (
@@ -109,10 +107,10 @@ def _relay_engine(database: Database, pool_size: int, limits: Timeouts) -> Engin
         connect_args=own,
     )
     if not isinstance(database, (str, URL)):
-        log_in_like(engine, database, own)  # before the listener that connects
+        copy_credentials(engine, database, own)  # before the listener that connects
     enforce_tls(engine)
     if parsed.get_backend_name() == "postgresql":
-        bear_poolers(engine, _with_limited_answers(limits.statement + 1) if engine.driver == "psycopg" else None)
+        support_poolers(engine, _with_limited_answers(limits.statement + 1) if engine.driver == "psycopg" else None)
     return engine
 
 
@@ -155,59 +153,17 @@ def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
         connection.exec_driver_sql(f"BEGIN {connection.get_execution_options().get(BEGIN_OPTION, begin)}")
 
 
-def check_schema(connection: Connection, part: str = "outbox", naming: Naming | None = None) -> None:
-    """Raise TablesMissingError (PB-006), SchemaMismatchError (PB-007) or AccessDeniedError (PB-008) unless the tables of ``part`` fit
-    this release, and their rows can be seen.
-
-    ``part`` is outbox or inbox; ``naming`` as for :func:`.has_table`.
-    """
-    where, naming = shown(connection.engine.url), naming or naming_of(connection)
-    plain = inbox_event.name if part == "inbox" else outbox_meta.name
-    table = f"{naming.schema}.{naming.name(plain)}" if naming.schema else naming.name(plain)
-    if not has_table(connection, plain, naming):
-        elsewhere = unseen_schemas(connection, plain, naming)
-        if elsewhere:
-            raise TablesMissingError(
-                f"{where} has no table {table} in the search_path of this connection, only in {', '.join(elsewhere)}.",
-                fix=f"Say where: Outbox(schema={elsewhere[0]!r}); in a URL ?options=-csearch_path%3D{elsewhere[0]}.",
-            )
-        raise TablesMissingError(f"{where} has no table {table}.", fix=_init(part, naming))
-    check_rows_seen(connection, (inbox_metadata if part == "inbox" else outbox_metadata).tables, naming)
-    if part == "inbox":
-        return
-    sql = naming.on(connection.dialect)("SELECT schema_version FROM outbox_meta WHERE one = 1")
-    version = connection.execute(text(sql)).scalar_one_or_none()
-    if version is None:
-        check_rows_seen(connection, [plain], naming, policies=True)
-        raise TablesMissingError(
-            f"The table {table} in {where} is empty: somebody deleted its row, or `init` did not finish.",
-            fix=_init(part, naming),
-        )
-    if version != SCHEMA_VERSION:
-        raise SchemaMismatchError(
-            f"The tables in {where} have schema version {version}, this release works with {SCHEMA_VERSION}."
-        )
-
-
-def _init(part: str, naming: Naming) -> str:
-    if naming.schema:
-        return f"install(engine, schema={naming.schema!r}), or `pillarbox init` with a URL that leads there."
-    option = "--part inbox " if part == "inbox" else ""
-    option += f"--table-prefix {naming.prefix} " if naming.prefix and part != "inbox" else ""
-    return f"Run `pillarbox init {option}--database URL` (or have the DDL of `init --sql` applied)."
-
-
 def _with_driver(url: str | URL) -> URL:
     try:
         parsed = parse_url(url)
         parsed = for_sync_driver(parsed.set(drivername=_DRIVERS.get(parsed.drivername, parsed.drivername)))
         driver = parsed.get_driver_name()
     except (exc.ArgumentError, ImportError, ValueError) as error:  # a port that is no number is a ValueError
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     if driver not in _SYNC_DRIVERS:
         hint = _DRIVERS.get(parsed.get_backend_name(), "sqlite")
         raise InvalidUrlError(
-            f"The driver {driver!r} of {shown(parsed)} is not one that relay and commands work with.",
+            f"The driver {driver!r} of {mask_database_url(parsed)} is not one that relay and commands work with.",
             fix=f"Use {hint}://….",
         )
     return parsed
@@ -217,9 +173,9 @@ def _create(url: URL, **options: Any) -> Engine:
     try:
         return create_engine(url, **options)
     except exc.ArgumentError as error:
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     except ImportError as error:
-        raise missing_driver(error.name or "", shown(url)) from error
+        raise missing_driver(error.name or "", mask_database_url(url)) from error
 
 
 def _mysql_arguments(limits: Timeouts) -> dict[str, Any]:
@@ -229,7 +185,7 @@ def _mysql_arguments(limits: Timeouts) -> dict[str, Any]:
     session = (
         # Where sql_safe_updates protects people at a prompt, every UPDATE is refused in which the server sees no key.
         f"SET SESSION sql_safe_updates = 0, time_zone = '+00:00', innodb_lock_wait_timeout = {limits.lock},"
-        f" lock_wait_timeout = {limits.lock}, wait_timeout = {limits.statement + SILENT_FOR_MORE}"
+        f" lock_wait_timeout = {limits.lock}, wait_timeout = {limits.statement + MYSQL_IDLE_MARGIN}"
         f", sql_select_limit = {2**64 - 1}"  # its companion cuts answers short, without a word
         # Where the default is 0 the driver is told 1 until it has changed once, and so would never switch it on.
         ", autocommit = 1, autocommit = 0"

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch, in_parts
-from pillarbox.db.server import Capabilities
+from pillarbox.db.inspection import Capabilities
+from pillarbox.db.raw_sql import chunked, fetch
 
 IDS_PER_STATEMENT: Final = 1_000
 """Longer lists than about this make MySQL scan (range_optimizer_max_mem_size), and take long to parse."""
@@ -169,7 +169,7 @@ def events(connection: Connection, dialect: PruneDialect, ids: Sequence[int], *,
     ``lock``: for update, by primary key and ascending, as everybody does who locks several.
     """
     found: list[EventRow] = []
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         sql = LookUp(f"id, more_destinations, {dialect.size}", "outbox_event", ("id",)).sql(
             dialect, alone(part), lock=lock
         )
@@ -180,7 +180,7 @@ def events(connection: Connection, dialect: PruneDialect, ids: Sequence[int], *,
 def existing(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> set[int]:
     """Which of these events are there at all, locked by somebody or not."""
     found: set[int] = set()
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         rows = fetch(connection, f"SELECT id FROM outbox_event{dialect.by_key} WHERE {dialect.among(part)}")
         found.update(row[0] for row in rows)
     return found
@@ -225,7 +225,7 @@ def with_work(
         return set()
     size = 1 if dialect.dialect == "sqlite" else _STRETCHES_PER_STATEMENT
     found: set[int] = set()
-    for part in in_parts(stretches(ids), size):
+    for part in chunked(stretches(ids), size):
         found.update(row[0] for row in fetch(connection, _within(part, partitions, states, dialect)))
     return found.intersection(ids)
 
@@ -284,7 +284,7 @@ _REPLAY: Final = LookUp("seq", "outbox_replay", ("seq",))
 def remove_events(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> int:
     """Delete these events and the records of their replays and attempts; returns how many events there were."""
     replays: list[int] = []
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         replays += [row[0] for row in fetch(connection, _REPLAYS_OF.sql(dialect, alone(part)))]
     _remove(connection, dialect, _REPLAY, alone(sorted(replays)))
     if ids:  # nearly always an empty range
@@ -319,5 +319,5 @@ def remove_receipts(connection: Connection, dialect: PruneDialect, counts: Mappi
 
 def _remove(connection: Connection, dialect: PruneDialect, where: LookUp, keys: Sequence[Key]) -> int:
     return sum(
-        connection.exec_driver_sql(where.delete(dialect, part)).rowcount for part in in_parts(keys, IDS_PER_STATEMENT)
+        connection.exec_driver_sql(where.delete(dialect, part)).rowcount for part in chunked(keys, IDS_PER_STATEMENT)
     )

@@ -1,16 +1,15 @@
-"""Notes: what relays noticed and what people said. Read by the index (kind, noted_at)."""
+"""Notes: what relays noticed and what people said. Read by the index (kind, reported_at)."""
 
 from __future__ import annotations
 
-from typing import Final
+from datetime import datetime
+from typing import Final, NamedTuple
 from uuid import uuid4
 
 from sqlalchemy import Connection, delete, insert, select, text, update
 
 from pillarbox.db import clock
-from pillarbox.db.limits import storable
-from pillarbox.db.schema import outbox_incident
-from pillarbox.ops.facts import Note
+from pillarbox.db.schema import outbox_incident, sanitize_text
 
 WENT_BACK: Final = "went-back"
 """Row ids that the database has lost; the subject is the moment from which to reconcile."""
@@ -36,6 +35,19 @@ SETTLED: Final = "settled"
 _C: Final = outbox_incident.c
 
 
+class Incident(NamedTuple):
+    """A row of ``outbox_incident``."""
+
+    incident_id: str
+    kind: str
+    reported_at: datetime
+    reported_by: str
+    subject: str
+    body: str
+    first_id: int
+    last_id: int
+
+
 def write(
     connection: Connection,
     kind: str,
@@ -44,22 +56,32 @@ def write(
     subject: str = "",
     body: str = "",
     ids: tuple[int, int] = (0, 0),
-    note_id: str | None = None,
+    incident_id: str | None = None,
 ) -> None:
-    """Add a note; with the ``note_id`` of one that is there, correct that, which keeps its time."""
-    values = {"subject": storable(subject)[:255], "body": storable(body), "first_id": ids[0], "last_id": ids[1]}
-    if note_id and connection.execute(update(outbox_incident).where(_C.note_id == note_id).values(values)).rowcount:
+    """Add a note; with the ``incident_id`` of one that is there, correct that, which keeps its time."""
+    values = {
+        "subject": sanitize_text(subject)[:255],
+        "body": sanitize_text(body),
+        "first_id": ids[0],
+        "last_id": ids[1],
+    }
+    if (
+        incident_id
+        and connection.execute(update(outbox_incident).where(_C.incident_id == incident_id).values(values)).rowcount
+    ):
         return
-    new = {"note_id": note_id or str(uuid4()), "kind": kind, "noted_by": storable(by)[:255]}
-    connection.execute(insert(outbox_incident).values(noted_at=text(clock.now(connection)), **values, **new))
+    new = {"incident_id": incident_id or str(uuid4()), "kind": kind, "reported_by": sanitize_text(by)[:255]}
+    connection.execute(insert(outbox_incident).values(reported_at=text(clock.now(connection)), **values, **new))
 
 
-def newest(connection: Connection, kind: str, limit: int = 50) -> list[Note]:
+def newest(connection: Connection, kind: str, limit: int = 50) -> list[Incident]:
     """The newest first."""
-    rows = connection.execute(select(outbox_incident).where(_C.kind == kind).order_by(_C.noted_at.desc()).limit(limit))
-    return [Note(*row)._replace(noted_at=clock.aware(row.noted_at)) for row in rows]
+    rows = connection.execute(
+        select(outbox_incident).where(_C.kind == kind).order_by(_C.reported_at.desc()).limit(limit)
+    )
+    return [Incident(*row)._replace(reported_at=clock.aware(row.reported_at)) for row in rows]
 
 
-def remove(connection: Connection, note_id: str) -> None:
+def remove(connection: Connection, incident_id: str) -> None:
     """It does not hold any more."""
-    connection.execute(delete(outbox_incident).where(_C.note_id == note_id))
+    connection.execute(delete(outbox_incident).where(_C.incident_id == incident_id))

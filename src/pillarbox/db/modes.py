@@ -16,13 +16,13 @@ CDC: Final = "cdc"
 LEAVING: Final = "leaving"
 """On the way back to polling: ``add`` writes ready rows again, and the log is still read."""
 
-ALONE: Final = frozenset({LOG, CDC})
+LOG_ONLY: Final = frozenset({LOG, CDC})
 """Modes in which an event gets no ready row."""
 
-BY_LOG: Final = frozenset({LOG, LEAVING})
+RELAY_READS_LOG: Final = frozenset({LOG, LEAVING})
 """Modes in which a relay reads the log."""
 
-KNOWN: Final = BY_LOG | {POLLING, CDC}
+KNOWN: Final = RELAY_READS_LOG | {POLLING, CDC}
 
-TRUSTED_FOR: Final = 5.0
+CACHE_SECONDS: Final = 5.0
 """Seconds for which a writer may go on writing events alone without asking again. The way back waits for so long."""

@@ -20,7 +20,7 @@ from sqlalchemy import Connection, Dialect, Engine, event
 
 from pillarbox.errors import ConfigError, InvalidTablePrefixError
 
-LONGEST: Final = 32
+MAX_PREFIX_LENGTH: Final = 32
 """PostgreSQL cuts names at 63 bytes, and the longest that it makes of ours, `outbox_archive_delivery_pkey`, has 28."""
 
 NAMES: Final = frozenset(
@@ -72,7 +72,7 @@ class Naming:
     def __call__(self, sql: str) -> str:
         if not self.front:
             return sql
-        return _kept(sql, self.front) if len(sql) <= _KEPT else translated(sql, self.front)
+        return _kept(sql, self.front) if len(sql) <= _KEPT else add_prefix(sql, self.front)
 
     def on(self, dialect: Dialect) -> Naming:
         """The same with the schema before every name, for statements that name nothing but tables."""
@@ -105,7 +105,7 @@ class Naming:
 
 def check_prefix(prefix: str) -> str:
     """The prefix itself, or InvalidTablePrefixError (PB-033)."""
-    if prefix and not (_PREFIX.fullmatch(prefix) and len(prefix) <= LONGEST):
+    if prefix and not (_PREFIX.fullmatch(prefix) and len(prefix) <= MAX_PREFIX_LENGTH):
         raise InvalidTablePrefixError(f"{prefix[:80]!r} is no table prefix.")
     return prefix
 
@@ -114,7 +114,7 @@ PLAIN: Final = Naming()
 """Without a prefix."""
 
 
-def prefixed(engine: Engine, prefix: str) -> Engine:
+def with_table_prefix(engine: Engine, prefix: str) -> Engine:
     """The engine as an outbox with this prefix needs it: a copy on the same pool, whose statements are translated.
 
     Raises InvalidTablePrefixError (PB-033), also for a copy that has another prefix already.
@@ -175,9 +175,9 @@ def naming_of(source: Connection | Engine) -> Naming:
 
 @lru_cache(maxsize=1_024)
 def _kept(sql: str, front: str) -> str:
-    return translated(sql, front)
+    return add_prefix(sql, front)
 
 
-def translated(sql: str, front: str) -> str:
+def add_prefix(sql: str, front: str) -> str:
     """The statement with ``front`` before each of :data:`NAMES`."""
     return _NAME.sub(rf"{front}\g<0>", sql) if "outbox_" in sql else sql

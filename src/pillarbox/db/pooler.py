@@ -26,7 +26,7 @@ _ASYNCPG: Final[Mapping[str, Any]] = {
 }
 
 
-def bear_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -> None:
+def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -> None:
     """Let the engine open its connections by ``connect`` (the driver's by default), through a pooler, too."""
     refused: list[bool] = []
     open_one = connect or engine.dialect.loaded_dbapi.connect
@@ -58,7 +58,7 @@ def bear_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -> N
 
     @event.listens_for(engine, "begin")
     def begin(connection: Connection) -> None:
-        settings = settings_of(connection)
+        settings = transaction_setup_sql(connection)
         if settings and not connection.connection.dbapi_connection.autocommit:  # type: ignore[union-attr]
             connection.exec_driver_sql(settings)
 
@@ -71,13 +71,13 @@ def set_in_transactions(record: ConnectionPoolEntry, made: Any, options: str) ->
         driver.prepare_threshold = None
 
 
-def settings_of(connection: Connection) -> str:
+def transaction_setup_sql(connection: Connection) -> str:
     """The statement that has to come first in each transaction; empty for a connection to the server itself."""
     found: str = connection.info.get(_SETTINGS, "")
     return found
 
 
-def prepare_nothing(connection: Connection) -> None:
+def disable_prepare_behind_pooler(connection: Connection) -> None:
     """On a connection that the application's engine has opened, if there is a pooler; asks once for each.
 
     psycopg prepares what it has run five times, under names that mean another statement in another session: where the

@@ -15,11 +15,10 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db import modes
-from pillarbox.db.catalog import has_table
 from pillarbox.db.event_rows import IDS_PER_STATEMENT, PruneDialect, dialect_of, stretches, with_work
-from pillarbox.db.limits import LONGEST_RANGE
-from pillarbox.db.raw import fetch, in_parts
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities, has_table
+from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.schema import MAX_RANGE_LENGTH
 
 _VALID: Final = "(SELECT e.event_id FROM outbox_event e WHERE e.id = g.last_id) = g.event_id"
 _OWN: Final = f"COALESCE({_VALID}, s.recorded_at <= g.sent_at)"
@@ -39,7 +38,7 @@ def ranges_of(ids: Iterable[int], event_id: Callable[[int], str]) -> list[Range]
     >>> ranges_of([1, 4, 2], {2: "b", 4: "d"}.get)
     [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
     """
-    runs = [run for part in in_parts(sorted(ids), LONGEST_RANGE) for run in runs_of(part)]
+    runs = [run for part in chunked(sorted(ids), MAX_RANGE_LENGTH) for run in runs_of(part)]
     return [Range(first, last, event_id(last)) for first, last in runs]
 
 
@@ -51,7 +50,7 @@ def joined(ranges: Iterable[Range]) -> list[Range]:
     """
     found: list[Range] = []
     for one in sorted(ranges):
-        if not found or one.first > found[-1].last + 1 or one.last - found[-1].first >= LONGEST_RANGE:
+        if not found or one.first > found[-1].last + 1 or one.last - found[-1].first >= MAX_RANGE_LENGTH:
             found.append(one)
         elif one.last > found[-1].last:
             found[-1] = one._replace(first=found[-1].first)
@@ -67,7 +66,7 @@ def covered(connection: Connection, first: int, last: int) -> set[int]:
     """Ids from ``first`` to ``last`` that are in a range."""
     sql = (
         f"SELECT g.first_id, g.last_id, {_VALID} FROM outbox_range g"
-        f" WHERE g.last_id BETWEEN {first:d} AND {last + LONGEST_RANGE:d} AND g.first_id <= {last:d}"
+        f" WHERE g.last_id BETWEEN {first:d} AND {last + MAX_RANGE_LENGTH:d} AND g.first_id <= {last:d}"
     )
     found: set[int] = set()
     for low, high, is_valid in fetch(connection, sql):
@@ -85,7 +84,7 @@ def _events(last: int, ids: range) -> str:
 def untouched(connection: Connection, dialect: PruneDialect, ids: Sequence[int], partitions: int) -> list[int]:
     """Those of ``ids`` (ascending) without work, range or receipt; looked for in the order in which events move."""
     left = set(ids) - with_work(connection, dialect, ids, partitions)
-    for first, last in stretches(sorted(left), gap=LONGEST_RANGE):
+    for first, last in stretches(sorted(left), gap=MAX_RANGE_LENGTH):
         left -= covered(connection, first, last)
         # A receipt that is older than its event is of another one that had this id.
         receipts = (
@@ -106,7 +105,7 @@ def alone(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> 
     """Those of ``ids`` (ascending) whose events are there, and were written without work rows."""
     sql = f"SELECT id FROM outbox_event{dialect.by_key} WHERE log_key_hash IS NOT NULL AND "
     found: list[int] = []
-    for part in in_parts([number for number in ids if number > 0], IDS_PER_STATEMENT):
+    for part in chunked([number for number in ids if number > 0], IDS_PER_STATEMENT):
         among = f"id BETWEEN {part[0]:d} AND {part[-1]:d}" if part[-1] - part[0] < len(part) else dialect.among(part)
         found += [row[0] for row in fetch(connection, sql + among)]
     return sorted(found)
@@ -121,19 +120,19 @@ def drop_stale(connection: Connection, after: int, to: int) -> None:
         for first, last in fetch(connection, f"{sql} AND ({_VALID}) IS NOT TRUE")
         if last < lowest or not fetch(connection, f"SELECT 1 {_events(last, range(first, last + 1))} LIMIT 1")
     ]
-    for part in in_parts(stale, IDS_PER_STATEMENT):
+    for part in chunked(stale, IDS_PER_STATEMENT):
         connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, part))})")
 
 
 def expand(connection: Connection, *, after: int = 0, to: int = 2**63 - 1, sent_until: str | None = None) -> int | None:
     """Turn the next ranges that end behind ``after`` and up to ``to`` into ordinary receipts, in the open transaction.
 
-    About LONGEST_RANGE ids at once; with ``sent_until`` only what was sent by then. Returns the last id, or None.
+    About MAX_RANGE_LENGTH ids at once; with ``sent_until`` only what was sent by then. Returns the last id, or None.
     """
     old = "" if sent_until is None else f" AND g.sent_at <= '{sent_until}'"
     within = f"g.last_id > {after:d} AND g.last_id <= {to:d}{old}"
     found = fetch(connection, f"SELECT g.last_id FROM outbox_range g WHERE {within} ORDER BY g.last_id LIMIT 100")
-    lasts: list[int] = [last for (last,) in found if last < found[0][0] + LONGEST_RANGE]
+    lasts: list[int] = [last for (last,) in found if last < found[0][0] + MAX_RANGE_LENGTH]
     for last in lasts:
         for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
             connection.exec_driver_sql(
@@ -172,19 +171,19 @@ class InLog(NamedTuple):
 
     def first(self, count: int) -> str:
         """What stands behind FROM for the first of them, with the columns of ready rows. There must be some."""
-        number = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE one = 1))"
+        number = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE singleton = 1))"
         columns = f"{number} AS partition_no, id, 0 AS destination_no, log_key_hash AS key_hash"
         return f"(SELECT {columns} FROM outbox_event WHERE id IN ({','.join(map(str, self.ids[:count]))})) l"
 
 
 def in_log(connection: Connection) -> InLog:
     """Nothing for an outbox that polls."""
-    ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE one = 1")
-    if mode not in modes.BY_LOG:
+    ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE singleton = 1")
+    if mode not in modes.RELAY_READS_LOG:
         return InLog()
     sql = "SELECT COALESCE((SELECT seen_id FROM outbox_log), 0), COALESCE((SELECT MAX(id) FROM outbox_event), 0)"
     ((seen, highest),) = fetch(connection, sql)
-    dialect, seen = dialect_of(detect(connection)), min(seen, highest)
+    dialect, seen = dialect_of(detect_capabilities(connection)), min(seen, highest)
     following = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {seen:d}")[0][0] or highest + 1
     last = min(highest, following + AHEAD)
     late = waiting(connection, dialect, seen - BEHIND, seen, partitions)

@@ -44,6 +44,8 @@ from sqlalchemy import (
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.types import TypeEngine
 
+from pillarbox.masking import mask_url
+
 SCHEMA_VERSION: Final = 3
 VERSION_TABLE: Final = "outbox_alembic"
 """Alembic's own bookkeeping for these tables; users' Alembic keeps its own."""
@@ -206,7 +208,7 @@ outbox_relay = Table(
     "outbox_relay",
     outbox_metadata,
     Column("relay_id", _bytewise(_ascii(64)), primary_key=True),
-    Column("seen_until", _moment, nullable=False),
+    Column("alive_until", _moment, nullable=False),
     Column("lease", _ascii(9), nullable=False),  # partition, or none for a relay that wants no share
     Column("version", _ascii(32), nullable=False),
     Column("host", _text(255), nullable=False),
@@ -221,7 +223,7 @@ outbox_relay = Table(
 outbox_stats = Table(
     "outbox_stats",
     outbox_metadata,
-    Column("minute_at", _moment, primary_key=True),
+    Column("period_start", _moment, primary_key=True),
     Column("destination", _bytewise(_text(255)), primary_key=True),
     Column("waiting", BigInteger, nullable=False),
     Column("oldest_ms", BigInteger, nullable=False),
@@ -236,7 +238,7 @@ outbox_attempt = Table(
     outbox_metadata,
     Column("id", _id, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("tried_at", _moment, primary_key=True),
+    Column("attempted_at", _moment, primary_key=True),
     Column("relay", _ascii(64), nullable=False),
     Column("outcome", _ascii(9), nullable=False),  # rejected, unknown
     Column("error", _long_text, nullable=False),
@@ -247,15 +249,15 @@ outbox_attempt = Table(
 outbox_incident = Table(
     "outbox_incident",
     outbox_metadata,
-    Column("note_id", _bytewise(_ascii(64)), primary_key=True),
+    Column("incident_id", _bytewise(_ascii(64)), primary_key=True),
     Column("kind", _bytewise(_ascii(16)), nullable=False),
-    Column("noted_at", _moment, nullable=False),
-    Column("noted_by", _text(255), nullable=False),
+    Column("reported_at", _moment, nullable=False),
+    Column("reported_by", _text(255), nullable=False),
     Column("subject", _text(255), nullable=False),
     Column("body", _long_text, nullable=False),
     Column("first_id", BigInteger, nullable=False),  # the event rows that it is about; 0 for none
     Column("last_id", BigInteger, nullable=False),
-    Index("outbox_incident_kind", "kind", "noted_at"),
+    Index("outbox_incident_kind", "kind", "reported_at"),
     sqlite_with_rowid=False,
     **_engine,
 )
@@ -288,7 +290,7 @@ outbox_range = Table(
 outbox_log = Table(
     "outbox_log",
     outbox_metadata,
-    Column("one", SmallInteger, primary_key=True, autoincrement=False),  # always 1
+    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # always 1
     Column("epoch", BigInteger, nullable=False),  # random, of the last `init --source`: it fences those before
     Column("slot", _ascii(63), nullable=False),  # PostgreSQL: name of slot and publication
     Column("first_id", BigInteger, nullable=False),  # no event up to here waits in the log
@@ -317,7 +319,7 @@ outbox_replay = Table(
 outbox_meta = Table(
     "outbox_meta",
     outbox_metadata,
-    Column("one", SmallInteger, primary_key=True, autoincrement=False),  # always 1
+    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # always 1
     Column("schema_version", Integer, nullable=False),
     Column("partitions", SmallInteger, nullable=False),
     Column("hash_name", _ascii(32), nullable=False),
@@ -369,3 +371,65 @@ inbox_resolution = Table(
     Index("inbox_resolution_effect", "effect_id"),
     **_engine,
 )
+
+
+# JOINED The tables of the archive: copies of events that were pruned, and what became of each delivery.
+archive_metadata = MetaData()
+_options: dict[str, Any] = {
+    "mysql_engine": "InnoDB",
+    "mariadb_engine": "InnoDB",
+    "mysql_row_format": "DYNAMIC",
+    "mariadb_row_format": "DYNAMIC",
+}
+
+
+def _like(column: Column[Any], *, key: bool = False, nullable: bool | None = None) -> Column[Any]:
+    empty = column.nullable if nullable is None else nullable
+    return Column(column.name, column.type, primary_key=key, nullable=empty and not key, autoincrement=False)
+
+
+# The event id is the key, not the row id: those begin again when somebody empties outbox_event with TRUNCATE.
+outbox_archive = Table(
+    "outbox_archive",
+    archive_metadata,
+    _like(outbox_event.c.event_id, key=True),
+    *(_like(column) for column in outbox_event.c if column.name not in ("event_id", "log_key_hash")),
+    Column("archived_at", outbox_event.c.recorded_at.type, nullable=False),
+    **_options,
+)
+outbox_archive_delivery = Table(
+    "outbox_archive_delivery",
+    archive_metadata,
+    _like(outbox_event.c.event_id, key=True),
+    _like(outbox_receipt.c.destination_no, key=True),
+    _like(outbox_parked.c.state),  # SENT, DEAD or BURIED
+    Column("ended_at", outbox_receipt.c.sent_at.type, nullable=False),
+    *(
+        _like(column, nullable=True)
+        for column in outbox_receipt.c
+        if column.name not in ("id", "destination_no", "sent_at")
+    ),
+    _like(outbox_parked.c.error, nullable=True),
+    **_options,
+)
+
+
+# JOINED What the columns of a work row can hold.
+MAX_ERROR: Final = 2_000
+MAX_ATTEMPTS: Final = 32_767
+
+MAX_RANGE_LENGTH: Final = 2_000
+"""Ids in one range, at most: the range of an id is found within so many ids behind it."""
+
+
+def sanitize_text(error: str) -> str:
+    """The error text as every database takes it: no NUL, no lone surrogate, at most 2,000 characters.
+
+    A text that cannot be stored would otherwise keep its whole batch from being settled, for ever.
+    """
+    return error[:MAX_ERROR].replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_ERROR]
+
+
+def sanitize_error(error: str) -> str:
+    """Like :func:`storable`, with URLs masked: a publisher's or driver's error may quote one with its credentials."""
+    return sanitize_text(mask_url(error, MAX_ERROR))

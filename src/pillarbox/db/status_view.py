@@ -20,8 +20,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pillarbox.db.limits import LONGEST_RANGE
-from pillarbox.db.schema import SCHEMA_VERSION
+from pillarbox.db.schema import MAX_RANGE_LENGTH, SCHEMA_VERSION
 from pillarbox.events.partitions import PARTITIONS
 
 VIEW: Final = "outbox_status"
@@ -72,29 +71,27 @@ _NULL_TEXT: Final = {"postgresql": "CAST(NULL AS text)", "mysql": "CAST(NULL AS 
 _NULL_NUMBER: Final = {"postgresql": "CAST(NULL AS bigint)", "mysql": "CAST(NULL AS SIGNED)", "sqlite": "NULL"}
 
 
-def of_range(column: str, event: str = "e") -> str:
+def range_column(column: str, event: str = "e") -> str:
     """SQL for a column of the range that has the event with this alias, NULL without one; see :mod:`..prune.ranges`."""
     return (
         # Joined to the event once more: MySQL takes the bounds of an index range from a join, not from an outer query.
         f"CASE WHEN {event}.log_key_hash IS NOT NULL THEN (SELECT g.{column} FROM outbox_event o JOIN outbox_range g"
-        f" ON g.last_id BETWEEN o.id AND o.id + {LONGEST_RANGE} WHERE o.id = {event}.id AND g.first_id <= o.id"
+        f" ON g.last_id BETWEEN o.id AND o.id + {MAX_RANGE_LENGTH} WHERE o.id = {event}.id AND g.first_id <= o.id"
         " AND COALESCE((SELECT z.event_id FROM outbox_event z WHERE z.id = g.last_id) = g.event_id,"
         " o.recorded_at <= g.sent_at) LIMIT 1) END"
     )
 
 
-IN_LOG: Final = "e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
+IS_PENDING_IN_LOG: Final = "e.log_key_hash IS NOT NULL AND e.id > (SELECT first_id FROM outbox_log)"
 """SQL: the event ``e`` is the business of the relay that reads the log."""
 
-WITHOUT_ROWS: Final = (
-    f"CASE WHEN {of_range('last_id')} IS NOT NULL THEN 'SENT' WHEN {IN_LOG} THEN 'PENDING' ELSE 'ORPHAN' END"
-)
+STATUS_WITHOUT_ROWS: Final = f"CASE WHEN {range_column('last_id')} IS NOT NULL THEN 'SENT' WHEN {IS_PENDING_IN_LOG} THEN 'PENDING' ELSE 'ORPHAN' END"
 """SQL for the status of an event ``e`` that has neither work nor a receipt."""
 
 _FROM_LOG: Final = {
-    "status": WITHOUT_ROWS,
-    "sent_at": of_range("sent_at"),
-    "sent_by": of_range("relay"),
+    "status": STATUS_WITHOUT_ROWS,
+    "sent_at": range_column("sent_at"),
+    "sent_by": range_column("relay"),
 }
 
 

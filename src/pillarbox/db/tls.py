@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, event
 
-from pillarbox.db.logins import login_beyond_url
+from pillarbox.db.credentials import resolve_credentials
 from pillarbox.errors import ConfigError
 
 MYSQL_MODES: Final = {
@@ -108,7 +108,7 @@ def tls_in_use(connection: Connection) -> Tls | None:
             or (name, value) == ("channel_binding", "require")
         }
         return Tls(options.pop("sslmode", "prefer"), options)
-    login = login_beyond_url(engine, connection.connection._connection_record)
+    login = resolve_credentials(engine, connection.connection._connection_record)
     if isinstance(login, Mapping):
         return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **login}, engine.driver)
     with closing(login):

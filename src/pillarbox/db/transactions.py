@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from sqlalchemy import Connection, Engine, exc
 
 from pillarbox.db.engines import BEGIN_OPTION
-from pillarbox.db.failures import Fault, connect_error, fault_of
+from pillarbox.db.errors import ErrorKind, classify_error, translate_error
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.logs import get_logger
 
@@ -71,18 +71,21 @@ class Transactions:
             try:
                 return attempt()
             except self._errors as error:
-                fault = fault_of(error)
-                if fault in (Fault.LOST, Fault.READ_ONLY, Fault.UNKNOWN) and self._engine.dialect.name != "sqlite":
+                fault = classify_error(error)
+                if (
+                    fault in (ErrorKind.UNAVAILABLE, ErrorKind.READ_ONLY, ErrorKind.UNKNOWN)
+                    and self._engine.dialect.name != "sqlite"
+                ):
                     self._engine.dispose()  # after a failover the same name leads to another server
-                reconnect = fault in (Fault.LOST, Fault.UNKNOWN) and reconnects > 0
+                reconnect = fault in (ErrorKind.UNAVAILABLE, ErrorKind.UNKNOWN) and reconnects > 0
                 reconnects -= reconnect
-                if not left or not (fault is Fault.BUSY or reconnect):
-                    raise connect_error(error, self._engine.url) from error
+                if not left or not (fault is ErrorKind.LOCK_CONFLICT or reconnect):
+                    raise translate_error(error, self._engine.url) from error
                 log.debug("transaction runs again (%s): %s", fault.name, error)
             except RuntimeError as error:
                 if "cryptography" not in str(error):  # PyMySQL's way to say that a login needs that package
                     raise
-                raise connect_error(error, self._engine.url) from error
+                raise translate_error(error, self._engine.url) from error
             self._pause(_FIRST_PAUSE * 2 ** (self._tries - 1 - left) * (0.5 + self._chance()))
         raise AssertionError("the last try returns or raises")
 

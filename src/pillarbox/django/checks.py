@@ -11,7 +11,7 @@ from django import VERSION
 from django.core import checks
 from django.db import Error, connections
 
-from pillarbox.db.engines import check_schema
+from pillarbox.db.inspection import check_schema
 from pillarbox.django import conf, engines
 from pillarbox.django.consumer import Consumer, discover
 from pillarbox.django.transactions import joined

@@ -13,8 +13,8 @@ from django.dispatch import Signal
 
 from pillarbox import faultpoints
 from pillarbox.db import modes
-from pillarbox.db.endings import ends_transaction, undid_transaction
 from pillarbox.db.naming import PLAIN
+from pillarbox.db.transaction_state import ends_transaction, rolled_back_transaction
 from pillarbox.django import conf, relays
 from pillarbox.django.transactions import BrokenAtomicError, in_atomic, is_atomic, joined
 from pillarbox.errors import (
@@ -29,7 +29,7 @@ from pillarbox.errors import (
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, to_utc
 from pillarbox.outbox import Queued, guards
-from pillarbox.outbox.sql.insert import Row, said
+from pillarbox.outbox.sql.insert import Row, render_sql
 
 written: Final = Signal()
 """Sent with ``rows`` by the alias that they were written to; they are not committed yet."""
@@ -149,7 +149,7 @@ def _watched(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) 
     try:
         return execute(sql, parameters, many, context)
     except DatabaseError as error:
-        if django.in_atomic_block and undid_transaction(error):
+        if django.in_atomic_block and rolled_back_transaction(error):
             django.on_commit(_undone)
             django.needs_rollback |= _has_events(django)  # later rows must not commit without them
         raise
@@ -172,19 +172,19 @@ class OverCursor:
         self._cursor = cursor
 
     def inserted(self, sql: str, parameters: Sequence[object]) -> int:
-        self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
         return int(self._cursor.lastrowid or 0)
 
     def counted(self, sql: str, parameters: Sequence[object]) -> int:
-        self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
         if self._cursor.rowcount < 0:  # in psycopg's pipeline mode, where a nested block waits for the answers
             with self._cursor.connection.pipeline():
                 pass
         return int(self._cursor.rowcount)
 
     def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
-        self._cursor.executemany(said(sql, "format", PLAIN), [tuple(one) for one in parameters])
+        self._cursor.executemany(render_sql(sql, "format", PLAIN), [tuple(one) for one in parameters])
 
     def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
-        self._cursor.execute(said(sql, "format", PLAIN), tuple(parameters))
+        self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
         return list(self._cursor.fetchall())

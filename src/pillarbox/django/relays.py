@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from django.db import Error, connections
 
 from pillarbox.application import under_tests, wants_relay
-from pillarbox.db.wakeup import CHANNEL, listening
+from pillarbox.db.listen_notify import CHANNEL, listening
 from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger

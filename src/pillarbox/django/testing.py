@@ -11,7 +11,7 @@ from django.db import transaction
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.django import conf, outbox
 from pillarbox.django.transactions import joined
-from pillarbox.outbox.sql.insert import OverCore, Row, standing
+from pillarbox.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
 from pillarbox.testing.recorder import OutboxRecorder, Stored, stored_of
 
 
@@ -39,7 +39,9 @@ class DjangoRecorder(OutboxRecorder):
         there: set[tuple[str, str]] = set()
         for alias in {alias for alias, _ in last}:
             with joined(alias) as connection:
-                there |= {(alias, one) for one in standing(OverCore(connection), [one for _, one in last])}
+                there |= {
+                    (alias, one) for one in find_stored_ids(ConnectionExecutor(connection), [one for _, one in last])
+                }
         return super()._events() + [
             stored_of(*row.message, row.more_destinations) for key, row in last.items() if key in there
         ]

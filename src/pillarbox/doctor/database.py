@@ -8,10 +8,10 @@ from typing import Literal, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine, exc
 
-from pillarbox.db.engines import BEGIN_OPTION, check_schema
-from pillarbox.db.failures import connect_error
+from pillarbox.db.engines import BEGIN_OPTION
+from pillarbox.db.errors import translate_error
+from pillarbox.db.inspection import Capabilities, check_schema, detect_capabilities
 from pillarbox.db.naming import naming_of
-from pillarbox.db.server import Capabilities, detect
 from pillarbox.doctor.check import DoesNotApply, NotVisible
 from pillarbox.doctor.patience import Patience
 from pillarbox.doctor.sql import activity, grants
@@ -43,7 +43,7 @@ class Database:
             with self._connect() as connection:
                 return question(connection, *more)
         except self._errors as error:
-            found = connect_error(error, self.url)
+            found = translate_error(error, self.url)
         if isinstance(found, AccessDeniedError) and question is not grants.account:
             raise NotVisible(found.message, self.grant(right or self._to_read))
         if isinstance(found, TablesMissingError) and self.part == "inbox":  # consumers usually have their own database
@@ -99,4 +99,4 @@ class Database:
             refuse_missing_file(self.url)
             return self._engine.connect()
         except self._errors as error:
-            raise self._patience.give_up(self.url, connect_error(error, self.url)) from error
+            raise self._patience.give_up(self.url, translate_error(error, self.url)) from error

@@ -9,7 +9,7 @@ from typing import Final
 
 from pillarbox.config import Config
 from pillarbox.db.engines import Timeouts
-from pillarbox.db.failures import shown
+from pillarbox.db.errors import mask_database_url
 from pillarbox.doctor.check import Check
 from pillarbox.doctor.checks import CHECKS
 from pillarbox.doctor.database import Database
@@ -47,7 +47,7 @@ def examine(config: Config, options: Options | None = None) -> Report:
         installation = Installation(config, options, *databases, patience)
         found = [one.run(installation) for one in checks]
     return Report(
-        database=shown(outbox.url),
+        database=mask_database_url(outbox.url),
         broker=config.broker and mask_whole_url(config.broker),
         results=tuple(one for one in found if isinstance(one, Result)),
         skipped=tuple(one for one in found if isinstance(one, Skipped)),

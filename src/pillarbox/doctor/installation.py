@@ -65,7 +65,7 @@ class Installation:
 
     def needs_relays(self) -> None:
         """Raise DoesNotApply where a connector sends the events."""
-        if self.outbox.read(rows.mode) not in {modes.POLLING, *modes.BY_LOG}:
+        if self.outbox.read(rows.mode) not in {modes.POLLING, *modes.RELAY_READS_LOG}:
             raise DoesNotApply("a connector sends these events, and no relay")
 
     @cached_property

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from pillarbox.db.logins import Database
+from pillarbox.db.credentials import Database
 from pillarbox.doctor.sql.grants import NEEDS
 from pillarbox.errors import ConfigError
 

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any, Final, TypedDict, Unpack, overload
 from uuid import uuid4
 
-from pillarbox.db.application import AsyncTarget, Target
+from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import UndeclaredEventTypeError
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination, Exchange, To

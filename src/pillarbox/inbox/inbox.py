@@ -9,10 +9,18 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pillarbox.db.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
-from pillarbox.db.drivers import begins_by_itself, is_autocommit
-from pillarbox.db.pending import Pending, waiting_on
-from pillarbox.db.session_parts import follow_sessions
+from pillarbox.db.multi_engine import track_multi_engine_sessions
+from pillarbox.db.sessions import (
+    ApiClass,
+    AsyncTarget,
+    PendingCall,
+    Target,
+    connection_of,
+    pending_calls_of,
+    sync_engine,
+    unwrap_async,
+)
+from pillarbox.db.transaction_state import begins_implicitly, is_autocommit
 from pillarbox.errors import InvalidEventError, NoTransactionError, UnsafeSavepointError
 from pillarbox.events.ids import MAX_EVENT_ID
 from pillarbox.events.limits import check_name
@@ -26,8 +34,8 @@ and an id are never the same mark."""
 
 AnyId = TypeVar("AnyId", bound=UUID | str)
 
-_SYNC: Final = Face("Inbox", "AsyncInbox")
-_ASYNC: Final = Face("AsyncInbox", "Inbox")
+_SYNC: Final = ApiClass("Inbox", "AsyncInbox")
+_ASYNC: Final = ApiClass("AsyncInbox", "Inbox")
 
 
 class Inbox:
@@ -47,7 +55,7 @@ class Inbox:
     def __init__(self, consumer: str, bind: Engine | AsyncEngine | None = None) -> None:
         self.consumer = check_name("consumer name", consumer, most=MAX_CONSUMER)
         self._bind = sync_engine(bind)
-        follow_sessions()
+        track_multi_engine_sessions()
 
     def once(self, session: Target, event_id: UUID | str) -> bool:
         """True: the event is new to this consumer, and marked in the session's transaction. False: leave it alone.
@@ -96,7 +104,7 @@ class Inbox:
                 "The connection is in AUTOCOMMIT: the mark would be committed before the handler's writes."
             )
         sqlite = connection.dialect.name == "sqlite"
-        if sqlite and connection.in_nested_transaction() and begins_by_itself(connection):
+        if sqlite and connection.in_nested_transaction() and begins_implicitly(connection):
             raise UnsafeSavepointError(
                 "The release of this SAVEPOINT may commit the mark before the handler's other writes."
             )
@@ -116,21 +124,25 @@ class AsyncInbox:
 
     def once(self, session: AsyncTarget, event_id: UUID | str) -> Coroutine[Any, Any, bool]:
         """See :meth:`Inbox.once`. Await it: un-awaited it is always true, so the commit is refused (PB-026)."""
-        side = async_side(session, _ASYNC)
-        return Pending(waiting_on(side.sync), "once()", lambda: side.run(lambda sync: self._sync.once(sync, event_id)))
+        side = unwrap_async(session, _ASYNC)
+        return PendingCall(
+            pending_calls_of(side.sync), "once()", lambda: side.run(lambda sync: self._sync.once(sync, event_id))
+        )
 
     def once_by_key(self, session: AsyncTarget, key: str) -> Coroutine[Any, Any, bool]:
         """See :meth:`Inbox.once_by_key`. Await it, like :meth:`once`."""
-        side = async_side(session, _ASYNC)
-        return Pending(
-            waiting_on(side.sync), "once_by_key()", lambda: side.run(lambda sync: self._sync.once_by_key(sync, key))
+        side = unwrap_async(session, _ASYNC)
+        return PendingCall(
+            pending_calls_of(side.sync),
+            "once_by_key()",
+            lambda: side.run(lambda sync: self._sync.once_by_key(sync, key)),
         )
 
     def once_each(self, session: AsyncTarget, event_ids: Iterable[AnyId]) -> Coroutine[Any, Any, list[AnyId]]:
         """See :meth:`Inbox.once_each`. Await it, like :meth:`once`."""
-        side, ids = async_side(session, _ASYNC), list(event_ids)
-        return Pending(
-            waiting_on(side.sync), "once_each()", lambda: side.run(lambda sync: self._sync.once_each(sync, ids))
+        side, ids = unwrap_async(session, _ASYNC), list(event_ids)
+        return PendingCall(
+            pending_calls_of(side.sync), "once_each()", lambda: side.run(lambda sync: self._sync.once_each(sync, ids))
         )
 
 

@@ -19,8 +19,8 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db import incidents as notes
+from pillarbox.db.incidents import Incident
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.facts import Note
 from pillarbox.ops.sql import audit
 from pillarbox.ops.sql.replay import BURIED, REQUEUED
 
@@ -49,7 +49,7 @@ def next_turn(connection: Connection, subject: str) -> tuple[str, Entry | None]:
     """The id for the next action on this subject, and the last one."""
     prefix = hashlib.sha256(subject.encode()).hexdigest()[:32]
     last = audit.last_note(connection, prefix)
-    number = int(last.note_id[-_DIGITS:]) + 1 if last else 1
+    number = int(last.incident_id[-_DIGITS:]) + 1 if last else 1
     return f"{prefix}{number:0{_DIGITS}}", _entry(last) if last else None
 
 
@@ -66,7 +66,7 @@ def finish(connection: Connection, turn: str, count: int, outcome: str, detail: 
     """Add how it ended."""
     if note := audit.last_note(connection, turn):
         body = json.dumps(json.loads(note.body) | {"count": count, "outcome": outcome, "detail": detail[:500]})
-        notes.write(connection, audit.ACTION, by=note.noted_by, subject=note.subject, body=body, note_id=turn)
+        notes.write(connection, audit.ACTION, by=note.reported_by, subject=note.subject, body=body, incident_id=turn)
 
 
 def entry(connection: Connection, turn: str) -> Entry | None:
@@ -80,7 +80,10 @@ def of_outbox(connection: Connection) -> list[Entry]:
     said = (one for kind in (notes.ACK, notes.SETTLED) for one in notes.newest(connection, kind, MOST))
     return [
         *map(_entry, notes.newest(connection, audit.ACTION, MOST)),
-        *(Entry(n.noted_at, n.noted_by, "ack" if n.kind == notes.ACK else "settle", n.subject, n.body) for n in said),
+        *(
+            Entry(n.reported_at, n.reported_by, "ack" if n.kind == notes.ACK else "settle", n.subject, n.body)
+            for n in said
+        ),
         *_runs(audit.replays(connection)),
     ]
 
@@ -112,6 +115,6 @@ def _runs(records: Iterable[audit.Record]) -> Iterator[Entry]:
         yield Entry(rows[-1].at, by, action, "", reason.removeprefix(prefix), len(rows))
 
 
-def _entry(note: Note) -> Entry:
+def _entry(note: Incident) -> Entry:
     said = {name: value for name, value in json.loads(note.body).items() if name != "nonce"}
-    return Entry(note.noted_at, note.noted_by, what=note.subject, id=note.note_id, **said)
+    return Entry(note.reported_at, note.reported_by, what=note.subject, id=note.incident_id, **said)

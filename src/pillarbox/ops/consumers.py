@@ -58,7 +58,7 @@ class InboxFacts:
 def settled_ago(connection: Connection) -> float | None:
     """Of the outbox's database: seconds since somebody closed all that consumers had given up."""
     said = (one for one in notes.newest(connection, notes.SETTLED, 200) if one.subject == "consumer-dead-letters")
-    return next(((clock.read(connection) - one.noted_at).total_seconds() for one in said), None)
+    return next(((clock.read(connection) - one.reported_at).total_seconds() for one in said), None)
 
 
 def of_inbox(connection: Connection, within: float | None, *, optional: bool) -> InboxFacts:

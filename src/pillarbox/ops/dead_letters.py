@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db.clock import aware
-from pillarbox.db.raw import in_parts
+from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.overview import DeadLetter
 from pillarbox.ops.replay import BATCH
@@ -150,4 +150,4 @@ def look_up(connection: Connection, names: Sequence[str]) -> Named:
 def bury(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
     """Give these dead letters or orphans up for good; returns how many deliveries. What waited behind them goes on."""
     some = partial(bury_in_transaction, by=by, reason=reason)
-    return sum(tables.write(partial(some, event_ids=part)) for part in in_parts(names, BATCH))
+    return sum(tables.write(partial(some, event_ids=part)) for part in chunked(names, BATCH))

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.cdc.sources import LogFacts
+from pillarbox.db.incidents import Incident
 
 MOST_DESTINATIONS: Final = 50
 OTHER: Final = "(other)"
@@ -15,19 +16,6 @@ OTHER: Final = "(other)"
 
 Severity = Literal["critical", "warning", "notice"]
 """Somebody is needed now; somebody is needed; it ends by itself."""
-
-
-class Note(NamedTuple):
-    """A row of ``outbox_incident``."""
-
-    note_id: str
-    kind: str
-    noted_at: datetime
-    noted_by: str
-    subject: str
-    body: str
-    first_id: int
-    last_id: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +36,7 @@ class Finding:
     events: int | None = None
     keys: int | None = None
     subject: str = ""
-    ack: Note | None = None
+    ack: Incident | None = None
 
 
 class RelayFacts(NamedTuple):
@@ -58,7 +46,7 @@ class RelayFacts(NamedTuple):
     host: str
     version: str
     started_at: datetime
-    seen_until: datetime
+    alive_until: datetime
     state: str
     state_since: datetime
     reason: str
@@ -201,7 +189,7 @@ class Facts:
     orphans: Orphans | None = None
     log: LogFacts | None = None
     locks: Sequence[Lock] = ()
-    notes: Sequence[Note] = ()
+    notes: Sequence[Incident] = ()
     minutes: Sequence[Minute] = ()
     written: float = 0.0
     set_aside: Sequence[SetAside] = ()

@@ -10,9 +10,9 @@ from functools import partial
 
 from pillarbox.brokers.sources import browser_class, open_dead_letters
 from pillarbox.config import Config
+from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts
-from pillarbox.db.failures import shown
-from pillarbox.db.logins import Database
+from pillarbox.db.errors import mask_database_url
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.ops.places import Broker, InboxPlace, OutboxPlace, Places, SetAside
@@ -37,7 +37,7 @@ def open_places(
         def database(config: Config) -> tuple[str, Transactions]:
             engine = stack.enter_context(open_engine(config, timeouts=timeouts))
             refuse_missing_file(engine.url)
-            return shown(engine.url), Transactions(engine, tries=2)
+            return mask_database_url(engine.url), Transactions(engine, tries=2)
 
         own = {name: database(config) for name, config in outboxes.items()}
         given = dict(database(config_for(url)) for url in inboxes)

@@ -10,8 +10,8 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.event_rows import ENDED, PruneDialect, dialect_of
-from pillarbox.db.raw import fetch
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql import inspect
 from pillarbox.retention.policy import Keep

@@ -10,7 +10,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import in_parts
+from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.discrepancies import Discrepancy
 from pillarbox.ops.sql import events
@@ -64,7 +64,7 @@ def requeue(tables: Transactions, found: Batches, *, by: str, reason: str, dry_r
     """
     check_name(by)
     done = Requeued(0, 0, ())
-    for part in (part for batch in found for part in in_parts(batch, BATCH)):
+    for part in (part for batch in found for part in chunked(batch, BATCH)):
         moved = 0 if dry_run else tables.write(partial(put_back, seen=part, by=by, reason=reason))
         done = Requeued(done.matched + len(part), done.requeued + moved, (*done.examples, *part)[:_EXAMPLES])
     return done

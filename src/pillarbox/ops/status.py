@@ -15,12 +15,14 @@ from sqlalchemy import Connection, Engine
 from pillarbox.cdc import sources as log_facts
 from pillarbox.db import clock
 from pillarbox.db import incidents as notes
-from pillarbox.db.engines import Timeouts, check_schema
-from pillarbox.db.failures import shown
+from pillarbox.db.engines import Timeouts
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.incidents import Incident
+from pillarbox.db.inspection import check_schema
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
-from pillarbox.ops.facts import Backlog, Facts, Finding, Note
+from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.sql import facts, history, inspect
 from pillarbox.ops.sql.backlog import backlog
 from pillarbox.ops.sql.locks import LONG, locks
@@ -132,16 +134,16 @@ class Monitor:
         late = found.backlog and found.count("READY") and (found.backlog.oldest_age or 0.0) > LONG
         if late:
             found = replace(found, written=look.part("rate", lambda c: facts.written(c, now), 0.0))
-        if late or look.unread or any(one.state != "working" and one.seen_until > now for one in found.relays):
+        if late or look.unread or any(one.state != "working" and one.alive_until > now for one in found.relays):
             found = replace(found, locks=_Look(self._engine, look.unread).part("locks", locks, []))
         return replace(self._with_consumers(found, look), unread=dict(look.unread))
 
     def _with_consumers(self, found: Facts, look: _Look) -> Facts:
         settled = (one for one in found.notes if (one.kind, one.subject) == (notes.SETTLED, "consumer-dead-letters"))
-        within = next((found.age(one.noted_at) for one in settled), None)
+        within = next((found.age(one.reported_at) for one in settled), None)
         places = {"inbox": look}
         for engine in (one for one in self._inboxes if one.url != self._engine.url):
-            name, other = f"inbox {shown(engine.url)}", _Look(engine, look.unread)
+            name, other = f"inbox {mask_database_url(engine.url)}", _Look(engine, look.unread)
             other.part(name, lambda connection: check_schema(connection, "inbox"), None)
             places |= {} if name in look.unread else {name: other}
         for name, place in places.items():
@@ -189,7 +191,7 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, set
     notes.write(connection, notes.SETTLED if settled else notes.ACK, by=by, subject=cause, body=reason)
 
 
-def _notes(connection: Connection) -> list[Note]:
+def _notes(connection: Connection) -> list[Incident]:
     return [
         one
         for kind in (

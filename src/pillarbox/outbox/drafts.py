@@ -16,7 +16,7 @@ from pillarbox.events.event import Event, to_message, type_of
 from pillarbox.events.ids import EventIds
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
-from pillarbox.outbox.sql.insert import Row, row_of
+from pillarbox.outbox.sql.insert import Row, build_row
 
 Routes = Mapping[str | type, To]
 
@@ -31,7 +31,7 @@ class Draft(NamedTuple):
 
     def row(self, partitions: int, due: datetime | None) -> Row:
         """As it is written to an outbox with so many partitions."""
-        return row_of(self.message, self.more, ordered=self.ordered, partitions=partitions, due=due)
+        return build_row(self.message, self.more, ordered=self.ordered, partitions=partitions, due=due)
 
 
 class Drafter:

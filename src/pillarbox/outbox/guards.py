@@ -10,11 +10,10 @@ from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pillarbox.db import modes
-from pillarbox.db.drivers import Driver, begins_by_itself, driver_of, is_autocommit
-from pillarbox.db.engines import check_schema
-from pillarbox.db.failures import Fault, connect_error, fault_of, server_message
-from pillarbox.db.id_allocation import check_id_allocation
+from pillarbox.db.errors import ErrorKind, classify_error, server_message, translate_error
+from pillarbox.db.inspection import check_id_allocation, check_schema
 from pillarbox.db.naming import Naming
+from pillarbox.db.transaction_state import Driver, begins_implicitly, driver_of, is_autocommit
 from pillarbox.errors import (
     InvalidEventError,
     NoTransactionError,
@@ -27,7 +26,7 @@ from pillarbox.errors import (
     UnsafeSavepointError,
 )
 from pillarbox.events.partitions import HASH_NAME
-from pillarbox.outbox.sql.insert import Executor, OverCore, Row, is_past
+from pillarbox.outbox.sql.insert import ConnectionExecutor, Executor, Row, is_past
 from pillarbox.outbox.sql.writer import Writer
 from pillarbox.outbox.transaction_state import TENANT, Ledger, get_transaction_state
 
@@ -78,7 +77,7 @@ def read_tables(connection: Connection, naming: Naming) -> TableFacts:
     check_schema(connection, naming=naming)
     naming = naming.on(connection.dialect)
     check_id_allocation(connection, naming)
-    sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE one = 1")
+    sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE singleton = 1")
     found = connection.execute(text(sql)).one()
     if found.hash_name != HASH_NAME or found.mode not in modes.KNOWN:
         raise SchemaMismatchError(
@@ -119,7 +118,7 @@ def write(
     _check_transaction(connection, driver, ledger)
     size = size_of(rows)
     limits.check(len(ledger.events) + len(rows), ledger.size + size)
-    execute, begun = OverCore(connection, tables.naming), driver.in_transaction(connection)
+    execute, begun = ConnectionExecutor(connection, tables.naming), driver.in_transaction(connection)
     tenant = _tenant(connection, tables.naming)
     try:
         if perhaps_past:
@@ -165,10 +164,10 @@ def _check_transaction(connection: Connection, driver: Driver, ledger: Ledger) -
 def _is_trapped(connection: Connection, ledger: Ledger) -> bool:
     """Where the begin was not seen, any SAVEPOINT may have come before it."""
     unseen = not ledger.watched_from_begin and connection.in_nested_transaction()
-    return ledger.loose_savepoint or (unseen and begins_by_itself(connection))
+    return ledger.loose_savepoint or (unseen and begins_implicitly(connection))
 
 
-def _is_broken(connection: Connection, execute: OverCore) -> bool:
+def _is_broken(connection: Connection, execute: ConnectionExecutor) -> bool:
     """After a failed add. PostgreSQL gives up the transaction, and its COMMIT would roll back without a word. On MySQL
     and SQLite only the failed statement is undone, and the one before it stands."""
     return connection.dialect.name == "postgresql" or execute.statements > 0
@@ -193,7 +192,7 @@ def _explained(error: BaseException, connection: Connection) -> PillarboxError |
     """Conflicts (deadlock, lock time-out) stay SQLAlchemy's own errors: callers' retries look for these."""
     if isinstance(error, UnicodeEncodeError):
         return _unspeakable(str(error))
-    if not isinstance(error, DBAPIError) or fault_of(error) is Fault.BUSY:
+    if not isinstance(error, DBAPIError) or classify_error(error) is ErrorKind.LOCK_CONFLICT:
         return None
     if isinstance(error, IntegrityError) and "event_id" in str(error.orig):
         return InvalidEventError(
@@ -208,10 +207,10 @@ def _explained(error: BaseException, connection: Connection) -> PillarboxError |
             f"The server refuses a statement of this size: {server_message(error, connection.engine.url)}.",
             fix="Raise max_allowed_packet, or send a reference.",
         )
-    if fault_of(error) is Fault.NO_TABLE:  # they were there when this engine was first used
+    if classify_error(error) is ErrorKind.NO_TABLE:  # they were there when this engine was first used
         return TablesMissingError(
             f"The outbox's tables are no longer found: {server_message(error, connection.engine.url)}.",
             fix='If the search_path was changed, name their schema: Outbox(schema="public"). '
             "If they were dropped, run `pillarbox init`.",
         )
-    return None if fault_of(error) is Fault.UNKNOWN else connect_error(error, connection.engine.url)
+    return None if classify_error(error) is ErrorKind.UNKNOWN else translate_error(error, connection.engine.url)

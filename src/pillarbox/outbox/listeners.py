@@ -15,11 +15,10 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox import faultpoints
-from pillarbox.db import pending
-from pillarbox.db.drivers import DRIVERS, driver_of
-from pillarbox.db.endings import undid_transaction
-from pillarbox.db.failures import Fault, fault_of
-from pillarbox.db.wakeup import notify
+from pillarbox.db import sessions
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.listen_notify import notify
+from pillarbox.db.transaction_state import DRIVERS, driver_of, rolled_back_transaction
 from pillarbox.errors import PillarboxError, TransactionAbortedError
 from pillarbox.logs import get_logger
 from pillarbox.outbox.transaction_state import TENANT, Ledger, close_ledger, find, open_ledger, own
@@ -68,7 +67,7 @@ def _prepare(connection: Connection, *_xid: object) -> None:
         ledger.end("A statement before this commit", connection)
     if ledger is not None and ledger.is_open and ledger.shaken:
         _check_standing(connection, ledger)
-    refusal = pending.refusal(connection.info) or (ledger.refusal() if ledger is not None else None)
+    refusal = sessions.not_awaited_error(connection.info) or (ledger.refusal() if ledger is not None else None)
     if refusal is not None:
         raise refusal
     if ledger is not None and ledger.events:
@@ -95,20 +94,22 @@ def _error(context: ExceptionContext) -> None:
     """Have connections that lead to a replica replaced. Note an error after which the server may have ended the
     transaction without telling SQLAlchemy: on PostgreSQL any that the server sent, on MySQL a deadlock."""
     connection, error = context.connection, context.original_exception
-    if fault_of(error) is Fault.READ_ONLY and not context.is_disconnect:
+    if classify_error(error) is ErrorKind.READ_ONLY and not context.is_disconnect:
         # After a failover the pool is full of connections to a server that takes no writes any more, and answers.
         context.is_disconnect = True
     ledger = None if connection is None else find(connection)
     if ledger is None:
         return
-    ledger.undone |= undid_transaction(error)
+    ledger.undone |= rolled_back_transaction(error)
     sent = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-    ledger.shaken |= fault_of(error) is Fault.BUSY or (context.dialect.name == "postgresql" and sent is not None)
+    ledger.shaken |= classify_error(error) is ErrorKind.LOCK_CONFLICT or (
+        context.dialect.name == "postgresql" and sent is not None
+    )
 
 
 def _rollback(connection: Connection, *_xid: object) -> None:
     if not (connection.closed or connection.invalidated):
-        pending.forget(connection.info)
+        sessions.discard_pending_calls(connection.info)
         connection.info.pop(_COMMITTED, None)
     close_ledger(connection)
 
@@ -162,7 +163,9 @@ def _reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
 
 
 def _checkin(_dbapi_connection: Any, record: Any) -> None:
-    pending.forget(record.info)  # without a begin there was no rollback, and the next user is another one
+    sessions.discard_pending_calls(
+        record.info
+    )  # without a begin there was no rollback, and the next user is another one
     _reached_after_commit(record.info)
 
 

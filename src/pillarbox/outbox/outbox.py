@@ -15,12 +15,20 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.db.application import AsyncTarget, Face, Target, async_side, connection_of, sync_engine
-from pillarbox.db.drivers import DRIVERS
+from pillarbox.db.listen_notify import channel
+from pillarbox.db.multi_engine import track_multi_engine_sessions
 from pillarbox.db.naming import Naming
-from pillarbox.db.pending import Pending, waiting_on
-from pillarbox.db.session_parts import follow_sessions
-from pillarbox.db.wakeup import channel
+from pillarbox.db.sessions import (
+    ApiClass,
+    AsyncTarget,
+    PendingCall,
+    Target,
+    connection_of,
+    pending_calls_of,
+    sync_engine,
+    unwrap_async,
+)
+from pillarbox.db.transaction_state import DRIVERS
 from pillarbox.errors import PillarboxWarning
 from pillarbox.events.destination import To
 from pillarbox.events.event import Event, to_utc
@@ -33,8 +41,8 @@ from pillarbox.outbox.transaction_state import check_process, get_transaction_st
 MAX_EVENTS: Final = 1_000
 MAX_BYTES: Final = 16 * 1024 * 1024
 
-_SYNC: Final = Face("Outbox", "AsyncOutbox")
-_ASYNC: Final = Face("AsyncOutbox", "Outbox")
+_SYNC: Final = ApiClass("Outbox", "AsyncOutbox")
+_ASYNC: Final = ApiClass("AsyncOutbox", "Outbox")
 
 T = TypeVar("T")
 
@@ -56,7 +64,7 @@ class Outbox:
     ``bind`` is the engine of the sessions that add; another one is refused. ``routes`` gives destinations by event type
     (its name or its class) where ``to`` is left out. ``max_payload_bytes`` limits one payload; ``max_events`` and
     ``max_bytes`` (payloads and headers) limit one transaction. ``notify`` makes PostgreSQL wake relays that listen, at
-    the price of one lock at each commit (:mod:`pillarbox.db.wakeup`). ``table_prefix`` goes before the
+    the price of one lock at each commit (:mod:`pillarbox.db.listen_notify`). ``table_prefix`` goes before the
     names of the tables: one schema can hold several outboxes, and one transaction may add to more than one. ``schema``
     says where they are, whatever the search_path of the session is (on MySQL and MariaDB: another database of the
     server). One Outbox serves any number of threads. Raises InvalidTablePrefixError (PB-033).
@@ -101,7 +109,7 @@ class Outbox:
         """Connections that a fork brought here: closed, they would end the parent's sessions."""
         if self._bind is not None:
             watch(self._bind)
-        follow_sessions()
+        track_multi_engine_sessions()
 
     def add(
         self, session: Target, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
@@ -230,8 +238,8 @@ class AsyncOutbox:
         self.sync.wake_on_commit(wake)
 
     def _later(self, session: AsyncTarget, what: str, write: Callable[[Target], T]) -> Coroutine[Any, Any, T]:
-        side = async_side(session, _ASYNC)
-        return Pending(waiting_on(side.sync), what, lambda: side.run(write))
+        side = unwrap_async(session, _ASYNC)
+        return PendingCall(pending_calls_of(side.sync), what, lambda: side.run(write))
 
 
 # JOINED What integrations share on the way in: an event with its address and time, and one call for either colour.
@@ -249,5 +257,5 @@ def run_in_session(session: Target | AsyncTarget, what: str, write: Callable[[An
     """``write(session)``. For an async session that is to be awaited, or its commit fails (PB-026) naming ``what``."""
     if not isinstance(session, (AsyncSession, async_scoped_session, AsyncConnection)):
         return write(session)
-    side = async_side(session, Face("AsyncOutbox", "Outbox"))
-    return Pending(waiting_on(side.sync), what, lambda: side.run(write))
+    side = unwrap_async(session, ApiClass("AsyncOutbox", "Outbox"))
+    return PendingCall(pending_calls_of(side.sync), what, lambda: side.run(write))

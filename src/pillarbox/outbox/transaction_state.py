@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN, Naming
 from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError, UsedAfterForkError
-from pillarbox.outbox.sql.insert import OverCore, standing
+from pillarbox.outbox.sql.insert import ConnectionExecutor, find_stored_ids
 
 _LEDGER: Final = "pillarbox.ledger"
 _PROCESS: Final = "pillarbox.process"
@@ -67,7 +67,7 @@ class Ledger:
     def record(
         self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN, mode: str = modes.POLLING, tenant: str = ""
     ) -> None:
-        if mode in modes.ALONE:
+        if mode in modes.LOG_ONLY:
             self.alone.setdefault((tenant, naming.front), (len(self.events), mode))
         self.events.extend(event_ids)
         self.namings.extend([naming] * len(event_ids))
@@ -118,12 +118,14 @@ class Ledger:
         self.was_still_open = len(self.events) < len(visible)
         self.namings.clear()
 
-    def standing(self, connection: Connection) -> list[str]:
+    def find_stored_ids(self, connection: Connection) -> list[str]:
         """Those of the events that are in the table of their outbox now, outbox by outbox."""
         found: list[str] = []
         for naming in dict.fromkeys(self.namings):
             own = [one for one, its in zip(self.events, self.namings, strict=True) if its is naming]
-            found += standing(OverCore(connection, naming), own)  # raises in an aborted PostgreSQL transaction
+            found += find_stored_ids(
+                ConnectionExecutor(connection, naming), own
+            )  # raises in an aborted PostgreSQL transaction
         return found
 
     def _what_stands(self) -> str:

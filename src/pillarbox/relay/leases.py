@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from pillarbox.db.reconnect import Waiting
+from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.relay.stats import RelayStats
 from pillarbox.relay.store import Lease, Ownership
@@ -28,7 +28,7 @@ class Heartbeat:
         lease: float,
         monotonic: Callable[[], float],
         stats: RelayStats,
-        waiting: Waiting,
+        waiting: OutageTracker,
         report: Callable[[bool], None] = lambda last: None,
     ) -> None:
         self._report = report
@@ -113,7 +113,7 @@ class Heartbeat:
         except DatabaseUnavailableError as error:
             self._stats.database_errors += 1
             self.failing = True
-            self._waiting.pause(error, 0.0)
+            self._waiting.record_failure(error, 0.0)
             return False
         self.failing = False
         with self._lock:

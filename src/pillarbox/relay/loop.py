@@ -188,7 +188,7 @@ class RelayLoop(Relay):
                 is_there = self._unsure_since is None and not self._heartbeat.failing
                 self._pulse.moved(database=is_there)
                 if is_there:
-                    self._for_database.over()
+                    self._for_database.record_success()
 
     def _database_lost(self, error: DatabaseUnavailableError) -> None:
         pause = self._note_outage(error)
@@ -388,11 +388,11 @@ class RelayLoop(Relay):
             self._allowed = 1
             if self._breaker.trouble(now):
                 self.stats.outages += 1
-            self._for_broker.pause(decided.outage, 0.0)
+            self._for_broker.record_failure(decided.outage, 0.0)
         elif decided.answered or decided.outages:
             self._allowed = min(self.settings.batch_size("log"), self._allowed * _RAMP)
             self._breaker.success()
-            self._for_broker.over()
+            self._for_broker.record_success()
         self.stats.unknown += decided.unknown
         self.stats.skipped += decided.skipped
         self._outages.refused.update(decided.refused)

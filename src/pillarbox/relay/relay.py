@@ -11,7 +11,7 @@ from typing import Final, Self
 
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.db.reconnect import Waiting, may_pass
+from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
@@ -68,8 +68,8 @@ class Relay:
         self._patience: float | None = None
         self._is_drain = False
         self._pulse = LivenessTracker(max(settings.lease, DEAD), self._clock)
-        self._for_database = Waiting(log, "the relay", "the database", self._clock.monotonic)
-        self._for_broker = Waiting(log, "the relay", "the broker, events are not charged", self._clock.monotonic)
+        self._for_database = OutageTracker(log, "the relay", "the database", self._clock.monotonic)
+        self._for_broker = OutageTracker(log, "the relay", "the broker, events are not charged", self._clock.monotonic)
         self._anew = self._new_start()
         self._pid = os.getpid()
 
@@ -97,7 +97,7 @@ class Relay:
                     self._run(until_empty)
                     return
                 except Exception as error:
-                    if until_empty or broker_timeout is not None or not may_pass(error):
+                    if until_empty or broker_timeout is not None or not is_transient(error):
                         raise
                     self._begin_anew(error, self._clock.monotonic() - began)
                     if self._stopping:
@@ -152,12 +152,12 @@ class Relay:
             self._anew = self._new_start()
         self.stats.restarts += 1
         self._pulse.moved(database=False)
-        self._rest(self._anew.pause(error, self.settings.probe_interval))
+        self._rest(self._anew.record_failure(error, self.settings.probe_interval))
         self._anew.reason = ""
         self._assemble()
 
-    def _new_start(self) -> Waiting:
-        return Waiting(log, "the relay", "a new start after an error that nobody expected", self._clock.monotonic)
+    def _new_start(self) -> OutageTracker:
+        return OutageTracker(log, "the relay", "a new start after an error that nobody expected", self._clock.monotonic)
 
     def _await_end(self, thread: threading.Thread) -> None:
         """What is in flight is waited for; what is away is not, or it would keep the host from ending. The thread goes
@@ -186,7 +186,7 @@ class Relay:
             # An outage must not make relays crash in a loop: start, and let the breaker probe.
             self._breaker.trouble(self._clock.monotonic())
             self.stats.outages += 1
-            self._for_broker.pause(str(error), 0.0)
+            self._for_broker.record_failure(str(error), 0.0)
 
     def _check_patience(self) -> None:
         outage = self._breaker.away_for(self._clock.monotonic())
@@ -223,7 +223,7 @@ class Relay:
             raise error
         self.stats.database_errors += 1
         self._pulse.moved(database=False)
-        return self._for_database.pause(error, self.settings.probe_interval)
+        return self._for_database.record_failure(error, self.settings.probe_interval)
 
     def _rest(self, seconds: float) -> None:
         self._pulse.rest(seconds)

@@ -14,11 +14,10 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
-from pillarbox.db.archive_schema import archive_metadata, outbox_archive
-from pillarbox.db.catalog import has_table
 from pillarbox.db.event_rows import ENDED, IDS_PER_STATEMENT, PruneDialect, quoted
-from pillarbox.db.raw import in_parts
-from pillarbox.db.schema import outbox_event, outbox_parked, outbox_receipt
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
 
 _EVENT_COLUMNS: Final = ", ".join(column.name for column in outbox_event.c if column.name in outbox_archive.c)
@@ -62,7 +61,7 @@ def copy_to_archive(connection: Connection, dialect: PruneDialect, ids: Sequence
     """Copy events with their receipts and dead ends. One that is there already (a restored backup) is left as it is."""
     now = clock.now(connection).replace("\\:", ":")
     keep = _keep(dialect)
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         listed = dialect.among(part, "e.id")
         connection.exec_driver_sql(
             f"INSERT INTO outbox_archive ({_EVENT_COLUMNS}, archived_at) SELECT {_prefixed(_EVENT_COLUMNS)}, {now}"
@@ -87,7 +86,7 @@ def archived_events(connection: Connection, ids: Sequence[int]) -> list[Archived
     """The events with these ids as a user's function gets them, in order."""
     deliveries = _deliveries(connection, ids)
     found: list[ArchivedEvent] = []
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(part)).order_by(outbox_event.c.id))
         found += [
             ArchivedEvent(
@@ -101,7 +100,7 @@ def archived_events(connection: Connection, ids: Sequence[int]) -> list[Archived
 def _deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, list[ArchivedDelivery]]:
     found: dict[int, list[ArchivedDelivery]] = {}
     receipt, parked = outbox_receipt.c, outbox_parked.c
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         for row in connection.execute(
             select(outbox_receipt).where(receipt.id.in_(part)).order_by(receipt.id, receipt.destination_no)
         ):

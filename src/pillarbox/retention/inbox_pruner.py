@@ -11,8 +11,8 @@ from sqlalchemy import Connection, Engine, text
 
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db import clock
-from pillarbox.db.catalog import has_table
-from pillarbox.db.raw import styled
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.db.schema import inbox_effect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError
@@ -194,17 +194,17 @@ def remove(connection: Connection, consumer: str, event_ids: Sequence[str], keep
     is_old = f"applied_at < {clock.after(connection, f'{-keep:.3f}')}".replace("\\:", ":")
     if name == "postgresql":
         sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id = ANY(CAST(? AS varchar[])) AND {is_old}"
-        return connection.exec_driver_sql(styled(sql, style), (consumer, list(event_ids))).rowcount
+        return connection.exec_driver_sql(with_paramstyle(sql, style), (consumer, list(event_ids))).rowcount
     if name == "sqlite":
         sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id IN ({_marks(event_ids)}) AND {is_old}"
-        return connection.exec_driver_sql(styled(sql, style), (consumer, *event_ids)).rowcount
+        return connection.exec_driver_sql(with_paramstyle(sql, style), (consumer, *event_ids)).rowcount
     # Looked up key by key: a range would wait for, or lock, the marks that consumers are making in between.
     listed = " UNION ALL ".join(["SELECT ? AS event_id", *["SELECT ?"] * (len(event_ids) - 1)])
     sql = (
         f"DELETE e FROM ({listed}) AS k STRAIGHT_JOIN inbox_event AS e FORCE INDEX (PRIMARY)"
         f" ON e.consumer = ? AND e.event_id = k.event_id WHERE e.{is_old}"
     )
-    return connection.exec_driver_sql(styled(sql, style), (*event_ids, consumer)).rowcount
+    return connection.exec_driver_sql(with_paramstyle(sql, style), (*event_ids, consumer)).rowcount
 
 
 def _marks(items: Sequence[str]) -> str:

@@ -12,8 +12,8 @@ from typing import Final, Protocol
 from sqlalchemy import Connection, Engine, exc
 
 from pillarbox.db.naming import naming_of
-from pillarbox.db.pooler import settings_of
-from pillarbox.db.raw import fetch
+from pillarbox.db.pooler import transaction_setup_sql
+from pillarbox.db.raw_sql import fetch
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.prune")
@@ -69,7 +69,7 @@ class SessionTurn:
         # No transaction stays open on it: it would hold back purge and vacuum for as long as the run takes.
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         self._connection = connection
-        if settings_of(connection):
+        if transaction_setup_sql(connection):
             # A pooler keeps the session for us as long as the transaction, and ends it when we are gone in the middle.
             connection.exec_driver_sql("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
         taken = bool(fetch(connection, self._take)[0][0])

@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, Engine
 
 from pillarbox.db.event_rows import PruneDialect, any_work, destinations, dialect_of
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.ranges import drop_stale
-from pillarbox.db.raw import fetch
-from pillarbox.db.server import detect
-from pillarbox.db.status_view import of_range
+from pillarbox.db.raw_sql import fetch
+from pillarbox.db.status_view import range_column
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PruneLockedError, UnsupportedPartitioningError
 from pillarbox.retention.lock import turn
@@ -153,7 +153,9 @@ def events_all_sent(
     connection: Connection, dialect: PruneDialect, partition: EventPartition, bounds: Bounds, after: int
 ) -> Page:
     """Look at the next events behind the id ``after``: whether each has an old receipt for every destination."""
-    by_range = f" + CASE WHEN {of_range('sent_at')} <= '{bounds.sent_until}' THEN 1 ELSE 0 END" if bounds.ranges else ""
+    by_range = (
+        f" + CASE WHEN {range_column('sent_at')} <= '{bounds.sent_until}' THEN 1 ELSE 0 END" if bounds.ranges else ""
+    )
     rows = fetch(
         connection,
         "SELECT e.id, e.more_destinations, (SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id"

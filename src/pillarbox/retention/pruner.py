@@ -26,8 +26,8 @@ from pillarbox.db.event_rows import (
     small_row_image,
     within_bytes,
 )
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.ranges import expand
-from pillarbox.db.server import detect
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.logs import get_logger

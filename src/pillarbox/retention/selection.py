@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, bindparam, text, update
 
 from pillarbox.db import clock
-from pillarbox.db.catalog import has_table
 from pillarbox.db.event_rows import (
     ENDED,
     IDS_PER_STATEMENT,
@@ -23,7 +22,8 @@ from pillarbox.db.event_rows import (
     quoted,
     with_work,
 )
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import outbox_hold
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.retention.policy import Keep
@@ -49,7 +49,7 @@ def bounds(connection: Connection, dialect: PruneDialect, keep: Keep) -> Bounds:
     sent_until = _text(connection, dialect.moment(keep.sent))
     dead_until = None if keep.dead is None else _text(connection, dialect.moment(keep.dead))
     highest = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
-    partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0]
+    partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0]
     young = f"recorded_at > '{sent_until}' AND recorded_at <= '{_text(connection, dialect.moment(0.0))}'"
     ranges = has_table(connection, "outbox_range") and bool(fetch(connection, "SELECT 1 FROM outbox_range LIMIT 1"))
     return Bounds(sent_until, dead_until, highest, _first(connection, young, highest), partitions, ranges)
@@ -174,7 +174,7 @@ def heads(
     """
     followed: set[int] = set()
     free: dict[HoldKey, int] = {}
-    for part in in_parts(sorted({(no, one) for no, key in places for one in (key, EVERY_KEY)}), _KEYS_PER_STATEMENT):
+    for part in chunked(sorted({(no, one) for no, key in places for one in (key, EVERY_KEY)}), _KEYS_PER_STATEMENT):
         for *key, head, waited_for in fetch(connection, _HOLDS.sql(dialect, part)):
             hold = HoldKey(*key)
             if head in ids and (waited_for or hold.key_hash == EVERY_KEY):
@@ -215,7 +215,7 @@ def _behind_fresh(connection: Connection, dialect: PruneDialect, holds: Collecti
 
 def _locked(connection: Connection, dialect: PruneDialect, holds: Sequence[HoldKey]) -> set[HoldKey]:
     found: set[HoldKey] = set()
-    for part in in_parts(holds, _KEYS_PER_STATEMENT):
+    for part in chunked(holds, _KEYS_PER_STATEMENT):
         found.update(HoldKey(*row) for row in fetch(connection, _BY_KEY.sql(dialect, part, lock=True)))
     return found
 
@@ -302,7 +302,7 @@ def remove_parked(connection: Connection, dialect: PruneDialect, keys: Sequence[
     """Delete these parked rows."""
     return sum(
         connection.exec_driver_sql(_BY_KEY_PARKED.delete(dialect, part)).rowcount
-        for part in in_parts(keys, _KEYS_PER_STATEMENT_PARKED)
+        for part in chunked(keys, _KEYS_PER_STATEMENT_PARKED)
     )
 
 
@@ -314,7 +314,7 @@ def _parked(
     by_id = LookUp(f"{_KEY_PARKED}, {old}", "outbox_parked", ("id",), "outbox_parked_state")
     found: dict[int, set[ParkedKey]] = defaultdict(set)
     young: set[int] = set()
-    for part in in_parts(sorted(set(ids)), IDS_PER_STATEMENT):
+    for part in chunked(sorted(set(ids)), IDS_PER_STATEMENT):
         for state in ENDED:
             for *key, is_old in fetch(connection, by_id.sql(dialect, alone(part), also=f"state = '{state}'")):
                 row = ParkedKey(*key)
@@ -330,7 +330,7 @@ def _locked_parked(
     """Those ids of which every row could be locked and is still dead or buried."""
     still = f"state IN ({quoted(ENDED)})"
     got: dict[int, set[ParkedKey]] = defaultdict(set)
-    for part in in_parts(sorted(key for rows in parked.values() for key in rows), _KEYS_PER_STATEMENT_PARKED):
+    for part in chunked(sorted(key for rows in parked.values() for key in rows), _KEYS_PER_STATEMENT_PARKED):
         for row in fetch(connection, _BY_KEY_PARKED.sql(dialect, part, also=still, lock=True)):
             got[row[2]].add(ParkedKey(*row))
     return {number: rows for number, rows in got.items() if rows == parked[number]}
@@ -341,7 +341,7 @@ def _old_receipts(
 ) -> dict[int, set[int]]:
     """The destinations of each id that have a receipt which is old enough."""
     found: dict[int, set[int]] = defaultdict(set)
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         for number, destination_no in fetch(
             connection,
             f"SELECT id, destination_no FROM outbox_receipt{dialect.by_key}"

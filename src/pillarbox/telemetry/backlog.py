@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.db.reconnect import LONGEST, Waiting
+from pillarbox.db.outages import MAX_RETRY_DELAY, OutageTracker
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.ops.facts import Backlog, Finding
@@ -53,7 +53,7 @@ class BacklogCache:
         self._took = 0.0
         self._errors = 0
         self._findings: Sequence[Finding] = ()
-        self._waiting = Waiting(log, "the look at the backlog", "the database", self._clock.monotonic)
+        self._waiting = OutageTracker(log, "the look at the backlog", "the database", self._clock.monotonic)
 
     def latest(self, *, wait: bool = True) -> BacklogReading:
         """What is known now. Starts a look when it is time for one; at most one is under way."""
@@ -77,20 +77,20 @@ class BacklogCache:
             found = self._look()
         except PillarboxError as error:
             self._errors += 1
-            self._waiting.pause(error, 0.0)
+            self._waiting.record_failure(error, 0.0)
         else:
             self._findings = found.findings
             if found.findings and not found.states:  # they say why there are no figures
                 self._errors += 1
-                self._waiting.pause(" ".join(found.findings[0].evidence), 0.0)
+                self._waiting.record_failure(" ".join(found.findings[0].evidence), 0.0)
             else:
                 self._backlog, self._looked_at = found, self._clock.monotonic()
-                self._waiting.over()
+                self._waiting.record_success()
         finally:
             self._took = self._clock.monotonic() - began
             interval = SHARE * self._took
             if self._errors > errors:  # a timeout is no measure of work, and the alert must end with the outage
-                interval = min(interval, self._took + LONGEST)
+                interval = min(interval, self._took + MAX_RETRY_DELAY)
             self._next_at = began + max(self._pace, interval)
             self._done.set()
             with self._lock:

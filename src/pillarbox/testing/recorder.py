@@ -20,7 +20,7 @@ from pillarbox.consumer import Consumer, ConsumerStats
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.handlers import event_type_name
 from pillarbox.consumer.received import decode_payload
-from pillarbox.db import pending
+from pillarbox.db import sessions
 from pillarbox.db.schema import outbox_event
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
@@ -117,7 +117,7 @@ class OutboxRecorder:
     def _record(self, connection: Connection) -> list[Stored]:
         """Note the events of the connection's transaction that are not noted yet."""
         ledger = find(connection)
-        if ledger is None or not ledger.is_open or pending.refusal(connection.info) is not None:
+        if ledger is None or not ledger.is_open or sessions.not_awaited_error(connection.info) is not None:
             return []  # nothing to commit, or the outbox will refuse it
         with self._lock:
             known = {message.event_id for one in self._stored for message in one.messages}

@@ -21,8 +21,8 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "CHECKPOINT_SECONDS", 0.05)
     monkeypatch.setattr(recovery, "MIN_INTERVAL", 0.1)
     monkeypatch.setattr(rebalancing, "LOOK_SECONDS", 0.1)
-    monkeypatch.setattr(modes, "TRUSTED_FOR", 0.3)
-    monkeypatch.setattr(writer, "ASK_EVERY", 0.1)
+    monkeypatch.setattr(modes, "CACHE_SECONDS", 0.3)
+    monkeypatch.setattr(writer, "MODE_REFRESH_INTERVAL", 0.1)
 
 
 @pytest.fixture(scope="package")

@@ -19,7 +19,7 @@ from pillarbox.cdc.sources import source_of
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.outbox.sql.insert import Row, insert, row_of
+from pillarbox.outbox.sql.insert import Row, build_row, insert
 from tests.integration.cdc.world import World
 from tests.servers import DATABASES
 
@@ -82,7 +82,7 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
     @settings(fuzzed, max_examples=25)
     @given(events)
     def round_trip(drawn: Any) -> None:
-        rows = [row_of(Message(str(uuid.uuid4()), *values), more) for values, more in drawn]
+        rows = [build_row(Message(str(uuid.uuid4()), *values), more) for values, more in drawn]
         found = [(one.message, one.more_destinations, one.key_hash) for one in tap.through(rows)]
         assert found == [(one.message, one.more_destinations, one.key_hash) for one in rows]
 
@@ -109,7 +109,7 @@ def test_any_event_comes_out_as_it_went_in_and_a_wrong_length_is_an_error(world:
             "TO",
             None,
         )
-        tap.through([row_of(message)])
+        tap.through([build_row(message)])
     whole = tap.last if is_postgres else tap.last[:-4]
     assert tap.again(sealed(whole))
     lengths = [whole.index(value, 40) - back for value in (b"TYPE", b"KEY", b"BODY") for back in (1, 2)]

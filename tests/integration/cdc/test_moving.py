@@ -55,7 +55,7 @@ def test_the_way_back_waits_for_a_transaction_that_has_events_alone(world: World
 def test_a_writer_that_slept_through_the_way_back_gives_its_event_a_ready_row(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(modes, "TRUSTED_FOR", 1.0)
+    monkeypatch.setattr(modes, "CACHE_SECONDS", 1.0)
     world.add()
     with world.app.begin() as connection:
         connection.exec_driver_sql("SELECT * FROM outbox_meta")  # its snapshot says log for good

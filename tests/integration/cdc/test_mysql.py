@@ -9,7 +9,7 @@ from pillarbox import relay_for
 from pillarbox.cdc.mysql.login import by_pymysql
 from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.status_view import WITHOUT_ROWS
+from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
 from pillarbox.errors import LogMisconfiguredError
 from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
 from tests.waiting import wait_until
@@ -115,7 +115,7 @@ def test_the_range_of_an_event_is_found_without_walking_over_the_others(world: W
     world.sql("INSERT INTO outbox_range SELECT id, id, event_id, recorded_at, 'r' FROM outbox_event")
     before = rows_read()
 
-    assert world.sql(f"SELECT {WITHOUT_ROWS} FROM outbox_event e WHERE id > 990") == [("SENT",)] * 10
+    assert world.sql(f"SELECT {STATUS_WITHOUT_ROWS} FROM outbox_event e WHERE id > 990") == [("SENT",)] * 10
     assert rows_read() - before < 1_000
 
 

@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 def test_a_tenant_that_polls_gets_ready_rows_whatever_the_source_of_another(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(modes, "TRUSTED_FOR", 600.0)
+    monkeypatch.setattr(modes, "CACHE_SECONDS", 600.0)
     with world_at(postgres_url, log=False) as world:
         world.sql("CREATE SCHEMA acme")
         with world_at(f"{postgres_url}?options=-csearch_path%3Dacme", log=False) as acme:
@@ -32,7 +32,7 @@ def test_a_tenant_that_polls_gets_ready_rows_whatever_the_source_of_another(
 def test_tenants_that_are_chosen_with_use_each_have_their_own_source(
     mysql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(modes, "TRUSTED_FOR", 600.0)
+    monkeypatch.setattr(modes, "CACHE_SECONDS", 600.0)
     with world_at(mysql_url) as world, fresh_database(mysql_url) as url, world_at(url, log=False) as acme:
         world.outbox = Outbox(bind=world.app)
         for tenants in ([world], [acme], [acme, world, acme, world]):

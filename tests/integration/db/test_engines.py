@@ -9,7 +9,9 @@ import pytest
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.exc import DBAPIError, OperationalError
 
-from pillarbox.db.engines import Timeouts, check_schema, connect_error, relay_engine, sqlite_engine, use_explicit_begin
+from pillarbox.db.engines import Timeouts, relay_engine, sqlite_engine, use_explicit_begin
+from pillarbox.db.errors import translate_error
+from pillarbox.db.inspection import check_schema
 from pillarbox.errors import (
     AccessDeniedError,
     ConfigError,
@@ -34,7 +36,7 @@ def refused(url: str) -> PillarboxError:
     engine = relay_engine(url, timeouts=Timeouts(connect=2))
     with pytest.raises(DBAPIError) as caught, engine.connect():
         pass
-    return connect_error(caught.value, url)
+    return translate_error(caught.value, url)
 
 
 def test_a_relays_session_is_read_committed_and_in_utc(outbox: SqlOutbox) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received, install, relay_for
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.wakeup import Listener
+from pillarbox.db.listen_notify import Listener
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.retention.lock import turn
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url

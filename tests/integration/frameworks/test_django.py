@@ -18,8 +18,8 @@ import psycopg
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.db.migrations.ddl import PARTS, scripts
-from pillarbox.db.wakeup import CHANNEL
+from pillarbox.db.listen_notify import CHANNEL
+from pillarbox.db.migrations.install import PARTS, scripts
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT
 from tests.servers import PREFIX, read_settings

@@ -11,7 +11,7 @@ from sqlalchemy import NullPool, create_engine, exc
 from pillarbox.db import incidents as notes
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.event_rows import dialect_of, remove_events
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import OTHER, Finding
@@ -51,7 +51,7 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
     writes.state(RelayState("broker-outage", "100% \0 down: 拒绝"))
     Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-away", by="ada", reason="restarting it"))
     second = found(monitor)["broker-away"]
-    assert (second.since, second.evidence[0][-2:], second.ack.noted_by) == (first.since, "拒绝", "ada")
+    assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
     writes.state(WORKING)
     assert "broker-away" not in found(monitor)
     with pytest.raises(ConfigError, match="by itself"):
@@ -109,7 +109,7 @@ def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
     goes, stays = (one.key for one in relay.read())
     keys = [goes, goes, stays, DeliveryKey(0, stays.id + 1, 0)]
     assert relay.store.journal.attempts([(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)])
-    tables.write(lambda connection: remove_events(connection, dialect_of(detect(connection)), [goes.id]))
+    tables.write(lambda connection: remove_events(connection, dialect_of(detect_capabilities(connection)), [goes.id]))
     assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [stays.id, stays.id + 1]
     tables.write(journal._remove_old)
     assert column(outbox, "SELECT id FROM outbox_attempt") == [stays.id]

@@ -44,7 +44,7 @@ def test_an_application_adds_events_while_any_transaction_of_a_relay_is_open(
     def add_before_commit(conn: object, cursor: object, statement: str, *rest: object) -> None:
         if statement == "COMMIT":
             with business.begin() as application:
-                rows = [insert.row_of(event(key=f"key-{n}")) for n in range(20)]
+                rows = [insert.build_row(event(key=f"key-{n}")) for n in range(20)]
                 beside.append(len(insert.insert(application, rows)))
 
     outbox.add([event(key=f"key-{n}") for n in range(100)])
@@ -69,7 +69,7 @@ def test_a_relay_does_not_wait_for_events_that_are_not_committed(outbox: SqlOutb
     )
     expected = 0
     with business.connect() as application:
-        insert.insert(application, [insert.row_of(event(key=f"open-{n}")) for n in range(40)])
+        insert.insert(application, [insert.build_row(event(key=f"open-{n}")) for n in range(40)])
         for count in (1, 10, 30, 100, 300):
             outbox.add([event(key=f"key-{n}") for n in range(count)])
             expected += count

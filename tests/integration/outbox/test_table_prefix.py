@@ -16,11 +16,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.migrations.alone import Place, alone
-from pillarbox.db.migrations.ddl import ddl, include_object
-from pillarbox.db.migrations.install import downgrade
-from pillarbox.db.naming import NAMES, prefixed
-from pillarbox.db.wakeup import listening
+from pillarbox.db.listen_notify import listening
+from pillarbox.db.migrations.install import ddl, downgrade, include_object
+from pillarbox.db.migrations.lock import Place, alone
+from pillarbox.db.naming import NAMES, with_table_prefix
 from pillarbox.errors import (
     ImplicitCommitError,
     InvalidEventError,
@@ -187,10 +186,10 @@ def test_a_swallowed_error_is_found_whichever_outbox_was_written(engine: Engine)
 def test_each_is_claimed_counted_archived_and_pruned_by_itself(engine: Engine) -> None:
     put(engine, SHOP, "a", "b", "c")
     put(engine, BILLING, "d")
-    mine = prefixed(engine, "shop_")
+    mine = with_table_prefix(engine, "shop_")
     relay = Owner(PollingStore(mine, relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 3
-    theirs, other = turn(prefixed(engine, "billing_")), turn(mine)
+    theirs, other = turn(with_table_prefix(engine, "billing_")), turn(mine)
     assert theirs.take()
     try:
         pruner = Pruner(mine, PruneRules(Keep(sent=0.0), archive=TO_TABLE))
@@ -251,8 +250,8 @@ def test_a_name_as_long_as_can_be_works_from_init_to_prune(empty: Engine) -> Non
     prefix = "a" * 32
     install(empty, ["outbox"], table_prefix=prefix)
     put(empty, Outbox(table_prefix=prefix), "a", "b")
-    relay = Owner(PollingStore(prefixed(empty, prefix), relay_id="r", lease=60.0)).enter()
+    relay = Owner(PollingStore(with_table_prefix(empty, prefix), relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 2
-    pruner = Pruner(prefixed(empty, prefix), PruneRules(Keep(sent=0.0), archive=TO_TABLE))
+    pruner = Pruner(with_table_prefix(empty, prefix), PruneRules(Keep(sent=0.0), archive=TO_TABLE))
     run(pruner, pause=partial(threading.Event().wait))
     assert pruner.removed == 1

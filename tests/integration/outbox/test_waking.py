@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox import AsyncOutbox, Outbox
-from pillarbox.db.wakeup import CHANNEL, Listener, listening
+from pillarbox.db.listen_notify import CHANNEL, Listener, listening
 from pillarbox.errors import ConfigError
 from tests.integration.shop import event, events, insert_order, new_name, open_engine, through
 

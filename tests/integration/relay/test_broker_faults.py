@@ -73,7 +73,7 @@ def backlog(lab: Lab, place: Place, count: int) -> None:
     """So many events of 200 keys, committed."""
     for start in range(0, count, 1_000):
         rows = [
-            insert.row_of(event(key=f"k{n % 200}", destination=place.destination, routing_key=place.routing_key), ())
+            insert.build_row(event(key=f"k{n % 200}", destination=place.destination, routing_key=place.routing_key), ())
             for n in range(start, min(count, start + 1_000))
         ]
         with lab.world.engine.begin() as connection:

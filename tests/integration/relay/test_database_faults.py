@@ -157,7 +157,7 @@ def test_the_database_s_clock_jumps_by_an_hour_and_back(lab: Lab, broker: Memory
         for way in "-+":
             with lab.world.engine.begin() as connection:
                 # In the order in which a relay renews, lest the two deadlock.
-                connection.exec_driver_sql(f"UPDATE outbox_relay SET seen_until = seen_until {way} {hour}")
+                connection.exec_driver_sql(f"UPDATE outbox_relay SET alive_until = alive_until {way} {hour}")
                 connection.exec_driver_sql(f"UPDATE outbox_partition SET leased_until = leased_until {way} {hour}")
             sent = lab.sent()
             wait_until(lambda sent=sent: lab.sent() > sent + 50, 15, "going on")

@@ -118,7 +118,7 @@ def test_a_destination_that_refuses_everything_costs_no_event(
             rows = [event(key=f"k{n % 40}", destination=place.destination, routing_key=place.routing_key)
                     for n in range(count)]  # fmt: skip
             with lab.world.engine.begin() as connection:
-                insert.insert(connection, [insert.row_of(one, ()) for one in rows])
+                insert.insert(connection, [insert.build_row(one, ()) for one in rows])
 
         with relay(lab.url, make_publisher(place.url, deadline=5), lease=15.0, broker_deadline=5.0) as one:
             add(80)

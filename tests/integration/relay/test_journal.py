@@ -31,7 +31,7 @@ def work(lab: Lab) -> None:
 
 def test_each_failed_send_has_a_row_and_one_that_went_well_is_only_counted(lab: Lab) -> None:
     work(lab)
-    attempts = lab.rows("SELECT id, outcome, error FROM outbox_attempt ORDER BY tried_at")
+    attempts = lab.rows("SELECT id, outcome, error FROM outbox_attempt ORDER BY attempted_at")
     assert sorted(attempts) == [(2, "rejected", "never"), (2, "rejected", "not now"), (2, "unknown", "silence")]
     assert lab.rows("SELECT destination, SUM(sent), SUM(dead) FROM outbox_stats GROUP BY destination") == [
         ("orders", 2, 1)

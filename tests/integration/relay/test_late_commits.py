@@ -20,7 +20,7 @@ CYCLES = 2.0  # seconds; a watermark needs about 0.8
 
 
 def add(connection: Connection, key: str, count: int = 1) -> None:
-    insert.insert(connection, [insert.row_of(event(key=key, destination="orders")) for _ in range(count)])
+    insert.insert(connection, [insert.build_row(event(key=key, destination="orders")) for _ in range(count)])
 
 
 @contextmanager

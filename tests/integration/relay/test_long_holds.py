@@ -31,7 +31,7 @@ SMALL_PACKET = 1024 * 1024
 def written(lab: Lab, key: str, count: int, payload: bytes = b"{}") -> None:
     for start in range(0, count, 1_000):
         rows = [
-            insert.row_of(event(key=key, payload=payload, destination="orders"), ())
+            insert.build_row(event(key=key, payload=payload, destination="orders"), ())
             for _ in range(min(1_000, count - start))
         ]
         with lab.world.engine.begin() as connection:
@@ -101,7 +101,7 @@ def test_in_normal_running_nothing_is_written_for_crashes(lab: Lab, broker: Memo
             for start in range(0, 5_000, 100):
                 with lab.world.engine.begin() as connection:
                     messages = [event(key=f"k{n}", destination="orders") for n in range(start, start + 100)]
-                    insert.insert(connection, [insert.row_of(message, ()) for message in messages])
+                    insert.insert(connection, [insert.build_row(message, ()) for message in messages])
             wait_until(lambda: lab.sent() == 5_010)
             calls = broker.calls
         assert one.stats.sent == 5_010

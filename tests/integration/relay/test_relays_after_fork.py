@@ -18,8 +18,8 @@ from sqlalchemy import text
 
 from pillarbox import Event, Outbox, install, relay_for
 from pillarbox.db.engines import relay_engine
+from pillarbox.db.listen_notify import Listener
 from pillarbox.db.transactions import Transactions
-from pillarbox.db.wakeup import Listener
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.sql.backlog import backlog
 from tests.docs.test_documentation import ROOT, blocks

@@ -54,8 +54,8 @@ def test_a_relay_without_a_partition_ends_when_the_whole_outbox_is_empty(lab: La
     owner = Owner(store(lab, "a")).enter()
     for number in range(1, PARTITIONS):  # one relay for each partition, so that the last one by name has none
         lab.execute(
-            "INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at)"
-            f" SELECT 'b{number:02d}', seen_until, lease, version, host, started_at FROM outbox_relay"
+            "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at)"
+            f" SELECT 'b{number:02d}', alive_until, lease, version, host, started_at FROM outbox_relay"
             " WHERE relay_id = 'a'"
         )
     last = RelayLoop(store(lab, "z"), broker, settings(60.0))

@@ -24,7 +24,7 @@ def test_partitions_of_a_frozen_relay_are_taken_when_the_server_ends_its_session
     lab: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "pillarbox.db")
-    monkeypatch.setattr(engines, "SILENT_FOR_MORE", 0)
+    monkeypatch.setattr(engines, "MYSQL_IDLE_MARGIN", 0)
     frozen = relay_engine(lab.url, timeouts=Timeouts(statement=10))
     assert 0 < len(LOCKED) < len(KEYS)
     with frozen.connect() as connection:
@@ -43,8 +43,8 @@ def test_a_relay_starts_while_the_first_add_of_a_serializable_writer_is_open(lab
     engine = create_engine(lab.url, isolation_level="SERIALIZABLE")
     with engine.connect() as writer:
         # What the first add of a process asks.
-        writer.exec_driver_sql("SELECT partitions FROM outbox_meta WHERE one = 1").all()
-        insert.insert(writer, [insert.row_of(event(key="open", destination="orders"))])
+        writer.exec_driver_sql("SELECT partitions FROM outbox_meta WHERE singleton = 1").all()
+        insert.insert(writer, [insert.build_row(event(key="open", destination="orders"))])
         lab.add("k")
         with relay(lab.url, broker):
             wait_until(lambda: len(broker.arrived) == 1, 8, "the committed event")

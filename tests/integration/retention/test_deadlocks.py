@@ -152,7 +152,7 @@ class Work:
                 for account in sorted({turn % 100, (turn * 13) % 100}):
                     connection.exec_driver_sql(f"UPDATE account SET balance = balance + 1 WHERE id = {account}")
                 messages = [event(key=f"account-{turn % 100}"), event(key=f"other-{turn % 9}")]
-                ids = insert.insert(connection, [insert.row_of(one, [Topic("audit")]) for one in messages])
+                ids = insert.insert(connection, [insert.build_row(one, [Topic("audit")]) for one in messages])
             with self._lock:
                 self.added.update(zip(ids, [one.event_id for one in messages], strict=True))
             self._count("added", len(ids))

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import Connection, event
 
 from pillarbox.db.event_rows import dialect_of, remove_events, remove_receipts
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.relay.polling.immediate_pruning import remove_sent
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.selection import Bounds, bounds, ended_after, receipts_after, removable, removable_ended
@@ -72,7 +72,7 @@ def crowd(connection: Connection) -> None:
 
 def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
     """Name, what to do, and how many rows it may examine; MySQL counts the list of keys itself twice."""
-    dialect = dialect_of(detect(connection))
+    dialect = dialect_of(detect_capabilities(connection))
     found: list[Bounds] = []
 
     yield "bounds", lambda c: found.append(bounds(c, dialect, Keep(0, 0))), LOOK_UPS

@@ -10,7 +10,7 @@ from pillarbox import faultpoints
 from pillarbox.clock import SystemClock
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.event_rows import dialect_of
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError
 from pillarbox.ops.prune_preview import preview
@@ -281,7 +281,7 @@ def test_a_run_does_not_walk_along_what_is_too_young(outbox: SqlOutbox, engine: 
         )
         connection.exec_driver_sql(f"UPDATE outbox_event SET recorded_at = {young} WHERE id >= {first + 250}")
     with outbox.engine.begin() as connection:
-        dialect = dialect_of(detect(connection))
+        dialect = dialect_of(detect_capabilities(connection))
         found = bounds(connection, dialect, WEEK)
     assert (found.end, found.highest) == (first + 250, first + 299)
     assert prune(engine, PruneRules(WEEK)).removed == 250

@@ -14,8 +14,8 @@ from pillarbox.brokers.outcomes import Confirmed
 from pillarbox.cdc import feed
 from pillarbox.cdc.buffer import Buffer, Mark
 from pillarbox.cdc.source import Logged, Piece
-from pillarbox.db.limits import LONGEST_RANGE
 from pillarbox.db.ranges import Range, joined
+from pillarbox.db.schema import MAX_RANGE_LENGTH
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
 from pillarbox.relay.batch import AllSent, ids_of
@@ -82,9 +82,9 @@ def test_a_row_that_comes_twice_waits_once_and_another_event_under_its_id_is_not
 
 
 def test_joined_ranges_stay_as_short_as_their_readers_expect() -> None:
-    ranges = joined(Range(row, row, "e") for row in range(1, LONGEST_RANGE + 2))
+    ranges = joined(Range(row, row, "e") for row in range(1, MAX_RANGE_LENGTH + 2))
 
-    assert [one[:2] for one in ranges] == [(1, LONGEST_RANGE), (LONGEST_RANGE + 1, LONGEST_RANGE + 1)]
+    assert [one[:2] for one in ranges] == [(1, MAX_RANGE_LENGTH), (MAX_RANGE_LENGTH + 1, MAX_RANGE_LENGTH + 1)]
 
 
 def test_columns_are_rows_to_whoever_asks() -> None:

@@ -7,7 +7,7 @@ import pymysql
 import pytest
 from sqlalchemy import exc
 
-from pillarbox.db.failures import Fault, connect_error, fault_of, shown
+from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
 from pillarbox.errors import (
     AccessDeniedError,
     DatabaseBusyError,
@@ -39,54 +39,54 @@ def sqlite(code: int, text: str = "said the library") -> Exception:
 @pytest.mark.parametrize(
     ("error", "fault"),
     [
-        (mysql(1213), Fault.BUSY),
-        (mysql(1205), Fault.BUSY),
-        (postgres("40001"), Fault.BUSY),
-        (postgres("40P01"), Fault.BUSY),
-        (postgres("55P03"), Fault.BUSY),
-        (sqlite(5), Fault.BUSY),
-        (sqlite(517), Fault.BUSY),  # SQLITE_BUSY_SNAPSHOT
-        (sqlite(6), Fault.BUSY),
-        (mysql(2013), Fault.LOST),
-        (mysql(1040), Fault.LOST),
-        (mysql(1114), Fault.LOST),  # the disk is full
-        (mysql(1226), Fault.LOST),  # the account's own limit of connections
-        (mysql(9001), Fault.LOST),  # ProxySQL found no server in time
-        (postgres("57P01"), Fault.LOST),
-        (postgres("53100"), Fault.LOST),  # the disk is full
-        (postgres("57014"), Fault.LOST),  # statement time-out
-        (sqlite(13), Fault.LOST),  # the disk is full
-        (mysql(1290), Fault.READ_ONLY),
-        (postgres("25006"), Fault.READ_ONLY),
-        (mysql(1045), Fault.REFUSED),
-        (postgres("28P01"), Fault.REFUSED),
-        (postgres("42501"), Fault.REFUSED),
-        (mysql(1049), Fault.NO_DATABASE),
-        (postgres("3D000"), Fault.NO_DATABASE),
-        (mysql(1146), Fault.NO_TABLE),
-        (postgres("42P01"), Fault.NO_TABLE),
-        (sqlite(1, "no such table: outbox_meta"), Fault.NO_TABLE),
-        (mysql(1054), Fault.NO_COLUMN),
-        (postgres("42703"), Fault.NO_COLUMN),
-        (sqlite(1, "table outbox_ready has no column named key_hash"), Fault.NO_COLUMN),
-        (mysql(1665), Fault.SETTING),
-        (mysql(1064), Fault.UNKNOWN),
-        (postgres("22P02"), Fault.UNKNOWN),
-        (sqlite(1, 'near "SELEC": syntax error'), Fault.UNKNOWN),
-        (psycopg.OperationalError("connection refused"), Fault.LOST),
-        (psycopg.OperationalError('FATAL:  password authentication failed for user "app"'), Fault.REFUSED),
-        (psycopg.OperationalError('FATAL:  database "shop" does not exist'), Fault.NO_DATABASE),
-        (psycopg.OperationalError('FATAL:  role "app" does not exist'), Fault.REFUSED),
-        (exc.TimeoutError("QueuePool limit reached"), Fault.LOST),
-        (ConnectionResetError(), Fault.LOST),
-        (ValueError("something else"), Fault.UNKNOWN),
+        (mysql(1213), ErrorKind.LOCK_CONFLICT),
+        (mysql(1205), ErrorKind.LOCK_CONFLICT),
+        (postgres("40001"), ErrorKind.LOCK_CONFLICT),
+        (postgres("40P01"), ErrorKind.LOCK_CONFLICT),
+        (postgres("55P03"), ErrorKind.LOCK_CONFLICT),
+        (sqlite(5), ErrorKind.LOCK_CONFLICT),
+        (sqlite(517), ErrorKind.LOCK_CONFLICT),  # SQLITE_BUSY_SNAPSHOT
+        (sqlite(6), ErrorKind.LOCK_CONFLICT),
+        (mysql(2013), ErrorKind.UNAVAILABLE),
+        (mysql(1040), ErrorKind.UNAVAILABLE),
+        (mysql(1114), ErrorKind.UNAVAILABLE),  # the disk is full
+        (mysql(1226), ErrorKind.UNAVAILABLE),  # the account's own limit of connections
+        (mysql(9001), ErrorKind.UNAVAILABLE),  # ProxySQL found no server in time
+        (postgres("57P01"), ErrorKind.UNAVAILABLE),
+        (postgres("53100"), ErrorKind.UNAVAILABLE),  # the disk is full
+        (postgres("57014"), ErrorKind.UNAVAILABLE),  # statement time-out
+        (sqlite(13), ErrorKind.UNAVAILABLE),  # the disk is full
+        (mysql(1290), ErrorKind.READ_ONLY),
+        (postgres("25006"), ErrorKind.READ_ONLY),
+        (mysql(1045), ErrorKind.ACCESS_DENIED),
+        (postgres("28P01"), ErrorKind.ACCESS_DENIED),
+        (postgres("42501"), ErrorKind.ACCESS_DENIED),
+        (mysql(1049), ErrorKind.NO_DATABASE),
+        (postgres("3D000"), ErrorKind.NO_DATABASE),
+        (mysql(1146), ErrorKind.NO_TABLE),
+        (postgres("42P01"), ErrorKind.NO_TABLE),
+        (sqlite(1, "no such table: outbox_meta"), ErrorKind.NO_TABLE),
+        (mysql(1054), ErrorKind.NO_COLUMN),
+        (postgres("42703"), ErrorKind.NO_COLUMN),
+        (sqlite(1, "table outbox_ready has no column named key_hash"), ErrorKind.NO_COLUMN),
+        (mysql(1665), ErrorKind.SERVER_SETTING),
+        (mysql(1064), ErrorKind.UNKNOWN),
+        (postgres("22P02"), ErrorKind.UNKNOWN),
+        (sqlite(1, 'near "SELEC": syntax error'), ErrorKind.UNKNOWN),
+        (psycopg.OperationalError("connection refused"), ErrorKind.UNAVAILABLE),
+        (psycopg.OperationalError('FATAL:  password authentication failed for user "app"'), ErrorKind.ACCESS_DENIED),
+        (psycopg.OperationalError('FATAL:  database "shop" does not exist'), ErrorKind.NO_DATABASE),
+        (psycopg.OperationalError('FATAL:  role "app" does not exist'), ErrorKind.ACCESS_DENIED),
+        (exc.TimeoutError("QueuePool limit reached"), ErrorKind.UNAVAILABLE),
+        (ConnectionResetError(), ErrorKind.UNAVAILABLE),
+        (ValueError("something else"), ErrorKind.UNKNOWN),
     ],
     ids=repr,
 )
 def test_each_code_has_its_meaning(error: Exception, fault: Fault) -> None:
-    assert fault_of(error) is fault
+    assert classify_error(error) is fault
     wrapped = exc.OperationalError("SELECT 1", None, error)
-    assert isinstance(error, exc.TimeoutError) or fault_of(wrapped) is fault
+    assert isinstance(error, exc.TimeoutError) or classify_error(wrapped) is fault
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_each_code_has_its_meaning(error: Exception, fault: Fault) -> None:
 def test_each_meaning_is_a_sentence_with_a_fix_and_without_the_password(
     error: Exception, kind: type[PillarboxError]
 ) -> None:
-    found = connect_error(error, URL)
+    found = translate_error(error, URL)
     assert type(found) is kind
     assert found.how_to_fix
     assert "s3cret" not in str(found)
@@ -118,7 +118,7 @@ def test_each_meaning_is_a_sentence_with_a_fix_and_without_the_password(
 
 def test_an_error_of_ours_is_passed_on() -> None:
     ours = TablesMissingError("no tables")
-    assert connect_error(ours, URL) is ours
+    assert translate_error(ours, URL) is ours
 
 
 @pytest.mark.parametrize(
@@ -131,10 +131,10 @@ def test_an_error_of_ours_is_passed_on() -> None:
     ],
 )
 def test_a_url_is_shown_without_its_secrets(url: str) -> None:
-    assert "s3cret" not in shown(url)
-    assert "db.example" in shown(url)
+    assert "s3cret" not in mask_database_url(url)
+    assert "db.example" in mask_database_url(url)
 
 
 def test_a_password_in_a_drivers_message_is_masked() -> None:
     error = pymysql.OperationalError(2003, "could not connect with s3cret")
-    assert "s3cret" not in str(connect_error(error, URL))
+    assert "s3cret" not in str(translate_error(error, URL))

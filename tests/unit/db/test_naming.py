@@ -3,14 +3,13 @@
 import pytest
 from sqlalchemy import Table, UniqueConstraint
 
-from pillarbox.db.archive_schema import archive_metadata
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.migrations.ddl import VERSION_TABLES, ddl
-from pillarbox.db.naming import LONGEST, NAMES, PLAIN, Naming, naming_of, prefixed
-from pillarbox.db.schema import outbox_metadata
+from pillarbox.db.migrations.install import VERSION_TABLES, ddl
+from pillarbox.db.naming import MAX_PREFIX_LENGTH, NAMES, PLAIN, Naming, naming_of, with_table_prefix
+from pillarbox.db.schema import archive_metadata, outbox_metadata
 from pillarbox.db.status_view import VIEW
 from pillarbox.errors import InvalidTablePrefixError
-from pillarbox.outbox.sql.insert import said
+from pillarbox.outbox.sql.insert import render_sql
 
 SHOP = Naming("shop_")
 
@@ -61,13 +60,13 @@ def test_long_statements_are_translated_and_not_kept() -> None:
 
 def test_a_statement_is_made_once_for_each_text() -> None:
     sql = "SELECT event_id FROM outbox_event WHERE id = ?"
-    assert said(sql, "format", SHOP) == "SELECT event_id FROM shop_outbox_event WHERE id = %s"
-    assert said(sql, "format", SHOP) is said(sql, "format", Naming("shop_"))
-    assert said(sql, "format", PLAIN) == "SELECT event_id FROM outbox_event WHERE id = %s"
+    assert render_sql(sql, "format", SHOP) == "SELECT event_id FROM shop_outbox_event WHERE id = %s"
+    assert render_sql(sql, "format", SHOP) is render_sql(sql, "format", Naming("shop_"))
+    assert render_sql(sql, "format", PLAIN) == "SELECT event_id FROM outbox_event WHERE id = %s"
 
 
 @pytest.mark.parametrize(
-    "prefix", ["Shop_", "1shop", "_shop", "shop-", "shop.", "shöp_", "a" * (LONGEST + 1), "x; --", "a\n"]
+    "prefix", ["Shop_", "1shop", "_shop", "shop-", "shop.", "shöp_", "a" * (MAX_PREFIX_LENGTH + 1), "x; --", "a\n"]
 )
 def test_a_prefix_that_not_every_server_takes_is_refused(prefix: str) -> None:
     with pytest.raises(InvalidTablePrefixError, match="PB-033"):
@@ -75,7 +74,7 @@ def test_a_prefix_that_not_every_server_takes_is_refused(prefix: str) -> None:
 
 
 def test_the_longest_prefix_leaves_room_for_every_name_on_every_server() -> None:
-    longest = Naming("a" * LONGEST)
+    longest = Naming("a" * MAX_PREFIX_LENGTH)
     made_by_postgresql = {f"{name}_pkey" for name in (*outbox_metadata.tables, *archive_metadata.tables)}
     assert max(len(longest.prefix + name) for name in NAMES | made_by_postgresql) <= 63
 
@@ -89,9 +88,9 @@ def test_locks_of_two_outboxes_differ_and_one_without_prefix_keeps_the_known_one
 
 def test_an_engine_has_one_prefix() -> None:
     plain = relay_engine("sqlite:///none.db")
-    shop = prefixed(plain, "shop_")
+    shop = with_table_prefix(plain, "shop_")
     assert (naming_of(plain).prefix, naming_of(shop).prefix) == ("", "shop_")
-    assert prefixed(plain, "") is plain
-    assert prefixed(shop, "shop_") is shop
+    assert with_table_prefix(plain, "") is plain
+    assert with_table_prefix(shop, "shop_") is shop
     with pytest.raises(InvalidTablePrefixError, match="another engine"):
-        prefixed(shop, "billing_")
+        with_table_prefix(shop, "billing_")

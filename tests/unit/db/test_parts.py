@@ -6,7 +6,7 @@ import pytest
 
 from pillarbox.clock import FakeClock
 from pillarbox.db.engines import relay_engine, sqlite_engine
-from pillarbox.db.server import of_version
+from pillarbox.db.inspection import capabilities_for
 from pillarbox.errors import ConfigError, InvalidUrlError
 from pillarbox.relay.polling.store import PollingStore
 
@@ -30,7 +30,7 @@ from pillarbox.relay.polling.store import PollingStore
 def test_the_version_tells_whether_the_server_skips_locked_rows(
     server: str, text: str, skip_locked: bool, version: tuple[int, ...]
 ) -> None:
-    found = of_version(server, text)  # type: ignore[arg-type]
+    found = capabilities_for(server, text)  # type: ignore[arg-type]
     assert (found.skip_locked, found.version) == (skip_locked, version)
 
 
@@ -40,7 +40,7 @@ def test_the_version_tells_whether_the_server_skips_locked_rows(
 )
 def test_a_server_that_is_too_old_is_refused(server: str, text: str) -> None:
     with pytest.raises(InvalidUrlError, match="too old"):
-        of_version(server, text)  # type: ignore[arg-type]
+        capabilities_for(server, text)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("relay_id", ["", "x" * 65, "ünï", "a\nb"])

@@ -4,7 +4,7 @@ import pymysql
 import pytest
 from sqlalchemy import create_engine
 
-from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseUnavailableError
 
@@ -25,4 +25,7 @@ def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_onc
 
 
 def test_a_broken_protocol_is_a_lost_connection() -> None:
-    assert fault_of(pymysql.InternalError("Packet sequence number wrong - got 1 expected 0")) is Fault.LOST
+    assert (
+        classify_error(pymysql.InternalError("Packet sequence number wrong - got 1 expected 0"))
+        is ErrorKind.UNAVAILABLE
+    )

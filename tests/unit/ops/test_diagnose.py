@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox.cli.output import printable
+from pillarbox.db.incidents import Incident
 from pillarbox.ops.diagnose import diagnose
-from pillarbox.ops.facts import Backlog, Facts, HoldFacts, Lock, Minute, Note, PartitionFacts, RelayFacts
+from pillarbox.ops.facts import Backlog, Facts, HoldFacts, Lock, Minute, PartitionFacts, RelayFacts
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -83,7 +84,7 @@ def test_a_relay_that_has_just_begun_is_neither_credited_nor_blamed_for_the_minu
 
 @pytest.mark.parametrize(("age", "shown"), [(10, True), (40, False)])
 def test_an_acknowledgement_from_before_a_finding_began_is_not_its_own(age: int, shown: bool) -> None:
-    (finding,) = diagnose(replace(facts(), notes=[Note("1", "ack", ago(age), "ada", "no-relay", "on it", 0, 0)]))
+    (finding,) = diagnose(replace(facts(), notes=[Incident("1", "ack", ago(age), "ada", "no-relay", "on it", 0, 0)]))
     assert (finding.ack is not None) == shown
 
 

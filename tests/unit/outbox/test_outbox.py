@@ -25,7 +25,7 @@ from pillarbox.events.ids import EventIds
 from pillarbox.events.partitions import hash_of
 from pillarbox.events.types import event_type
 from pillarbox.outbox import AsyncOutbox, Outbox
-from pillarbox.outbox.sql.insert import Row, insert_with, row_of
+from pillarbox.outbox.sql.insert import Row, build_row, insert_with
 from tests.paths import ROOT
 
 
@@ -211,7 +211,7 @@ def rows(count: int, size: int = 100) -> list[Row]:
     draft = Event(b"x" * size, type="t", content_type="application/x")
     to = Exchange("x", "k")
     limit = {"max_payload_bytes": 10**9}
-    return [row_of(to_message(draft, to, event_id=ids.new(), occurred_at=moment, **limit)) for _ in range(count)]
+    return [build_row(to_message(draft, to, event_id=ids.new(), occurred_at=moment, **limit)) for _ in range(count)]
 
 
 @pytest.mark.parametrize(

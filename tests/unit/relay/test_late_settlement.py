@@ -44,7 +44,7 @@ class OnSqlite:
         self.engine = relay_engine(f"sqlite:///{path / 'outbox.db'}")
         install(self.engine, ["outbox"])
         with self.engine.begin() as connection:
-            insert.insert(connection, [insert.row_of(HEAD)])
+            insert.insert(connection, [insert.build_row(HEAD)])
         self.store: Store = PollingStore(self.engine, relay_id="a", lease=60.0)
 
     def replay(self) -> None:

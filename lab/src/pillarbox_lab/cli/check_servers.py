@@ -7,13 +7,14 @@ def checked_database(url: str) -> str:
     """The URL with its driver, once a connection was made. Raises what is wrong with it."""
     from sqlalchemy.exc import SQLAlchemyError
 
-    from pillarbox.db.engines import connect_error, relay_engine
+    from pillarbox.db.engines import relay_engine
+    from pillarbox.db.errors import translate_error
 
     engine = relay_engine(url)
     try:
         engine.connect().close()
     except SQLAlchemyError as error:
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     finally:
         engine.dispose()
     return engine.url.render_as_string(hide_password=False)

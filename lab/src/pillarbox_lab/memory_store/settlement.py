@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
-from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
+from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
 from pillarbox.relay.store import DeliveryKey, Hold, OrderingKey, Parked, Sent, SentParked, Settlement, SettleResult
 from pillarbox_lab.memory_store.outbox import HoldRow, MemoryReceipt, ParkedRow, ReadyRow, Tables
 
@@ -56,7 +56,7 @@ class MemorySettlement:
     def _park(self, one: Parked, rows: dict[DeliveryKey, ReadyRow] | dict[DeliveryKey, ParkedRow]) -> bool:
         """True when it lies where it should: moved there now, or by an earlier attempt."""
         due_at = None if one.due_in is None else self.now + timedelta(seconds=one.due_in)
-        row = ParkedRow(one.ordering_key, one.state, due_at, min(one.attempts, MAX_ATTEMPTS), storable_error(one.error))
+        row = ParkedRow(one.ordering_key, one.state, due_at, min(one.attempts, MAX_ATTEMPTS), sanitize_error(one.error))
         before = rows.get(one.key)
         if before is not None and not (isinstance(before, ParkedRow) and before.state == "BURIED"):
             del rows[one.key]
@@ -72,7 +72,7 @@ class MemorySettlement:
     def _hold(self, one: Hold) -> None:
         due_at = None if one.due_in is None else self.now + timedelta(seconds=one.due_in)
         self.tables.holds[one.ordering_key] = HoldRow(
-            one.mode, one.head_id, due_at, one.destination, storable_error(one.reason)
+            one.mode, one.head_id, due_at, one.destination, sanitize_error(one.reason)
         )
 
     def _free(self, ordering_key: OrderingKey) -> bool:

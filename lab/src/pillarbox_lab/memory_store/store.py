@@ -216,7 +216,7 @@ class MemoryStore:
 
     def _living(self) -> list[str]:
         now = self.outbox.clock.now()
-        return sorted(name for name, seen_until in self._tables.relays.items() if seen_until > now)
+        return sorted(name for name, alive_until in self._tables.relays.items() if alive_until > now)
 
     def _states(self) -> Iterator[PartitionState]:
         now = self.outbox.clock.now()

@@ -13,11 +13,11 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection, Engine, exc, func, make_url, select
 from sqlalchemy.engine import URL
 
-from pillarbox.db.drivers import is_autocommit
 from pillarbox.db.engines import BEGIN_OPTION, relay_engine
-from pillarbox.db.failures import Fault, connect_error, fault_of, parse_url
+from pillarbox.db.errors import ErrorKind, classify_error, parse_url, translate_error
+from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
-from pillarbox.db.server import detect
+from pillarbox.db.transaction_state import is_autocommit
 from pillarbox.errors import InvalidUrlError
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.testing.proxy import Address
@@ -107,7 +107,7 @@ class DatabaseSandbox:
                     **self.kind.settings(connection),
                 }
         except exc.DBAPIError as error:
-            raise connect_error(error, self.shop_url) from error
+            raise translate_error(error, self.shop_url) from error
         finally:
             engine.dispose()
 
@@ -135,8 +135,11 @@ def _patiently(ask: Callable[[], T], url: str | URL) -> T:
         try:
             return ask()
         except exc.DBAPIError as error:
-            if fault_of(error) not in (Fault.LOST, Fault.BUSY) or time.monotonic() > until:
-                raise connect_error(error, url) from error
+            if (
+                classify_error(error) not in (ErrorKind.UNAVAILABLE, ErrorKind.LOCK_CONFLICT)
+                or time.monotonic() > until
+            ):
+                raise translate_error(error, url) from error
             time.sleep(0.2)
 
 
@@ -197,7 +200,7 @@ def _installed(kind: ServerKind | Sqlite, shop_url: str, consumers_url: str) -> 
         tables_for(consumer_tables, consumers.dialect.name).create_all(consumers)
         yield DatabaseSandbox(kind, shop_url, consumers_url, shop, consumers)
     except exc.DBAPIError as error:
-        raise connect_error(error, shop_url) from error
+        raise translate_error(error, shop_url) from error
     finally:
         shop.dispose()
         consumers.dispose()
@@ -254,11 +257,11 @@ def _server_url(url: str) -> URL:
         parsed = parse_url(url)
         backend = parsed.get_backend_name()
     except (exc.ArgumentError, ImportError, ValueError) as error:
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     if backend == "sqlite":
         raise InvalidUrlError("The lab makes its own SQLite files.", fix="Leave --database out, or name a server.")
     return parsed
 
 
 def _kind(connection: Connection) -> ServerKind:
-    return SERVERS[detect(connection).server]
+    return SERVERS[detect_capabilities(connection).server]

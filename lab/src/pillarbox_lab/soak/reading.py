@@ -14,9 +14,10 @@ from typing import Any
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from pillarbox.db.engines import BEGIN_OPTION, Timeouts, connect_error, relay_engine
+from pillarbox.db.engines import BEGIN_OPTION, Timeouts, relay_engine
+from pillarbox.db.errors import translate_error
 from pillarbox.db.ranges import in_log
-from pillarbox.db.status_view import of_range
+from pillarbox.db.status_view import range_column
 from pillarbox_lab.model import Record, Value
 from pillarbox_lab.soak.balance import KeyRecord, ServerRows
 from pillarbox_lab.soak.roles import KEY_HEADER, NUMBER_HEADER
@@ -27,7 +28,7 @@ _READY = "SELECT e.event_id, 'ready' FROM outbox_ready r JOIN outbox_event e ON 
 _PARKED = "SELECT e.event_id, p.state FROM outbox_parked p JOIN outbox_event e ON e.id = p.id"
 _SENT = (
     "SELECT e.event_id FROM outbox_receipt r JOIN outbox_event e ON e.id = r.id UNION ALL"
-    f" SELECT e.event_id FROM outbox_event e WHERE {of_range('last_id')} IS NOT NULL"
+    f" SELECT e.event_id FROM outbox_event e WHERE {range_column('last_id')} IS NOT NULL"
 )
 _MARKS = "SELECT event_id FROM inbox_event WHERE consumer = :consumer"
 _APPLIED = "SELECT event_id FROM lab_notification WHERE consumer = :consumer"
@@ -61,7 +62,7 @@ def _reading(url: str) -> Iterator[Connection]:
         with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
             yield connection
     except SQLAlchemyError as error:
-        raise connect_error(error, url) from error
+        raise translate_error(error, url) from error
     finally:
         engine.dispose()
 

@@ -31,7 +31,7 @@ _TABLES: Final = (
     # A rowid table with an index, not WITHOUT ROWID: bodies may be large, and a clustered index would carry them.
     "CREATE TABLE record (partition_id INTEGER NOT NULL, position INTEGER NOT NULL, key TEXT, headers TEXT NOT NULL,"
     " body BLOB NOT NULL, PRIMARY KEY (partition_id, position))",
-    "CREATE TABLE group_member (group_name TEXT, topic TEXT, member TEXT, seen_until REAL NOT NULL,"
+    "CREATE TABLE group_member (group_name TEXT, topic TEXT, member TEXT, alive_until REAL NOT NULL,"
     " PRIMARY KEY (group_name, topic, member)) WITHOUT ROWID",
     "CREATE TABLE group_partition (group_name TEXT, partition_id INTEGER, committed INTEGER NOT NULL DEFAULT 0,"
     " owner TEXT, token INTEGER NOT NULL DEFAULT 0, leased_until REAL NOT NULL DEFAULT 0,"

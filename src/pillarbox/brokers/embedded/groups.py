@@ -140,12 +140,12 @@ class GroupMember:
     def _announce(self, db: sqlite3.Connection) -> None:
         until = self._beat_at + self._lease
         db.executemany(
-            "INSERT INTO group_member (group_name, topic, member, seen_until) VALUES (?, ?, ?, ?)"
-            " ON CONFLICT DO UPDATE SET seen_until = excluded.seen_until",
+            "INSERT INTO group_member (group_name, topic, member, alive_until) VALUES (?, ?, ?, ?)"
+            " ON CONFLICT DO UPDATE SET alive_until = excluded.alive_until",
             [(self._group, topic, self._member, until) for topic in self.topics],
         )
         db.execute(
-            "DELETE FROM group_member WHERE group_name = ? AND (seen_until <= ? OR seen_until > ?)",
+            "DELETE FROM group_member WHERE group_name = ? AND (alive_until <= ? OR alive_until > ?)",
             (self._group, self._beat_at, self._beat_at + _IMPOSSIBLE * self._lease),
         )
 

@@ -171,7 +171,7 @@ def _fatal(status: Status) -> Problem | None:
 
 
 def _refuse_to_register(status: Status, *, snapshot: bool) -> None:
-    if status.mode in modes.BY_LOG:
+    if status.mode in modes.RELAY_READS_LOG:
         raise SourceMismatchError(
             "Relays read this outbox from the log.", fix="Run `pillarbox init --source polling` first."
         )

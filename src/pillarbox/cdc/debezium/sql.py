@@ -18,11 +18,10 @@ from pillarbox.cdc import state
 from pillarbox.cdc.mysql.position import as_number
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
-from pillarbox.db.naming import naming_of, translated
-from pillarbox.db.raw import fetch
-from pillarbox.db.server import detect
-from pillarbox.db.standbys import can_be_synchronous
-from pillarbox.db.status_view import of_range
+from pillarbox.db.inspection import can_be_synchronous, detect_capabilities
+from pillarbox.db.naming import add_prefix, naming_of
+from pillarbox.db.raw_sql import fetch
+from pillarbox.db.status_view import range_column
 from pillarbox.db.tls import Tls, tls_in_use
 from pillarbox.errors import InvalidUrlError, SourceMismatchError
 
@@ -34,7 +33,7 @@ Offset = Mapping[str, Any]
 _PAGE: Final = 2_000
 _EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 _UNSENT: Final = (
-    f"NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id) AND ({of_range('last_id')}) IS NULL"
+    f"NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id) AND ({range_column('last_id')}) IS NULL"
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
     " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'BURIED') AND p.id = e.id)"
 )
@@ -96,13 +95,13 @@ class Skipped:
 
 def captured_table(connection: Connection) -> CapturedTable:
     """Where the event table is. Raises InvalidUrlError (PB-002) for SQLite."""
-    server, naming = detect(connection).server, naming_of(connection.engine)
+    server, naming = detect_capabilities(connection).server, naming_of(connection.engine)
     if server == "SQLite":
         raise InvalidUrlError("Debezium cannot read SQLite.", fix="Run `pillarbox relay`.")
     place = _PLACE_ON_POSTGRES if server == "PostgreSQL" else "SELECT DATABASE(), DATABASE()"
     ((database, schema),) = fetch(connection, place)
     front = f"{connection.dialect.identifier_preparer.quote_identifier(schema)}.{naming.prefix}"
-    snapshot = translated(_SNAPSHOT, front)
+    snapshot = add_prefix(_SNAPSHOT, front)
     return CapturedTable(server, database, schema, naming.name("outbox_event"), snapshot, tls_in_use(connection))
 
 
@@ -158,7 +157,7 @@ def _slot(connection: Connection, name: str, *, has_begun: bool) -> LogKept:
 
 def stir(connection: Connection) -> None:
     """Write something to the log: on an idle MySQL server a connector's offset stays before the last transaction."""
-    connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE one = 1")
+    connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE singleton = 1")
 
 
 def unsettled_page(connection: Connection, after: int, highest: int) -> tuple[list[Unsettled], int | None]:
@@ -216,7 +215,7 @@ def store_progress(connection: Connection, highest: int, skipped: Skipped | None
         forget_skipped(connection)
     else:
         kind, ids = notes.CDC_SKIPPED, (skipped.first_id, skipped.last_id)
-        notes.write(connection, kind, by="cdc settle", subject=str(skipped.events), ids=ids, note_id=kind)
+        notes.write(connection, kind, by="cdc settle", subject=str(skipped.events), ids=ids, incident_id=kind)
 
 
 def load_skipped(connection: Connection) -> Skipped | None:

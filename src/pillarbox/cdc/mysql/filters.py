@@ -6,7 +6,7 @@ from sqlalchemy import Connection
 
 from pillarbox.cdc.mysql.position import binlog_status
 from pillarbox.db import clock
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import LogMisconfiguredError
 
 
@@ -53,7 +53,7 @@ def check_write_is_logged(connection: Connection) -> None:
     file, size, included, _ = binlog_status(connection)
     if "," not in included:
         return
-    written = connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE one = 1")
+    written = connection.exec_driver_sql(f"UPDATE outbox_log SET read_at = {clock.now(connection)} WHERE singleton = 1")
     if written.rowcount and binlog_status(connection)[:2] == (file, size):
         raise LogMisconfiguredError(
             f"A write to the outbox did not reach the binary log (binlog-do-db={included}). "

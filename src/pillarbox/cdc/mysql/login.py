@@ -8,8 +8,8 @@ from typing import Any, Final
 from sqlalchemy import Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pillarbox.db.credentials import resolve_credentials
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.logins import login_beyond_url
 from pillarbox.db.tls import MYSQL_MODES, read_mysql_tls
 from pillarbox.errors import LogMisconfiguredError
 
@@ -26,7 +26,7 @@ def by_pymysql(engine: Engine) -> Engine:
 
     @event.listens_for(ours, "do_connect")
     def log_in(_dialect: object, record: ConnectionPoolEntry, _arguments: object, parameters: dict[str, Any]) -> None:
-        found = login_beyond_url(engine, record)
+        found = resolve_credentials(engine, record)
         if isinstance(found, Mapping):
             parameters |= {_NAMES[name]: value for name, value in found.items() if name in _NAMES}
             parameters |= {name: value for name, value in found.items() if name.startswith("ssl")}

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 
 
 class Position(NamedTuple):

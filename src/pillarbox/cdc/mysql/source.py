@@ -16,9 +16,9 @@ from pillarbox.cdc.mysql.login import by_pymysql
 from pillarbox.cdc.mysql.position import Position, as_number, current, is_mariadb
 from pillarbox.cdc.mysql.stream import MysqlStream
 from pillarbox.cdc.source import COLUMNS, Logged, Retained
-from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.naming import naming_of
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 
@@ -134,7 +134,7 @@ def _lost(connection: Connection, stored: Position, end: Position, sizes: dict[s
 def _await_rows(connection: Connection, ids: Sequence[int]) -> bool:
     one = "(SELECT id FROM outbox_event WHERE id = {:d} LOCK IN SHARE MODE)"  # a list of ids might be scanned for
     return all(
-        _locking(connection, " UNION ALL ".join(map(one.format, part))) is not None for part in in_parts(ids, 100)
+        _locking(connection, " UNION ALL ".join(map(one.format, part))) is not None for part in chunked(ids, 100)
     )
 
 
@@ -143,7 +143,7 @@ def _locking(connection: Connection, sql: str) -> Sequence[tuple[int, ...]] | No
     try:
         return fetch(connection, sql)
     except exc.DBAPIError as error:
-        if fault_of(error) is not Fault.BUSY:
+        if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
         return None
 
@@ -171,7 +171,7 @@ def _rights(connection: Connection) -> Iterator[None]:
     try:
         yield
     except (exc.DBAPIError, err.OperationalError) as error:
-        if fault_of(error) is not Fault.REFUSED:
+        if classify_error(error) is not ErrorKind.ACCESS_DENIED:
             raise
         user, _, host = fetch(connection, "SELECT CURRENT_USER()")[0][0].rpartition("@")
         grant = f"GRANT REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO '{user}'@'{host}';"

@@ -13,10 +13,10 @@ from sqlalchemy import Connection, exc
 from pillarbox.cdc.postgres.pgoutput import Decoder
 from pillarbox.cdc.postgres.stream import APPLICATION, PostgresStream, lsn
 from pillarbox.cdc.source import COLUMNS, Logged, Retained
-from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.naming import naming_of
-from pillarbox.db.pooler import settings_of
-from pillarbox.db.raw import fetch, numbers
+from pillarbox.db.pooler import transaction_setup_sql
+from pillarbox.db.raw_sql import array_literal, fetch
 from pillarbox.errors import DatabaseBusyError, LogMisconfiguredError, MigrationLockedError
 from pillarbox.logs import get_logger
 
@@ -106,7 +106,9 @@ class PostgresSource:
         _await_transactions(connection, _ALL_WRITERS, seconds, _BLOCKS_SLOT)
         if not _is_published(connection, slot):
             _publish(connection, slot)
-            if settings := settings_of(connection):  # a connection of the application's making is in a transaction
+            if settings := transaction_setup_sql(
+                connection
+            ):  # a connection of the application's making is in a transaction
                 connection.exec_driver_sql(f"COMMIT; BEGIN; {settings}")
         if fetch(connection, _SLOT, (slot,)):
             raise LogMisconfiguredError(f"The slot {slot} belongs to another database.", fix=_dropping(slot))
@@ -119,7 +121,7 @@ class PostgresSource:
         except exc.DBAPIError as error:
             code = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
             if code in _TIMED_OUT:
-                if settings := settings_of(connection):
+                if settings := transaction_setup_sql(connection):
                     connection.exec_driver_sql(f"ROLLBACK; BEGIN; {settings}")
                 raise _blocked(connection, set(fetch(connection, _ALL_WRITERS)), seconds, _BLOCKS_SLOT) from error
             if code != _NO_SLOT_LEFT:
@@ -171,7 +173,7 @@ class PostgresSource:
     def await_commits(self, connection: Connection, events: Sequence[Logged]) -> None:
         """See Source.await_commits. A commit is in the log before a synchronous standby has confirmed it."""
         sql = "SELECT 1 FROM pg_locks WHERE mode = 'ExclusiveLock' AND transactionid::text::bigint = ANY(%s::bigint[])"
-        xids = (numbers({one.xid for one in events}),)
+        xids = (array_literal({one.xid for one in events}),)
         if not _until(lambda: not fetch(connection, sql, xids), _PATIENCE):
             raise DatabaseBusyError(
                 "A transaction with events is in the log, but its commit does not end.",
@@ -260,7 +262,7 @@ def _publish(connection: Connection, name: str) -> None:
     try:
         connection.exec_driver_sql(sql)
     except exc.DBAPIError as error:
-        if fault_of(error) is not Fault.REFUSED:
+        if classify_error(error) is not ErrorKind.ACCESS_DENIED:
             raise
         raise LogMisconfiguredError.from_problems(
             {"this user may not create the publication": naming_of(connection)(sql)}

@@ -24,8 +24,8 @@ from sqlalchemy import Connection
 from pillarbox.cdc.postgres.pgoutput import Decoder
 from pillarbox.cdc.source import PIECE, PIECE_BYTES, Logged, Piece
 from pillarbox.db import psycopg_connection
-from pillarbox.db.raw import fetch
-from pillarbox.db.standbys import can_be_synchronous
+from pillarbox.db.inspection import can_be_synchronous
+from pillarbox.db.raw_sql import fetch
 from pillarbox.errors import LogPositionLostError
 from pillarbox.logs import get_logger
 

@@ -57,8 +57,7 @@ def init(
     from pillarbox.cdc.switching import use_log, use_polling
     from pillarbox.db.engines import Timeouts
     from pillarbox.db.migrations import install as tables
-    from pillarbox.db.migrations.install import PARTS, ddl
-    from pillarbox.db.migrations.target import LONG
+    from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl
     from pillarbox.masking import mask_whole_url
     from pillarbox.relay_factory import database_of, database_url, dialect_name, open_engine
 
@@ -77,7 +76,7 @@ def init(
         return Result({"dialect": name, "sql": text}, lambda: text.split("\n"))
     if dialect is not None:
         raise typer.BadParameter("only together with --sql: a database knows its own dialect", param_hint="--dialect")
-    with open_engine(found, timeouts=LONG) as engine:
+    with open_engine(found, timeouts=MIGRATION_TIMEOUTS) as engine:
         back = [tables.downgrade(engine, downgrade, part=one_part)] if downgrade else []
         done = back or tables.install(engine, parts)
     if source is not None:

@@ -67,7 +67,7 @@ def _plain(now: Status) -> dict[str, object]:
         "waiting": now.waiting if now.counts else None,
         "oldest_age_seconds": now.oldest_age,
         "destinations": [one._asdict() for one in facts.backlog.destinations] if facts.backlog else [],
-        "relays": [one._asdict() for one in facts.relays if one.seen_until > facts.now],
+        "relays": [one._asdict() for one in facts.relays if one.alive_until > facts.now],
     }
 
 
@@ -80,7 +80,7 @@ def _lines(now: Status) -> Iterator[str]:
     if now.facts.mode == "cdc":
         yield from ("Debezium sends this outbox. Whether it works, `pillarbox cdc check` tells.", "")
     elif not now.findings:
-        relays = sum(one.seen_until > now.facts.now for one in now.facts.relays)
+        relays = sum(one.alive_until > now.facts.now for one in now.facts.relays)
         yield from (_coloured(f"All is well: {counted(relays, 'relay')}, nothing is late.", "green"), "")
     for state, count in now.counts.items():
         number = f"{'about ' if state in now.estimated else ''}{count:,}"
@@ -99,7 +99,7 @@ def _finding(one: Finding, facts: Facts) -> Iterator[str]:
         )
     yield from (f"  why     {line}" for line in one.evidence)
     if one.ack:
-        yield f"  on it   {one.ack.noted_by}, since {one.ack.noted_at:%T} UTC: {one.ack.body}"
+        yield f"  on it   {one.ack.reported_by}, since {one.ack.reported_at:%T} UTC: {one.ack.body}"
     yield f"  do      {one.advice}"
     yield from (f"            {line}" for line in one.commands)
     yield f"  more    pillarbox runbook {one.cause}"

@@ -12,7 +12,7 @@ from typing import Any
 from pillarbox.cli.relays.plan import PlannedRelay
 from pillarbox.cli.relays.pruning import PrunedCount, pruning
 from pillarbox.cli.relays.restarts import Restarts
-from pillarbox.db.wakeup import listening
+from pillarbox.db.listen_notify import listening
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url

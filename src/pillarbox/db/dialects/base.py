@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Executable, Table, exc, func
 
 from pillarbox.db.naming import Naming
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 
 Merge = Callable[[Any], Mapping[str, Any]]
 """A function that takes the columns of the row being inserted and returns the new values for the existing row."""

@@ -19,8 +19,8 @@ from alembic.operations import Operations
 from sqlalchemy import Connection, bindparam, exc, text
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.db.failures import Fault, fault_of
-from pillarbox.db.migrations.alone import in_use
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.migrations.lock import in_use
 from pillarbox.db.naming import naming_of
 from pillarbox.db.pooler import is_pooled
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
@@ -50,7 +50,7 @@ class TextKeys(NamedTuple):
 
 # In the order of locks that everybody keeps.
 OUTBOX: Final = (
-    TextKeys("outbox_relay", {"relay_id": 64}, "relay_id", "seen_until DESC"),
+    TextKeys("outbox_relay", {"relay_id": 64}, "relay_id", "alive_until DESC"),
     TextKeys("outbox_hold", {"mode": 9}),
     TextKeys("outbox_parked", {"state": 9}),
     TextKeys(
@@ -216,7 +216,7 @@ def _build(beside: Connection, one: TextKeys, index: _Index, deadline: float) ->
             beside.exec_driver_sql(create)
             return
         except DBAPIError as error:
-            if fault_of(error) is Fault.BUSY:
+            if classify_error(error) is ErrorKind.LOCK_CONFLICT:
                 raise in_use(naming_of(beside).name(one.table), deadline) from error
             if not _is_double(error) or not left:
                 raise _refusal(error, beside, one) or error from error

@@ -17,8 +17,7 @@ from alembic.operations.ops import MigrateOperation, UpgradeOps
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
-from pillarbox.db.migrations.ddl import METADATA, OUR_TABLES, VERSION_TABLES, scripts
-from pillarbox.db.migrations.install import install
+from pillarbox.db.migrations.install import METADATA, OUR_TABLES, VERSION_TABLES, install, scripts
 from pillarbox.db.naming import Naming
 from pillarbox.db.schema import outbox_meta, outbox_partition
 from pillarbox.db.status_view import VIEW

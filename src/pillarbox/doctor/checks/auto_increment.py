@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.id_allocation import check_id_allocation
+from pillarbox.db.inspection import check_id_allocation
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import settings

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pillarbox.db import catalog
+from pillarbox.db import inspection
 from pillarbox.db.schema import outbox_parked, outbox_ready
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
@@ -37,7 +37,7 @@ def indexes(at: Installation) -> Seen:
 
 
 def _of_parked(at: Installation) -> Seen:
-    table, there = at.outbox.table("outbox_parked"), at.outbox.read(catalog.indexes, "outbox_parked")
+    table, there = at.outbox.table("outbox_parked"), at.outbox.read(inspection.indexes, "outbox_parked")
     for name, columns in sorted((str(one.name), one.columns.keys()) for one in outbox_parked.indexes):
         if name not in there:
             index = at.outbox.table(name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pillarbox.db.id_allocation import read_sequence
+from pillarbox.db.inspection import read_sequence
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.doctor.check import NotVisible, Seen, check, failed, hidden, passed, warned
 from pillarbox.doctor.database import Database

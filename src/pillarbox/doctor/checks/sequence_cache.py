@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pillarbox.db.id_allocation import read_sequence
+from pillarbox.db.inspection import read_sequence
 from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, check, failed, passed
 from pillarbox.doctor.installation import Installation
 

@@ -19,7 +19,7 @@ MOST_CONSUMERS: Final = 20
 
 def mode(connection: Connection) -> str:
     """How events leave this outbox."""
-    return str(connection.scalar(text("SELECT mode FROM outbox_meta WHERE one = 1")))
+    return str(connection.scalar(text("SELECT mode FROM outbox_meta WHERE singleton = 1")))
 
 
 def destinations(connection: Connection) -> list[Destination]:
@@ -55,12 +55,12 @@ def oldest_receipt(connection: Connection) -> float | None:
         " WHERE r.id < (SELECT MAX(id) FROM outbox_event) AND (SELECT COUNT(*) FROM outbox_parked p"
         " WHERE p.state IN ('DEAD', 'BURIED', 'HELD', 'RETRY') AND p.id = r.id) = 0"
     )
-    of_range = (
+    range_column = (
         f"SELECT {clock.age(connection, 'sent_at')} FROM (SELECT * FROM outbox_range ORDER BY last_id LIMIT 1) r"
         " WHERE (SELECT MIN(id) FROM outbox_event WHERE id BETWEEN r.first_id AND r.last_id)"
         " < (SELECT MAX(id) FROM outbox_event)"
     )
-    ages = [connection.scalar(text(one)) for one in (sql, of_range)]
+    ages = [connection.scalar(text(one)) for one in (sql, range_column)]
     return max((max(0.0, float(one)) for one in ages if one is not None), default=None)
 
 
@@ -80,7 +80,7 @@ def writers_ahead(connection: Connection) -> float | None:
 
 def relays(connection: Connection) -> dict[str, str]:
     """Those that live, with their versions."""
-    sql = f"SELECT relay_id, version FROM outbox_relay WHERE seen_until > {clock.now(connection)} LIMIT {SAMPLE}"
+    sql = f"SELECT relay_id, version FROM outbox_relay WHERE alive_until > {clock.now(connection)} LIMIT {SAMPLE}"
     return {row.relay_id: row.version for row in connection.execute(text(sql))}
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
-from pillarbox.db.logins import Database
+from pillarbox.db.credentials import Database
 from pillarbox.errors import EffectNotDoneError as NotDone
 from pillarbox.errors import EffectRefusedError as Refused
 from pillarbox.inbox.effects.idempotency import OURS, AnyEvent, effect_of

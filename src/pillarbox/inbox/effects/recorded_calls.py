@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
+from pillarbox.db.credentials import Database
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.logins import Database
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, EffectInDoubtError, EffectPendingError, PillarboxError
 from pillarbox.errors import EffectNotDoneError as NotDone

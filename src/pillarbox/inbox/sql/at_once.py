@@ -16,7 +16,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch, in_parts, styled
+from pillarbox.db.raw_sql import chunked, fetch, with_paramstyle
 from pillarbox.inbox.sql import inbox
 
 # Each setting holds until the transaction ends, and gives way to what the session has already. Nobody else says
@@ -61,16 +61,16 @@ def mark_at_once(connection: Connection, consumer: str, event_ids: Sequence[str]
     if len(event_ids) > 1:
         if not postgresql:
             return inbox.mark_many(connection, consumer, event_ids)
-        many = styled(_POSTGRESQL_MANY, style)
-        parts = in_parts(sorted(set(event_ids)), inbox.ROWS)
+        many = with_paramstyle(_POSTGRESQL_MANY, style)
+        parts = chunked(sorted(set(event_ids)), inbox.ROWS)
         return {one for part in parts for one in fetch(connection, many, (consumer, part, limit))[0][0]}
     key = (consumer, event_ids[0])
     if postgresql:
-        new = bool(fetch(connection, styled(_POSTGRESQL, style), (limit, *key)))
+        new = bool(fetch(connection, with_paramstyle(_POSTGRESQL, style), (limit, *key)))
     elif name == "sqlite":
         new = inbox.mark(connection, *key)
     elif getattr(connection.dialect, "is_mariadb", False):
-        new = inbox.unless_taken(connection, styled(_MARIADB, style), key)
+        new = inbox.unless_taken(connection, with_paramstyle(_MARIADB, style), key)
     else:
-        new = inbox.unless_taken(connection, styled(_MYSQL, style), (*key, *key))
+        new = inbox.unless_taken(connection, with_paramstyle(_MYSQL, style), (*key, *key))
     return set(event_ids) if new else set()

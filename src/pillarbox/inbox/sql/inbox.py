@@ -23,8 +23,8 @@ from typing import Final
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
-from pillarbox.db.failures import Fault, fault_of
-from pillarbox.db.raw import styled
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.errors import InvalidEventError
 
 _INSERT: Final = "INSERT INTO inbox_event (consumer, event_id, applied_at) VALUES (?, ?, {now})"
@@ -64,9 +64,9 @@ def mark(connection: Connection, consumer: str, event_id: str) -> bool:
     if connection.dialect.name == "postgresql":
         if _keeps_its_snapshot(connection):
             return _mark_in_savepoint(connection, consumer, event_id)
-        sql = styled(_POSTGRESQL, connection.dialect.paramstyle)
+        sql = with_paramstyle(_POSTGRESQL, connection.dialect.paramstyle)
         return connection.exec_driver_sql(sql, (consumer, event_id)).first() is not None
-    sql = styled(_SQLITE if connection.dialect.name == "sqlite" else _MYSQL, connection.dialect.paramstyle)
+    sql = with_paramstyle(_SQLITE if connection.dialect.name == "sqlite" else _MYSQL, connection.dialect.paramstyle)
     return unless_taken(connection, sql, (consumer, event_id))
 
 
@@ -94,7 +94,7 @@ def marked(connection: Connection, consumer: str, event_ids: Sequence[str]) -> s
     """Which of the marks the connection's transaction sees, at most ROWS of them."""
     if not event_ids:
         return set()
-    sql = styled(
+    sql = with_paramstyle(
         _FOUND.format(marks=", ".join("?" * len(event_ids)), all=len(event_ids)), connection.dialect.paramstyle
     )
     return {row[0] for row in connection.exec_driver_sql(sql, (consumer, *event_ids))}
@@ -102,7 +102,7 @@ def marked(connection: Connection, consumer: str, event_ids: Sequence[str]) -> s
 
 def unmark(connection: Connection, consumer: str, event_id: str) -> None:
     """Take a mark back, whose transaction committed before the effect was complete."""
-    sql = styled("DELETE FROM inbox_event WHERE consumer = ? AND event_id = ?", connection.dialect.paramstyle)
+    sql = with_paramstyle("DELETE FROM inbox_event WHERE consumer = ? AND event_id = ?", connection.dialect.paramstyle)
     connection.exec_driver_sql(sql, (consumer, event_id))
 
 
@@ -147,7 +147,7 @@ def _keeps_its_snapshot(connection: Connection) -> bool:
 
 
 def _mark_in_savepoint(connection: Connection, consumer: str, event_id: str) -> bool:
-    sql = styled(_POSTGRESQL_PLAIN, connection.dialect.paramstyle)
+    sql = with_paramstyle(_POSTGRESQL_PLAIN, connection.dialect.paramstyle)
     try:
         with connection.begin_nested():
             connection.exec_driver_sql(sql, (consumer, event_id))
@@ -173,14 +173,14 @@ def unless_taken(connection: Connection, sql: str, parameters: tuple[str, ...]) 
 
 
 def _many_on_postgresql(connection: Connection, consumer: str, ids: list[str]) -> set[str]:
-    sql = styled(_POSTGRESQL_MANY, connection.dialect.paramstyle)
+    sql = with_paramstyle(_POSTGRESQL_MANY, connection.dialect.paramstyle)
     if not _keeps_its_snapshot(connection):
         return {row[0] for row in connection.exec_driver_sql(sql, (consumer, ids))}
     try:
         with connection.begin_nested():
             return {row[0] for row in connection.exec_driver_sql(sql, (consumer, ids))}
     except DBAPIError as error:
-        if fault_of(error) is not Fault.BUSY:
+        if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
     return _one_by_one(connection, consumer, ids)  # marks that are younger than our snapshot
 
@@ -190,7 +190,9 @@ def _many_on_sqlite(connection: Connection, consumer: str, ids: list[str]) -> se
     conflict = " ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id"
     sql = f"{head} VALUES {', '.join([row] * len(ids))}{conflict}"
     parameters = tuple(value for one in ids for value in (consumer, one))
-    return {row[0] for row in connection.exec_driver_sql(styled(sql, connection.dialect.paramstyle), parameters)}
+    return {
+        row[0] for row in connection.exec_driver_sql(with_paramstyle(sql, connection.dialect.paramstyle), parameters)
+    }
 
 
 def _many_on_mysql(connection: Connection, consumer: str, ids: list[str]) -> set[str]:
@@ -202,7 +204,7 @@ def _many_on_mysql(connection: Connection, consumer: str, ids: list[str]) -> set
     for _ in range(_TRIES):
         sql = f"{head} VALUES {', '.join([row] * len(ids))}"
         parameters = tuple(value for one in ids for value in (consumer, one))
-        if unless_taken(connection, styled(sql, style), parameters):
+        if unless_taken(connection, with_paramstyle(sql, style), parameters):
             return set(ids)
         there = marked(connection, consumer, ids)
         ids = [one for one in ids if one not in there]

@@ -77,4 +77,4 @@ def _acknowledged(finding: Finding, facts: Facts) -> Finding:
     """An acknowledgement from before it began was meant for an earlier one."""
     lasts = _ACK_LASTS if finding.since is None else min(_ACK_LASTS, facts.age(finding.since))
     acks = (one for one in facts.notes if (one.kind, one.subject) == ("ack", finding.cause))
-    return replace(finding, ack=next((one for one in acks if facts.age(one.noted_at) <= lasts), None))
+    return replace(finding, ack=next((one for one in acks if facts.age(one.reported_at) <= lasts), None))

@@ -63,14 +63,14 @@ def locks(facts: Facts) -> Iterator[Finding]:
 
 def went_back(facts: Facts) -> Iterator[Finding]:
     """It stays until somebody says that it is settled: no table can show what became of the ghosts."""
-    settled = [one.noted_at for one in facts.notes if (one.kind, one.subject) == ("settled", "went-back")]
-    notes = [one for one in facts.notes if one.kind == "went-back" and all(at < one.noted_at for at in settled)]
+    settled = [one.reported_at for one in facts.notes if (one.kind, one.subject) == ("settled", "went-back")]
+    notes = [one for one in facts.notes if one.kind == "went-back" and all(at < one.reported_at for at in settled)]
     if not notes:
         return
     lost = [one for one in notes if one.first_id <= one.last_id]
     first, last = min((one.first_id for one in lost), default=1), max((one.last_id for one in lost), default=0)
     begun = min(
-        datetime.fromisoformat(one.subject) if one.subject else one.noted_at - timedelta(days=1) for one in notes
+        datetime.fromisoformat(one.subject) if one.subject else one.reported_at - timedelta(days=1) for one in notes
     )
     yield Finding(
         "went-back",
@@ -83,7 +83,7 @@ def went_back(facts: Facts) -> Iterator[Finding]:
             f"pillarbox reconcile --since {math.ceil(facts.age(begun) / 60) + 5}m",
             "pillarbox ack went-back --settled --reason TEXT",
         ],
-        [f"relay {one.noted_by} {one.body}" for one in notes[:3]],
-        min(one.noted_at for one in notes),
+        [f"relay {one.reported_by} {one.body}" for one in notes[:3]],
+        min(one.reported_at for one in notes),
         last - first + 1 or None,
     )

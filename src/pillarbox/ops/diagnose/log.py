@@ -34,7 +34,7 @@ def lost(facts: Facts) -> Iterator[Finding]:
 
 def unreadable(facts: Facts) -> Iterator[Finding]:
     """Settings, rights, a relay that was told another source, or a standby that has to get the log first."""
-    relays = [one for one in facts.relays if one.seen_until > facts.now and re.search("PB-10[13]", one.reason)]
+    relays = [one for one in facts.relays if one.alive_until > facts.now and re.search("PB-10[13]", one.reason)]
     if relays:
         yield Finding(
             "log-unreadable",
@@ -88,8 +88,8 @@ def retention(facts: Facts) -> Iterator[Finding]:
 
 def incomplete(facts: Facts) -> Iterator[Finding]:
     """It stays until somebody says that it is settled: the events are sent, but maybe out of order."""
-    settled = [one.noted_at for one in facts.notes if (one.kind, one.subject) == ("settled", "log-incomplete")]
-    notes = [one for one in facts.notes if one.kind == "log-incomplete" and all(at < one.noted_at for at in settled)]
+    settled = [one.reported_at for one in facts.notes if (one.kind, one.subject) == ("settled", "log-incomplete")]
+    notes = [one for one in facts.notes if one.kind == "log-incomplete" and all(at < one.reported_at for at in settled)]
     if notes:
         yield Finding(
             "log-incomplete",
@@ -97,8 +97,8 @@ def incomplete(facts: Facts) -> Iterator[Finding]:
             "The table had unsent events that the log did not bring",
             "They were sent late, maybe behind later ones of their keys. Find what kept them out, then close this:",
             ["pillarbox ack log-incomplete --settled --reason TEXT"],
-            [f"relay {one.noted_by} found some in rows {one.first_id:,} to {one.last_id:,}" for one in notes[:3]],
-            min(one.noted_at for one in notes),
+            [f"relay {one.reported_by} found some in rows {one.first_id:,} to {one.last_id:,}" for one in notes[:3]],
+            min(one.reported_at for one in notes),
             sum(int(one.subject) for one in notes),
         )
 
@@ -106,15 +106,15 @@ def incomplete(facts: Facts) -> Iterator[Finding]:
 def recovered(facts: Facts) -> Iterator[Finding]:
     """Reports the latest automatic recovery for a day. Publishing has resumed, so it is only a notice."""
     for note in facts.notes:
-        if note.kind == "log-recovered" and facts.now - note.noted_at < timedelta(days=1):
+        if note.kind == "log-recovered" and facts.now - note.reported_at < timedelta(days=1):
             yield Finding(
                 "log-recovered",
                 "notice",
                 "A relay recovered from a lost log position",
                 "It queued the unsent events from the table. If this happens repeatedly, remove the cause.",
                 ["pillarbox runbook log-recovered"],
-                [f"relay {note.noted_by}: {note.body}"],
-                note.noted_at,
+                [f"relay {note.reported_by}: {note.body}"],
+                note.reported_at,
                 int(note.subject),
             )
 
@@ -130,7 +130,7 @@ def skipped_by_debezium(facts: Facts) -> Iterator[Finding]:
                 "The events are still in the outbox. Remove the cause, then publish them with a snapshot:",
                 ["pillarbox cdc register --snapshot --connect URL", "pillarbox cdc settle --connect URL"],
                 [f"the events are in rows {note.first_id:,} to {note.last_id:,}"],
-                note.noted_at,
+                note.reported_at,
                 int(note.subject),
             )
 

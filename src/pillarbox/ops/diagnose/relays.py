@@ -64,17 +64,17 @@ def in_trouble(facts: Facts) -> Iterator[Finding]:
 
 def broker_changed(facts: Facts) -> Iterator[Finding]:
     """The broker reported a new cluster ID. The finding remains until an operator closes it."""
-    closed = [note.noted_at for note in facts.notes if (note.kind, note.subject) == ("settled", "broker-changed")]
+    closed = [note.reported_at for note in facts.notes if (note.kind, note.subject) == ("settled", "broker-changed")]
     changes = [note for note in facts.notes if note.kind == "broker-changed"]
-    if changes := [note for note in changes if all(at < note.noted_at for at in closed)]:
+    if changes := [note for note in changes if all(at < note.reported_at for at in closed)]:
         yield Finding(
             "broker-changed",
             "warning",
             "The broker's identity has changed",
             "If the broker was re-created, its unconsumed messages are lost. Check for them, then close this finding:",
             ["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --settled --reason TEXT"],
-            [f"relay {note.noted_by} {note.body}" for note in changes[:3]],
-            min(note.noted_at for note in changes),
+            [f"relay {note.reported_by} {note.body}" for note in changes[:3]],
+            min(note.reported_at for note in changes),
         )
 
 
@@ -88,11 +88,11 @@ def missing(facts: Facts) -> Iterator[Finding]:
     since = min((one.oldest for one in late if one.oldest), default=None)
     evidence = [
         f"relay {one.relay_id} has been silent for {facts.age(one.heard_at):.0f} s (killed, frozen, or cut off from the"
-        f" database); its partitions {runs(one.partitions)} are free in {-facts.age(one.seen_until):.0f} s"
+        f" database); its partitions {runs(one.partitions)} are free in {-facts.age(one.alive_until):.0f} s"
         for one in silent[:3]
     ]
     if len(silent) == len(living):
-        last = [f"the lease of relay {one.relay_id} ended at {one.seen_until:%F %T} UTC" for one in facts.relays[:1]]
+        last = [f"the lease of relay {one.relay_id} ended at {one.alive_until:%F %T} UTC" for one in facts.relays[:1]]
         finding = Finding(
             "no-relay",
             "critical" if late or facts.count("READY", "RETRY") else "warning",
@@ -100,7 +100,7 @@ def missing(facts: Facts) -> Iterator[Finding]:
             "Start one. If one runs, its log says why it does not reach this database.",
             ["pillarbox relay"],
             evidence or last or ["no relay is registered"],
-            since or next((one.seen_until for one in facts.relays), None),
+            since or next((one.alive_until for one in facts.relays), None),
         )
         yield _sized(finding, facts)
         return
@@ -185,7 +185,7 @@ def is_silent(relay: RelayFacts, facts: Facts) -> bool:
 
 
 def _living(facts: Facts) -> list[RelayFacts]:
-    return [one for one in facts.relays if one.seen_until > facts.now]
+    return [one for one in facts.relays if one.alive_until > facts.now]
 
 
 def _sized(finding: Finding, facts: Facts) -> Finding:

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
 from pillarbox.db import clock
-from pillarbox.db.engines import check_schema
+from pillarbox.db.inspection import check_schema
 from pillarbox.errors import ConfigError, InvalidFileError
 from pillarbox.ops.discrepancies import Discrepancy, Kind
 from pillarbox.ops.find import moment_of

@@ -9,10 +9,9 @@ from sqlalchemy import Connection, func, select
 from sqlalchemy.exc import IntegrityError
 
 from pillarbox.db import clock
-from pillarbox.db.catalog import has_table
-from pillarbox.db.limits import storable
-from pillarbox.db.schema import inbox_resolution, outbox_incident, outbox_replay
-from pillarbox.ops.facts import Note
+from pillarbox.db.incidents import Incident
+from pillarbox.db.inspection import has_table
+from pillarbox.db.schema import inbox_resolution, outbox_incident, outbox_replay, sanitize_text
 
 ACTION: Final = "action"
 """The kind of note by which an action is claimed, and recorded."""
@@ -30,24 +29,35 @@ class Record(NamedTuple):
     verdict: str = ""
 
 
-def claim(connection: Connection, note_id: str, *, by: str, subject: str, body: str) -> None:
+def claim(connection: Connection, incident_id: str, *, by: str, subject: str, body: str) -> None:
     """Write the note, unless there is one of this id."""
-    texts = {"noted_by": storable(by), "subject": storable(subject)[:255], "body": body}
-    row = {"note_id": note_id, "kind": ACTION, "noted_at": clock.read(connection), "first_id": 0, "last_id": 0}
+    texts = {"reported_by": sanitize_text(by), "subject": sanitize_text(subject)[:255], "body": body}
+    row = {
+        "incident_id": incident_id,
+        "kind": ACTION,
+        "reported_at": clock.read(connection),
+        "first_id": 0,
+        "last_id": 0,
+    }
     try:
         with connection.begin_nested():
             connection.execute(outbox_incident.insert().values(**row, **texts))
     except IntegrityError:
-        if last_note(connection, note_id) is None:
+        if last_note(connection, incident_id) is None:
             raise
 
 
-def last_note(connection: Connection, prefix: str) -> Note | None:
+def last_note(connection: Connection, prefix: str) -> Incident | None:
     """Of the actions whose ids begin so, that with the highest."""
     c = outbox_incident.c
-    found = select(outbox_incident).where(c.note_id.between(prefix, f"{prefix}~")).order_by(c.note_id.desc()).limit(1)
+    found = (
+        select(outbox_incident)
+        .where(c.incident_id.between(prefix, f"{prefix}~"))
+        .order_by(c.incident_id.desc())
+        .limit(1)
+    )
     row = connection.execute(found).first()
-    return Note(*row)._replace(noted_at=clock.aware(row.noted_at)) if row and row.kind == ACTION else None
+    return Incident(*row)._replace(reported_at=clock.aware(row.reported_at)) if row and row.kind == ACTION else None
 
 
 def replays(connection: Connection) -> list[Record]:

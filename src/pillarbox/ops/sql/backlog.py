@@ -36,7 +36,7 @@ def ranges(connection: Connection) -> list[Range]:
     """Each partition of the ready rows, and each state of the parked ones."""
     mysql = connection.dialect.name in ("mysql", "mariadb")
     primary, by_state = (" FORCE INDEX (PRIMARY)", " FORCE INDEX (outbox_parked_state)") if mysql else ("", "")
-    partitions = _number(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")
+    partitions = _number(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")
     return [
         *(Range("READY", f"outbox_ready{primary} WHERE partition_no = {n}", EDGE) for n in range(partitions)),
         *(Range(state, f"outbox_parked{by_state} WHERE state = '{state}'", 10 * EDGE) for state in PARKED),
@@ -68,7 +68,7 @@ def backlog(connection: Connection) -> Backlog:
         states=dict(states),
         holds={},
         oldest_age=max((one.oldest_age for one in destinations), default=None),
-        relays=_number(connection, f"SELECT COUNT(*) FROM outbox_relay WHERE seen_until > {now}"),
+        relays=_number(connection, f"SELECT COUNT(*) FROM outbox_relay WHERE alive_until > {now}"),
         unowned=_number(connection, f"SELECT COUNT(*) FROM outbox_partition WHERE owner = '' OR leased_until <= {now}"),
         destinations=destinations,
         estimated=estimated,

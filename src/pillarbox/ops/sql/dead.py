@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
-from pillarbox.db.catalog import has_table
+from pillarbox.db.inspection import has_table
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of

@@ -13,10 +13,10 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, func, literal_column, null, select, type_coerce, union_all
 
 from pillarbox.db import clock
-from pillarbox.db.catalog import has_table
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
-from pillarbox.db.status_view import WITHOUT_ROWS, of_range
+from pillarbox.db.status_view import STATUS_WITHOUT_ROWS, range_column
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
 from pillarbox.ops.sql.events import PARKED, EventRow, first_from
@@ -96,12 +96,12 @@ def _with_rows(connection: Connection, ids: Sequence[int]) -> dict[tuple[int, in
 def _without_rows(connection: Connection, ids: Sequence[int]) -> dict[int, _Fields]:
     """Of those that are still there: sent from the log, waiting in it, or orphans; by the view's own words."""
     said = (
-        (WITHOUT_ROWS, of_range("sent_at"), of_range("relay"))
+        (STATUS_WITHOUT_ROWS, range_column("sent_at"), range_column("relay"))
         if has_ranges(connection)
         else ("'ORPHAN'", "NULL", "NULL")
     )
     found: dict[int, _Fields] = {}
-    for part in in_parts(ids, 1_000):
+    for part in chunked(ids, 1_000):
         sql = f"SELECT e.id, {', '.join(said)} FROM outbox_event e WHERE e.id IN ({','.join(map(str, part))})"
         for number, state, at, relay in fetch(connection, sql):
             found[number] = (state,) if at is None else (state, clock.aware(at), None, None, relay)
@@ -114,7 +114,7 @@ def rows_of(connection: Connection, ids: Sequence[int]) -> Iterator[Sequence[Any
         return
     partitions = max(PARTITIONS, connection.execute(select(outbox_meta.c.partitions)).scalar_one())
     span = range(min(ids), max(ids) + 1)
-    for part in [span] if len(span) <= _DENSE * len(ids) else in_parts(ids, _LISTED):
+    for part in [span] if len(span) <= _DENSE * len(ids) else chunked(ids, _LISTED):
         yield from connection.execute(_statement(part, partitions)).all()
 
 

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, Select, Table, func, or_, select, union_all
 
 from pillarbox.db import clock
-from pillarbox.db.catalog import has_table
-from pillarbox.db.raw import in_parts
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
 from pillarbox.ops.sql.dead import destination_of
@@ -64,12 +64,12 @@ def named(connection: Connection, event_ids: Sequence[str]) -> list[EventRow]:
     """Those of the events that are there. Uses UNIQUE(event_id)."""
     # MySQL refuses to compare ids with what is not ASCII, PostgreSQL with NUL.
     possible = [one for one in event_ids if one.isascii() and one.isprintable()]
-    return [row for part in in_parts(possible, 500) for row in _rows(connection, _SELECT.where(_e.event_id.in_(part)))]
+    return [row for part in chunked(possible, 500) for row in _rows(connection, _SELECT.where(_e.event_id.in_(part)))]
 
 
 def numbered(connection: Connection, ids: Sequence[int]) -> list[EventRow]:
     """The same by row ids."""
-    return [row for part in in_parts(ids, 500) for row in _rows(connection, _SELECT.where(_e.id.in_(part)))]
+    return [row for part in chunked(ids, 500) for row in _rows(connection, _SELECT.where(_e.id.in_(part)))]
 
 
 def matching(
@@ -94,7 +94,7 @@ def matching(
         return _rows(connection, found.where(within(_e.id, window)))
     # No join: to save itself a sort, PostgreSQL would walk down all events.
     failed = sorted(_failed_with(connection, query.error, window), reverse=not rising)
-    rows = (row for part in in_parts(failed, 500) for row in _rows(connection, found.where(_e.id.in_(part))))
+    rows = (row for part in chunked(failed, 500) for row in _rows(connection, found.where(_e.id.in_(part))))
     return [*islice(rows, limit)]
 
 

@@ -10,8 +10,8 @@ from typing import Any, Final
 from sqlalchemy import Connection, DateTime, func, select, text
 
 from pillarbox.db import clock
-from pillarbox.db.catalog import has_table
 from pillarbox.db.clock import aware
+from pillarbox.db.inspection import has_table
 from pillarbox.db.ranges import in_log
 from pillarbox.db.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
 from pillarbox.ops.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
@@ -37,11 +37,11 @@ def relays(connection: Connection) -> list[RelayFacts]:
         owned[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
     return [
         RelayFacts(
-            row.relay_id, row.host, row.version, aware(row.started_at), aware(row.seen_until), row.state or "working",
+            row.relay_id, row.host, row.version, aware(row.started_at), aware(row.alive_until), row.state or "working",
             aware(row.state_since or row.started_at), row.reason or "", sorted(owned[row.relay_id]),
             max(owned[row.relay_id].values(), default=None),
         )
-        for row in connection.execute(select(outbox_relay).order_by(outbox_relay.c.seen_until.desc()).limit(200))
+        for row in connection.execute(select(outbox_relay).order_by(outbox_relay.c.alive_until.desc()).limit(200))
     ]  # fmt: skip
 
 

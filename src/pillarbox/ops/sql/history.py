@@ -20,7 +20,7 @@ _C: Final = outbox_stats.c
 
 def minutes(connection: Connection, since: datetime) -> list[Minute]:
     """The oldest first; of more than 10,000 rows the newest. A minute without a row was quiet, or had no relay."""
-    query = select(outbox_stats).where(_C.minute_at >= since).order_by(_C.minute_at.desc()).limit(_MOST)
+    query = select(outbox_stats).where(_C.period_start >= since).order_by(_C.period_start.desc()).limit(_MOST)
     rows = reversed(connection.execute(query).all())
     return [Minute(clock.aware(at), name, waiting, ms / 1000, sent, dead) for at, name, waiting, ms, sent, dead in rows]
 
@@ -41,17 +41,17 @@ def add_waiting(connection: Connection, destinations: Sequence[DestinationFacts]
 
 def remove_old(connection: Connection) -> None:
     """At most three hours' worth at a time."""
-    first = connection.scalar(select(func.min(_C.minute_at)))
+    first = connection.scalar(select(func.min(_C.period_start)))
     if first is not None:
         before = min(clock.read(connection) - KEPT, clock.aware(first) + timedelta(hours=3))
-        connection.execute(delete(outbox_stats).where(_C.minute_at < before))
+        connection.execute(delete(outbox_stats).where(_C.period_start < before))
 
 
 def _merge(connection: Connection, figures: Mapping[str, Mapping[str, int]]) -> None:
     if not figures:
         return
     minute = clock.read(connection).replace(second=0, microsecond=0)
-    empty = {"minute_at": minute, "waiting": 0, "oldest_ms": 0, "sent": 0, "dead": 0}
+    empty = {"period_start": minute, "waiting": 0, "oldest_ms": 0, "sent": 0, "dead": 0}
     rows = [{**empty, "destination": name, **figures[name]} for name in sorted(figures)]  # all lock in one order
     dialect: Any = {"postgresql": postgresql, "sqlite": sqlite}.get(connection.dialect.name, mysql)
     insert = dialect.insert(outbox_stats).values(rows)

@@ -103,7 +103,7 @@ def streams_of_key(connection: Connection, key: str, destination: str | None) ->
 
 
 def _over_key(connection: Connection, key: str, *also: int) -> ColumnElement[bool]:
-    partitions = connection.execute(select(outbox_meta.c.partitions).where(outbox_meta.c.one == 1)).scalar_one()
+    partitions = connection.execute(select(outbox_meta.c.partitions).where(outbox_meta.c.singleton == 1)).scalar_one()
     column, hashes = outbox_hold.c, (hash_of(key), hash_of(key) | UNORDERED)
     return or_(
         *(and_(column.partition_no == partition_of(h, partitions), column.key_hash.in_((h, *also))) for h in hashes)

@@ -56,7 +56,7 @@ def overview(connection: Connection, most: int = COUNTED) -> Overview:
     The cost follows the backlog and the dead letters, not the history: more than ``most`` receipts are estimated.
     """
     counts = dict.fromkeys(("PENDING", "PROCESSING", "RETRY", "DEAD"), 0)
-    partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE one = 1")).scalar_one()
+    partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE singleton = 1")).scalar_one()
     handed_out = f"r.id <= p.in_flight_max_id AND p.leased_until > {clock.now(connection)}"
     for state, count in connection.execute(
         text(

@@ -9,9 +9,8 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, func, or_, select
 
-from pillarbox.db.catalog import has_table
 from pillarbox.db.clock import aware
-from pillarbox.db.engines import check_schema
+from pillarbox.db.inspection import check_schema, has_table
 from pillarbox.db.schema import inbox_effect, inbox_event
 from pillarbox.ops.sql.indexes import using
 from pillarbox.retention.inbox_pruner import next_consumer

@@ -7,10 +7,9 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, func, select
 
-from pillarbox.db.archive_schema import outbox_archive
-from pillarbox.db.catalog import has_table
 from pillarbox.db.clock import aware
-from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_replay
+from pillarbox.db.inspection import has_table
+from pillarbox.db.schema import outbox_archive, outbox_attempt, outbox_event, outbox_replay
 from pillarbox.ops.sql.inspect import ReplayRecord
 
 MOST: Final = 100
@@ -21,7 +20,7 @@ class Attempt(NamedTuple):
     """A send that was ``rejected``, or whose outcome is ``unknown``."""
 
     destination_no: int
-    tried_at: datetime
+    attempted_at: datetime
     relay: str
     outcome: str
     error: str
@@ -41,7 +40,9 @@ def attempts(connection: Connection, number: int) -> list[Attempt] | None:
     if not has_table(connection, outbox_attempt.name):
         return None
     a = outbox_attempt.c
-    rows = connection.execute(select(*a[Attempt._fields]).where(a.id == number).order_by(a.tried_at.desc()).limit(MOST))
+    rows = connection.execute(
+        select(*a[Attempt._fields]).where(a.id == number).order_by(a.attempted_at.desc()).limit(MOST)
+    )
     return [Attempt(destination_no, aware(at), *rest) for destination_no, at, *rest in rows][::-1]
 
 

@@ -14,7 +14,7 @@ from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
 from pillarbox.db.ranges import covered
 from pillarbox.db.schema import outbox_event, outbox_meta
-from pillarbox.db.status_view import IN_LOG
+from pillarbox.db.status_view import IS_PENDING_IN_LOG
 from pillarbox.ops.facts import Orphans
 from pillarbox.ops.sql.backlog import first_ready, ranges
 
@@ -50,8 +50,8 @@ def sweep(connection: Connection, by: str) -> bool:
         return False
     to = min(end, first + WINDOW - 1)
     if found := _among(connection, first, to):
-        notes.write(connection, notes.ORPHANS, by=by, ids=(min(found), max(found)), note_id=f"orphans-{first}")
-    notes.write(connection, notes.SWEPT, by=by, ids=(0, to), note_id=notes.SWEPT)
+        notes.write(connection, notes.ORPHANS, by=by, ids=(min(found), max(found)), incident_id=f"orphans-{first}")
+    notes.write(connection, notes.SWEPT, by=by, ids=(0, to), incident_id=notes.SWEPT)
     return bool(to < end)
 
 
@@ -59,11 +59,11 @@ def forget_mended(connection: Connection) -> None:
     """Remove the notes of windows whose orphans were put back."""
     for one in notes.newest(connection, notes.ORPHANS, _NOTED):
         if not _among(connection, one.first_id, one.last_id):
-            notes.remove(connection, one.note_id)
+            notes.remove(connection, one.incident_id)
 
 
 def _has_ready_rows(connection: Connection) -> bool:
-    return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.BY_LOG))
+    return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.RELAY_READS_LOG))
 
 
 def _last_id(connection: Connection) -> int:
@@ -74,7 +74,7 @@ def _among(connection: Connection, first: int, last: int) -> list[int]:
     """One snapshot, and index ranges only."""
     within = f"id BETWEEN {first:d} AND {last:d}"
     parts = [
-        f"SELECT id, CASE WHEN {IN_LOG} THEN 1 ELSE 0 END AS known FROM outbox_event e WHERE {within}",
+        f"SELECT id, CASE WHEN {IS_PENDING_IN_LOG} THEN 1 ELSE 0 END AS known FROM outbox_event e WHERE {within}",
         f"SELECT id, 1 FROM outbox_receipt WHERE {within}",
         *(f"SELECT id, 1 FROM {one.rows} AND {within}" for one in ranges(connection)),
     ]

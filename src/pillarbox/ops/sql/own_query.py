@@ -10,7 +10,7 @@ from uuid import UUID
 
 from sqlalchemy import Connection, DateTime, bindparam, exc, text
 
-from pillarbox.db.failures import Fault, fault_of
+from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import InvalidQueryError
 
 _BATCH: Final = 5_000
@@ -27,7 +27,7 @@ def stream_ids(connection: Connection, sql: str, since: datetime, take: Callable
             for part in rows.partitions(_BATCH):
                 take([_event_id(row[0]) for row in part])
     except (exc.StatementError, exc.ResourceClosedError) as error:
-        if fault_of(error) in (Fault.LOST, Fault.BUSY):
+        if classify_error(error) in (ErrorKind.UNAVAILABLE, ErrorKind.LOCK_CONFLICT):
             raise
         words = " ".join(str(getattr(error, "orig", error)).split())
         raise InvalidQueryError(f"The query {sql[:200]!r} failed: {words}") from error

@@ -13,8 +13,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, and_, bindparam, insert, select, text, update
 
 from pillarbox.db import clock
-from pillarbox.db.limits import storable
-from pillarbox.db.schema import outbox_parked, outbox_replay
+from pillarbox.db.schema import outbox_parked, outbox_replay, sanitize_text
 from pillarbox.errors import ConfigError
 from pillarbox.events.partitions import hash_of
 from pillarbox.ops.sql import holds
@@ -117,7 +116,7 @@ def check_name(by: str) -> None:
 def record(connection: Connection, rows: Sequence[DeadRow], by: str, reason: str) -> None:
     """One row for each delivery in ``outbox_replay``."""
     if rows:
-        who = {"replayed_by": storable(by), "reason": storable(reason)}
+        who = {"replayed_by": sanitize_text(by), "reason": sanitize_text(reason)}
         connection.execute(
             insert(outbox_replay).values(replayed_at=text(clock.now(connection)), **who),
             [

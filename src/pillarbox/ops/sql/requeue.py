@@ -11,8 +11,15 @@ from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text
 
 from pillarbox.db import clock, ranges
 from pillarbox.db.event_rows import stretches
-from pillarbox.db.limits import LONGEST_RANGE, storable
-from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_receipt, outbox_replay
+from pillarbox.db.schema import (
+    MAX_RANGE_LENGTH,
+    outbox_event,
+    outbox_meta,
+    outbox_parked,
+    outbox_receipt,
+    outbox_replay,
+    sanitize_text,
+)
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
 from pillarbox.ops.sql import holds
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, has_ranges, rows_of
@@ -78,7 +85,7 @@ def _park(connection: Connection, found: Sequence[DeliveryState], key: Callable[
 def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> None:
     if keys := [{"i": one.event.id, "d": one.destination_no} for one in found if one.state == "SENT"]:
         if has_ranges(connection):  # a range cannot have a hole: it becomes receipts
-            for first, last in stretches(sorted(key["i"] for key in keys), gap=LONGEST_RANGE):
+            for first, last in stretches(sorted(key["i"] for key in keys), gap=MAX_RANGE_LENGTH):
                 _expand(connection, first, last)
         s = outbox_receipt.c
         connection.execute(
@@ -89,11 +96,11 @@ def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> 
 def _expand(connection: Connection, first: int, last: int) -> None:
     after: int | None = first - 1
     while after is not None and after < last:
-        after = ranges.expand(connection, after=after, to=last + LONGEST_RANGE)
+        after = ranges.expand(connection, after=after, to=last + MAX_RANGE_LENGTH)
 
 
 def _record(connection: Connection, found: Sequence[DeliveryState], by: str, reason: str) -> None:
-    who = {"replayed_by": storable(by), "reason": storable(REQUEUED + reason)}
+    who = {"replayed_by": sanitize_text(by), "reason": sanitize_text(REQUEUED + reason)}
     connection.execute(
         insert(outbox_replay).values(replayed_at=text(clock.now(connection)), **who), [*map(_row, found)]
     )

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from sqlalchemy import Connection, or_, select, text, update
 
 from pillarbox.db import clock
-from pillarbox.db.limits import storable
-from pillarbox.db.schema import outbox_parked, outbox_replay
+from pillarbox.db.schema import outbox_parked, outbox_replay, sanitize_text
 from pillarbox.ops.sql import holds
 from pillarbox.ops.sql.replay import BURIED, check_name
 from pillarbox.relay.store import OrderingKey
@@ -45,7 +44,7 @@ def _bury_head(connection: Connection, ordering_key: OrderingKey, head: int, by:
     if not found:
         return
     now = text(clock.now(connection))
-    who = {"replayed_by": storable(by), "reason": storable(reason)}
+    who = {"replayed_by": sanitize_text(by), "reason": sanitize_text(reason)}
     connection.execute(outbox_replay.insert().values(replayed_at=now, **who), [dict(row._mapping) for row in found])
     connection.execute(
         update(outbox_parked)

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from sqlalchemy import Connection, literal_column, select
 
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import outbox_parked, outbox_partition, outbox_ready, outbox_receipt
-from pillarbox.db.status_view import WITHOUT_ROWS
+from pillarbox.db.status_view import STATUS_WITHOUT_ROWS
 
 
 def states_of(connection: Connection, ids: Sequence[int]) -> dict[int, list[str]]:
@@ -25,6 +25,8 @@ def states_of(connection: Connection, ids: Sequence[int]) -> dict[int, list[str]
         for one, state in connection.execute(query.where(query.selected_columns.id.in_(ids))):
             found[one].add(state)
     if left := ",".join(f"{one:d}" for one, states in found.items() if not states):
-        for one, state in fetch(connection, f"SELECT e.id, {WITHOUT_ROWS} FROM outbox_event e WHERE e.id IN ({left})"):
+        for one, state in fetch(
+            connection, f"SELECT e.id, {STATUS_WITHOUT_ROWS} FROM outbox_event e WHERE e.id IN ({left})"
+        ):
             found[one].add(state)
     return {one: sorted(states) or ["ORPHAN"] for one, states in found.items()}

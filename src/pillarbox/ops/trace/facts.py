@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 from pillarbox.brokers.browsing import Browser
 from pillarbox.cdc.state import mode_of
 from pillarbox.db import clock, modes
-from pillarbox.db.engines import check_schema
+from pillarbox.db.inspection import check_schema
 from pillarbox.errors import SourceMissingError
 from pillarbox.ops.places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
 from pillarbox.ops.sql import events, marks, one_event

@@ -136,7 +136,11 @@ def _in_outbox(found: InOutbox) -> list[Step]:
         how = "no answer from" if tried.outcome == "unknown" else "refused by"
         past.append(
             Step(
-                tried.tried_at, place, f"{how} {to.get(tried.destination_no)} (relay {tried.relay})", tried.error, "bad"
+                tried.attempted_at,
+                place,
+                f"{how} {to.get(tried.destination_no)} (relay {tried.relay})",
+                tried.error,
+                "bad",
             )
         )
     for done in found.replays:

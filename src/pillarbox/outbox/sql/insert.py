@@ -27,16 +27,16 @@ from typing import Any, Final
 from sqlalchemy import Connection, CursorResult
 
 from pillarbox.db import modes
-from pillarbox.db.naming import PLAIN, Naming, translated
-from pillarbox.db.raw import styled
+from pillarbox.db.naming import PLAIN, Naming, add_prefix
+from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.outbox.sql import scheduled
 from pillarbox.outbox.sql.alone import write_alone
 from pillarbox.outbox.sql.mysql import write_mysql
 from pillarbox.outbox.sql.postgres import write_postgresql
-from pillarbox.outbox.sql.rows import Executor, Row, Write, as_text, naive, row_of
+from pillarbox.outbox.sql.rows import Executor, Row, Write, as_text, build_row, naive
 from pillarbox.outbox.sql.sqlite import write_sqlite
 
-__all__ = ["Executor", "OverCore", "Row", "insert", "insert_with", "is_past", "row_of", "standing"]
+__all__ = ["ConnectionExecutor", "Executor", "Row", "build_row", "insert", "insert_with", "is_past", "standing"]
 
 WRITERS: Final[dict[str, Write]] = {
     "postgresql": write_postgresql,
@@ -57,20 +57,20 @@ def insert(connection: Connection, rows: Sequence[Row], mode: str = modes.POLLIN
 
     In a ``mode`` in which the log carries them away they are written alone, and no ids are read.
     """
-    return insert_with(OverCore(connection), connection.dialect.name, rows, mode)
+    return insert_with(ConnectionExecutor(connection), connection.dialect.name, rows, mode)
 
 
 def insert_with(execute: Executor, dialect_name: str, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
     """The same through any executor."""
     if not rows:
         return []
-    if mode not in modes.ALONE or rows[0].later is not None:
+    if mode not in modes.LOG_ONLY or rows[0].later is not None:
         return WRITERS[dialect_name](execute, rows)
     write_alone(execute, dialect_name, rows)
     return []
 
 
-def standing(execute: Executor, event_ids: Sequence[str]) -> list[str]:
+def find_stored_ids(execute: Executor, event_ids: Sequence[str]) -> list[str]:
     """Those of the ids that are in the table, in order."""
     found: set[str] = set()
     for start in range(0, len(event_ids), 500):
@@ -80,7 +80,7 @@ def standing(execute: Executor, event_ids: Sequence[str]) -> list[str]:
     return [event_id for event_id in event_ids if event_id in found]
 
 
-class OverCore:
+class ConnectionExecutor:
     """SQLAlchemy's connection as an executor. Statements pass as driver SQL: nothing is compiled per call.
 
     ``naming`` puts the outbox's prefix in; the connection is the application's, where no listener does.
@@ -97,12 +97,12 @@ class OverCore:
         self.bytes_as_hex = connection.dialect.driver == "aiomysql"
 
     def inserted(self, sql: str, parameters: Sequence[object]) -> int:
-        result = self._connection.exec_driver_sql(said(sql, self._style, self._naming), tuple(parameters))
+        result = self._connection.exec_driver_sql(render_sql(sql, self._style, self._naming), tuple(parameters))
         self.statements += 1
         return result.lastrowid or 0
 
     def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
-        self._connection.exec_driver_sql(said(sql, self._style, self._naming), [tuple(one) for one in parameters])
+        self._connection.exec_driver_sql(render_sql(sql, self._style, self._naming), [tuple(one) for one in parameters])
         self.statements += 1
 
     def counted(self, sql: str, parameters: Sequence[object]) -> int:
@@ -112,7 +112,7 @@ class OverCore:
         return self._run(sql, parameters).all()
 
     def _run(self, sql: str, parameters: Sequence[object]) -> CursorResult[Any]:
-        sql = said(sql, self._style, self._naming)
+        sql = render_sql(sql, self._style, self._naming)
         if self._connection.dialect.driver == "psycopg":
             # It sends lists as text, and escapes their bytes once too often where standard_conforming_strings is off.
             sql = sql.replace("%s AS bytea[]", "%b AS bytea[]")
@@ -123,11 +123,11 @@ _KEPT: Final = 4_096
 """Longer statements, of many events at once, are made anew each time."""
 
 
-def said(sql: str, paramstyle: str, naming: Naming) -> str:
+def render_sql(sql: str, paramstyle: str, naming: Naming) -> str:
     """The statement as the driver gets it; made once for each text."""
-    return _said(sql, paramstyle, naming.front) if len(sql) <= _KEPT else styled(naming(sql), paramstyle)
+    return _said(sql, paramstyle, naming.front) if len(sql) <= _KEPT else with_paramstyle(naming(sql), paramstyle)
 
 
 @lru_cache(maxsize=1_024)
 def _said(sql: str, paramstyle: str, front: str) -> str:
-    return styled(translated(sql, front), paramstyle)
+    return with_paramstyle(add_prefix(sql, front), paramstyle)

@@ -70,7 +70,7 @@ class Executor(Protocol):
 Write = Callable[[Executor, Sequence[Row]], list[int]]
 
 
-def row_of(
+def build_row(
     message: Message,
     more: Sequence[Destination] = (),
     *,

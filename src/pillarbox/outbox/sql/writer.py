@@ -18,16 +18,16 @@ from pillarbox.errors import UnsupportedWithDebeziumError
 from pillarbox.outbox.sql.alone import make_ready, write_alone
 from pillarbox.outbox.sql.insert import Executor, Row, insert_with
 
-ASK_EVERY: Final = 60.0
+MODE_REFRESH_INTERVAL: Final = 60.0
 """Seconds between two looks at the mode while it is polling."""
 
-_MODE: Final = "SELECT mode FROM outbox_meta WHERE one = 1"
+_MODE: Final = "SELECT mode FROM outbox_meta WHERE singleton = 1"
 _MODE_LOCKED: Final = f"{_MODE} LOCK IN SHARE MODE"  # sees past the snapshot
 _AGE: Final = (
     "CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
     " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END"
 )
-_MODE_AND_AGE: Final = f"SELECT mode, {_AGE} FROM outbox_meta WHERE one = 1"
+_MODE_AND_AGE: Final = f"SELECT mode, {_AGE} FROM outbox_meta WHERE singleton = 1"
 
 
 class Writer:
@@ -36,7 +36,7 @@ class Writer:
     def __init__(self, dialect_name: str, mode: str, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._dialect = dialect_name
         self._monotonic = monotonic
-        self._known = (mode, float("-inf") if mode in modes.ALONE else monotonic() + ASK_EVERY)
+        self._known = (mode, float("-inf") if mode in modes.LOG_ONLY else monotonic() + MODE_REFRESH_INTERVAL)
 
     def write(self, execute: Executor, rows: Sequence[Row], before: str, ask: Executor | None = None) -> str:
         """Insert the rows; returns the mode, which is ``before`` for the transaction's next events.
@@ -49,11 +49,11 @@ class Writer:
         if not rows or rows[0].later is not None or self._dialect == "sqlite":
             insert_with(execute, self._dialect, rows, before)
             return before
-        if before in modes.ALONE:
+        if before in modes.LOG_ONLY:
             self._go_on(execute, rows, ask or execute)
             return before
         mode = self._mode(ask or execute)
-        if mode not in modes.ALONE or not self._begin(execute, rows, mode):
+        if mode not in modes.LOG_ONLY or not self._begin(execute, rows, mode):
             insert_with(execute, self._dialect, rows)
             return modes.POLLING
         if self._mode(ask or execute) == mode:
@@ -70,13 +70,13 @@ class Writer:
 
     def _begin(self, execute: Executor, rows: Sequence[Row], mode: str) -> bool:
         """Write a transaction's first events alone; False if this outbox may be in another mode."""
-        is_so = f"({_MODE}) = '{mode}' AND {_AGE} < {modes.TRUSTED_FOR}"
+        is_so = f"({_MODE}) = '{mode}' AND {_AGE} < {modes.CACHE_SECONDS}"
         return write_alone(execute, self._dialect, rows, is_so)
 
     def _go_on(self, execute: Executor, rows: Sequence[Row], ask: Executor) -> None:
         if not write_alone(execute, self._dialect, rows, f"({_MODE}) <> '{modes.POLLING}'"):
             insert_with(execute, self._dialect, rows)
-        elif self._dialect != "postgresql" and self._mode(ask) not in modes.ALONE:
+        elif self._dialect != "postgresql" and self._mode(ask) not in modes.LOG_ONLY:
             # The way back waits for the earlier rows, unless a savepoint has taken them back; then for this lock.
             found = ask.returned(_MODE_LOCKED, ())
             if not found or found[0][0] == modes.POLLING:
@@ -88,7 +88,7 @@ class Writer:
         if now < until:
             return mode
         mode, age = self._ask(execute)
-        until = now - age + modes.TRUSTED_FOR if mode in modes.ALONE else now + ASK_EVERY
+        until = now - age + modes.CACHE_SECONDS if mode in modes.LOG_ONLY else now + MODE_REFRESH_INTERVAL
         self._known = (mode, until)
         return mode if now < until else modes.POLLING
 
@@ -98,6 +98,6 @@ class Writer:
             found = execute.returned(_MODE_AND_AGE, ())
             return (found[0][0], float(found[0][1])) if found else (modes.POLLING, 0.0)
         found = execute.returned(_MODE, ())
-        if found and found[0][0] in modes.ALONE:
+        if found and found[0][0] in modes.LOG_ONLY:
             found = execute.returned(_MODE_LOCKED, ())
         return found[0][0] if found else modes.POLLING, 0.0

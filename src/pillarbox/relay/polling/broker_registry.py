@@ -21,7 +21,7 @@ from pillarbox.relay.polling.leases import Registration
 
 log = get_logger("pillarbox.db")
 
-_BODY: Final = select(outbox_incident.c.body).where(outbox_incident.c.note_id == notes.BROKER)
+_BODY: Final = select(outbox_incident.c.body).where(outbox_incident.c.incident_id == notes.BROKER)
 
 
 class DatabaseBrokerRegistry:
@@ -78,7 +78,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
 def _lock_record(connection: Connection, by: str) -> BrokerRecord | None:
     """Lock the row until the transaction ends. An empty row is inserted first, because a missing row has no lock."""
     insert = (
-        "INSERT INTO outbox_incident (note_id, kind, noted_at, noted_by, subject, body, first_id, last_id)"
+        "INSERT INTO outbox_incident (incident_id, kind, reported_at, reported_by, subject, body, first_id, last_id)"
         f" VALUES (:name, :name, {clock.now(connection)}, :by, '', '', 0, 0)"
     )
     is_mysql = connection.dialect.name in ("mysql", "mariadb")
@@ -89,7 +89,7 @@ def _lock_record(connection: Connection, by: str) -> BrokerRecord | None:
 
 def _write_record(connection: Connection, record: BrokerRecord, by: str) -> None:
     body = json.dumps({**record.broker._asdict(), "previous_ids": record.previous_ids})
-    notes.write(connection, notes.BROKER, by=by, subject=str(record.broker), body=body, note_id=notes.BROKER)
+    notes.write(connection, notes.BROKER, by=by, subject=str(record.broker), body=body, incident_id=notes.BROKER)
 
 
 def _decode(body: str | None) -> BrokerRecord | None:

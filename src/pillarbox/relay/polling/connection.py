@@ -9,8 +9,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 from sqlalchemy import Connection, Engine, Pool, exc
 
-from pillarbox.db.failures import Fault, connect_error, fault_of
-from pillarbox.db.pooler import settings_of
+from pillarbox.db.errors import ErrorKind, classify_error, translate_error
+from pillarbox.db.pooler import transaction_setup_sql
 from pillarbox.db.transactions import Transactions
 from pillarbox.logs import get_logger
 
@@ -129,7 +129,7 @@ class KeptConnection:
         if self._connection is None:
             pool, now = self._engine.pool, time.monotonic()
             new = self._connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
-            self._settings = settings_of(new)
+            self._settings = transaction_setup_sql(new)
             if self._check is not None:
                 try:
                     self._check(lambda work: self._alone(work)(new), pool is not self._pool)
@@ -147,8 +147,8 @@ class KeptConnection:
         try:
             self._engine.connect().close()  # it waits in the pool
         except (exc.SQLAlchemyError, OSError) as error:  # no room for one more, say: the next attempt tells
-            if fault_of(error) is Fault.REFUSED:
-                reason = str(connect_error(error, self._engine.url))
+            if classify_error(error) is ErrorKind.ACCESS_DENIED:
+                reason = str(translate_error(error, self._engine.url))
                 with suppress(exc.SQLAlchemyError, OSError):  # it is the refusal that counts
                     self._alone(lambda connection: last_words(connection, reason))(old)
 
@@ -166,4 +166,8 @@ class KeptConnection:
 def _still_fit(error: BaseException) -> bool:
     """Whether the connection may be used after this error: not when it is lost, leads to a replica, or is in a state
     that nobody knows."""
-    return isinstance(error, Exception) and fault_of(error) not in (Fault.LOST, Fault.READ_ONLY, Fault.UNKNOWN)
+    return isinstance(error, Exception) and classify_error(error) not in (
+        ErrorKind.UNAVAILABLE,
+        ErrorKind.READ_ONLY,
+        ErrorKind.UNKNOWN,
+    )

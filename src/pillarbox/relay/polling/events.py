@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.events.message import Message
 from pillarbox.relay.store import DeliveryKey
 

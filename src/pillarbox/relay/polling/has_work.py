@@ -8,7 +8,7 @@ from typing import Final
 from sqlalchemy import Connection, text
 
 from pillarbox.db.clock import now
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.relay.store import PendingWork, Span
 
 _DUE_STATES: Final = ("RETRY", "SCHEDULED")
@@ -23,7 +23,7 @@ def look(connection: Connection, spans: Sequence[Span], also: str = "0") -> tupl
         text(
             f"SELECT CASE WHEN {ready} THEN 1 ELSE 0 END, CASE WHEN {due} THEN 1 ELSE 0 END,"
             f" CASE WHEN EXISTS ({_draining(connection, numbers)}) THEN 1 ELSE 0 END,"
-            f" (SELECT COUNT(*) FROM outbox_relay WHERE lease = 'partition' AND seen_until > {now(connection)}),"
+            f" (SELECT COUNT(*) FROM outbox_relay WHERE lease = 'partition' AND alive_until > {now(connection)}),"
             f" {also}"
         )
     ).one()

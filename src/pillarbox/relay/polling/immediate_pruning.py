@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from sqlalchemy import Connection
 
 from pillarbox.db.event_rows import PruneDialect, dialect_of, events, remove_events, remove_receipts, with_work
-from pillarbox.db.raw import fetch
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.raw_sql import fetch
 
 
 def remove_sent(
@@ -102,5 +102,5 @@ class AtOnce:
 
 
 def _look_at(connection: Connection) -> tuple[PruneDialect, int]:
-    partitions = int(fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0])
-    return dialect_of(detect(connection)), partitions
+    partitions = int(fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0])
+    return dialect_of(detect_capabilities(connection)), partitions

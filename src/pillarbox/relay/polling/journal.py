@@ -10,10 +10,9 @@ from typing import Final
 from sqlalchemy import Connection, exc, insert, text
 
 from pillarbox.db import clock
-from pillarbox.db.failures import connect_error
-from pillarbox.db.limits import storable_error
-from pillarbox.db.reconnect import Waiting
-from pillarbox.db.schema import outbox_attempt
+from pillarbox.db.errors import translate_error
+from pillarbox.db.outages import OutageTracker
+from pillarbox.db.schema import outbox_attempt, sanitize_error
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
 from pillarbox.ops.sql import history, orphan_watch
@@ -51,7 +50,9 @@ class DatabaseJournal:
             "orphans in a quiet partition": now + 900,
         }
         self._failed: dict[str, float] = {}
-        self._waiting = Waiting(log, "the relay's journal (events are sent without it)", "the database", time.monotonic)
+        self._waiting = OutageTracker(
+            log, "the relay's journal (events are sent without it)", "the database", time.monotonic
+        )
 
     def state(self, state: RelayState) -> bool:
         """See Journal.state."""
@@ -68,7 +69,7 @@ class DatabaseJournal:
             f" {clock.now(connection)} END,"
             " state = :state, reason = :reason WHERE relay_id = :relay"
         )
-        values = {"state": state.name, "reason": storable_error(state.reason)[:_REASON], "relay": self._relay_id}
+        values = {"state": state.name, "reason": sanitize_error(state.reason)[:_REASON], "relay": self._relay_id}
         if connection.execute(text(sql), values).rowcount:
             self._written = state
 
@@ -88,7 +89,7 @@ class DatabaseJournal:
                     now - timedelta(seconds=age),
                     self._relay_id,
                     outcome,
-                    storable_error(error)[:_REASON],
+                    sanitize_error(error)[:_REASON],
                 )
                 for (key, outcome, error), age in attempts
             ]
@@ -144,7 +145,7 @@ class DatabaseJournal:
             except exc.DBAPIError as error:
                 if error.connection_invalidated:
                     raise
-                return connect_error(error, connection.engine.url)
+                return translate_error(error, connection.engine.url)
             return None
 
         if time.monotonic() < self._failed.get(duty, 0.0):
@@ -155,9 +156,9 @@ class DatabaseJournal:
             log.debug("the journal is not written: %s", error)
             return False
         if refusal is not None:
-            self._failed[duty] = time.monotonic() + self._waiting.pause(refusal, _AFTER_FAILURE)
+            self._failed[duty] = time.monotonic() + self._waiting.record_failure(refusal, _AFTER_FAILURE)
         elif self._failed.pop(duty, None) and not self._failed:
-            self._waiting.over()
+            self._waiting.record_success()
         return refusal is None
 
 

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.exc import OperationalError
 
 from pillarbox.db.clock import after, age, now
-from pillarbox.db.engines import check_schema
+from pillarbox.db.inspection import check_schema
 from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.store import ISOLATION_THRESHOLD, Lease, Members, Partition, PartitionState, Progress
 
@@ -39,7 +39,7 @@ class Registration:
         self.renew(connection, seconds)
         self.want_share(connection, wanted=True)
         # Looked for first: a DELETE that searches would wait for the rows of relays that are frozen while they renew.
-        old = f"SELECT relay_id FROM outbox_relay WHERE seen_until < {after(connection, str(-FORGOTTEN_AFTER))}"
+        old = f"SELECT relay_id FROM outbox_relay WHERE alive_until < {after(connection, str(-FORGOTTEN_AFTER))}"
         if forgotten := [{"relay": relay_id} for relay_id in connection.scalars(text(old))]:
             connection.execute(text("DELETE FROM outbox_relay WHERE relay_id = :relay"), forgotten)
 
@@ -50,7 +50,7 @@ class Registration:
         row = {"relay": self.relay_id, "version": self.version[:32], "host": self.host[:255]}
         connection.execute(
             text(
-                "INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at) VALUES"
+                "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at) VALUES"
                 f" (:relay, {after(connection, f'{seconds:f}')}, 'partition', :version, :host, {now(connection)})"
             ),
             row,
@@ -58,7 +58,7 @@ class Registration:
 
     def renew_at_once(self, connection: Connection, seconds: float) -> bool:
         """The same in one statement that needs no transaction; False when there is no row."""
-        sql = f"UPDATE outbox_relay SET seen_until = {after(connection, f'{seconds:f}')} WHERE relay_id = :relay"
+        sql = f"UPDATE outbox_relay SET alive_until = {after(connection, f'{seconds:f}')} WHERE relay_id = :relay"
         return connection.execute(text(sql), {"relay": self.relay_id}).rowcount == 1
 
     def want_share(self, connection: Connection, *, wanted: bool) -> None:
@@ -76,7 +76,7 @@ def add_missing_partitions(connection: Connection) -> None:
 
     Without a lock on ``outbox_meta``: at SERIALIZABLE each writer's first ``add`` holds one there until it commits.
     """
-    partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE one = 1")).scalar()
+    partitions = connection.execute(text("SELECT partitions FROM outbox_meta WHERE singleton = 1")).scalar()
     if partitions is None:  # emptied, or hidden from us, while relays run
         check_schema(connection)
         return
@@ -116,7 +116,7 @@ def members(connection: Connection) -> Members:
     rows = connection.execute(
         text(
             f"SELECT -1 AS n, relay_id AS who, 0 AS free, 0 AS left_for FROM outbox_relay"
-            f" WHERE lease = 'partition' AND seen_until > {now(connection)}"
+            f" WHERE lease = 'partition' AND alive_until > {now(connection)}"
             f" UNION ALL SELECT partition_no, owner, CASE WHEN {_free(connection)} THEN 1 ELSE 0 END,"
             f" -{age(connection, 'leased_until')} FROM outbox_partition"
         )

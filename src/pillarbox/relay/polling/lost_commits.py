@@ -15,7 +15,7 @@ from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
 from pillarbox.db import incidents as notes
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.db.schema import outbox_event, outbox_receipt
 from pillarbox.logs import get_logger
 from pillarbox.relay.polling import leases as ownership
@@ -147,7 +147,7 @@ def report(connection: Connection, lost: Landmark, by: str) -> None:
         if first <= lost.row
         else f"misses the last receipt that it wrote; events up to row {lost.row} go out again",
         ids=(first, lost.row),
-        note_id=f"lost-{lost.event_id}",
+        incident_id=f"lost-{lost.event_id}",
     )
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, text
 
-from pillarbox.db.limits import MAX_ATTEMPTS
+from pillarbox.db.schema import MAX_ATTEMPTS
 from pillarbox.relay.polling.has_work import due_rows
 from pillarbox.relay.polling.statements import PARKED, Statements
 from pillarbox.relay.store import DeliveryKey, Lease

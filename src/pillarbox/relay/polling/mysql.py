@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch, in_light_parts, in_parts
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, fetch
 from pillarbox.relay.polling.leases import lease_ms
 from pillarbox.relay.polling.statements import Key, Keyed, Receipt, Renewal
 from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
@@ -71,7 +71,7 @@ class MysqlStatements:
         """Key look-ups, whatever the table's size."""
         columns = ", ".join(f"r.{name}" for name in keyed.columns)
         found: set[Key] = set()
-        for part in in_parts(keys, KEYS_PER_STATEMENT):
+        for part in chunked(keys, KEYS_PER_STATEMENT):
             joined = _joined(connection, keyed, part)
             found.update(fetch(connection, f"SELECT STRAIGHT_JOIN {columns} FROM {joined} FOR UPDATE"))
         return found
@@ -80,7 +80,7 @@ class MysqlStatements:
         """Key look-ups, whatever the table's size."""
         obeys = _obeys_index_hints(connection)
         deleted = 0
-        for part in in_parts(keys, KEYS_PER_STATEMENT):
+        for part in chunked(keys, KEYS_PER_STATEMENT):
             if obeys:  # parsed and planned in half the time
                 rows = f"/*+ INDEX({keyed.table} PRIMARY) */ FROM {keyed.table} WHERE {_named(keyed, part)}"
             else:
@@ -92,7 +92,7 @@ class MysqlStatements:
         """Variables keep the statement short: parsing it is most of its cost."""
         if receipts:
             connection.exec_driver_sql("SET @sent = UTC_TIMESTAMP(6), @relay = %s", (relay,))
-        for part in in_parts(receipts, KEYS_PER_STATEMENT):
+        for part in chunked(receipts, KEYS_PER_STATEMENT):
             # Numbers only, so that no word but None can stand there.
             values = ",".join([f"({i},{d},@sent,@relay,{t},{p},{o})" for i, d, t, p, o in part]).replace("None", "NULL")
             connection.exec_driver_sql(
@@ -103,7 +103,7 @@ class MysqlStatements:
     def park(self, connection: Connection, rows: Sequence[Parked]) -> None:
         """As few statements as max_allowed_packet lets us."""
         one = f"(%s,%s,%s,%s,%s,{_LATER},%s,0,%s,%s,UTC_TIMESTAMP(6))"
-        for part in in_light_parts(rows, KEYS_PER_STATEMENT, _weight_of_aside, _STATEMENT_BYTES):
+        for part in chunked_by_weight(rows, KEYS_PER_STATEMENT, _weight_of_aside, _STATEMENT_BYTES):
             values: list[Any] = []
             for (n, number, destination_no), ordering_key, state, due_in, attempts, error in part:
                 values += (
@@ -129,7 +129,7 @@ class MysqlStatements:
     def hold(self, connection: Connection, holds: Sequence[Hold]) -> None:
         """As few statements as max_allowed_packet lets us."""
         one = f"(%s,%s,%s,%s,%s,{_LATER},UTC_TIMESTAMP(6),%s,%s)"
-        for part in in_light_parts(holds, KEYS_PER_STATEMENT, _weight_of_hold, _STATEMENT_BYTES):
+        for part in chunked_by_weight(holds, KEYS_PER_STATEMENT, _weight_of_hold, _STATEMENT_BYTES):
             values: list[Any] = []
             for ordering_key, mode, head_id, due_in, destination, reason in part:
                 values += (*ordering_key, mode, head_id, _microseconds(due_in), destination, reason)

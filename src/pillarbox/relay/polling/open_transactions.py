@@ -16,8 +16,8 @@ from typing import Final
 
 from sqlalchemy import Connection, exc
 
-from pillarbox.db.failures import Fault, fault_of
-from pillarbox.db.raw import fetch
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.raw_sql import fetch
 from pillarbox.relay.polling.connection import Database
 
 # INSERT locks the table before it draws an id, and the lock lasts as long as the transaction, also a prepared one.
@@ -109,12 +109,12 @@ def _of_postgres(connection: Connection) -> tuple[Hashable, frozenset[str]]:
 def _list(connection: Connection, mark: str) -> tuple[Hashable, list[tuple[str, int, int, str]]]:
     """Empty when this user may not look. The first is the session: after a restart it is another one."""
     # Only a transaction is in the list, and reading a row makes ours one: so it can find itself.
-    fetch(connection, "SELECT one FROM outbox_meta WHERE one = 1")
+    fetch(connection, "SELECT singleton FROM outbox_meta WHERE singleton = 1")
     session = connection.connection.driver_connection
     try:
         rows = fetch(connection, _MYSQL.format(mark=mark))
     except exc.DBAPIError as error:
-        if fault_of(error) is Fault.REFUSED:
+        if classify_error(error) is ErrorKind.ACCESS_DENIED:
             return session, []
         raise
     return session, [(str(name), thread, own, query or "") for name, thread, own, query in rows]

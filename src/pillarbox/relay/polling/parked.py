@@ -11,7 +11,7 @@ from typing import Final
 from sqlalchemy import Connection, text
 
 from pillarbox.db.clock import age, now
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.relay.polling.statements import HOLDS, Statements
 from pillarbox.relay.store import EVERY_KEY, Hold, OrderingKey
 
@@ -53,7 +53,7 @@ def remove_empty(
 ) -> list[OrderingKey]:
     """Delete the holds of ``keys`` under which nothing waits; returns the others."""
     kept: list[OrderingKey] = []
-    for part in in_parts(ordering_keys, _KEYS_PER_STATEMENT):
+    for part in chunked(ordering_keys, _KEYS_PER_STATEMENT):
         held = {int(row[0]) for row in fetch(connection, " UNION ALL ".join(_look(connection, part)))}
         kept += [ordering_key for number, ordering_key in enumerate(part) if number in held]
         empty = [tuple(ordering_key) for number, ordering_key in enumerate(part) if number not in held]

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch, numbers
+from pillarbox.db.raw_sql import array_literal, fetch
 from pillarbox.relay.polling.leases import lease_ms
 from pillarbox.relay.polling.statements import RECEIPT_AGAIN, Key, Keyed, Receipt, Renewal
 from pillarbox.relay.store import Hold, Parked, Progress, Sent, Span
@@ -111,14 +111,14 @@ class PostgresStatements:
             " due_at = excluded.due_at, attempts = excluded.attempts, claims = 0, destination_hash = excluded.destination_hash,"
             " error = excluded.error, error_at = excluded.error_at",
             (
-                numbers(one.key.partition_no for one in rows),
-                numbers(one.ordering_key.key_hash for one in rows),
-                numbers(one.key.id for one in rows),
-                numbers(one.key.destination_no for one in rows),
+                array_literal(one.key.partition_no for one in rows),
+                array_literal(one.ordering_key.key_hash for one in rows),
+                array_literal(one.key.id for one in rows),
+                array_literal(one.key.destination_no for one in rows),
                 [one.state for one in rows],
                 [one.due_in for one in rows],
-                numbers(one.attempts for one in rows),
-                numbers(one.ordering_key.destination_hash for one in rows),
+                array_literal(one.attempts for one in rows),
+                array_literal(one.ordering_key.destination_hash for one in rows),
                 [one.error for one in rows],
             ),
         )
@@ -137,7 +137,7 @@ class PostgresStatements:
             (
                 *_arrays([one.ordering_key for one in holds]),
                 [one.mode for one in holds],
-                numbers(one.head_id for one in holds),
+                array_literal(one.head_id for one in holds),
                 [one.due_in for one in holds],
                 [one.destination for one in holds],
                 [one.reason for one in holds],
@@ -154,11 +154,11 @@ class PostgresStatements:
             tokens[lease.partition_no] = lease.token
         parameters = (
             *_arrays(keys),
-            numbers(partitions),
-            numbers(offsets),
+            array_literal(partitions),
+            array_literal(offsets),
             *_advance(renewal, progress),
             renewal.owner,
-            numbers(tokens),
+            array_literal(tokens),
             len(progress),
             len(sent),
         )
@@ -173,4 +173,4 @@ def _advance(renewal: Renewal, progress: Sequence[Progress]) -> tuple[object, ..
 
 def _arrays(rows: Sequence[tuple[int | None, ...]]) -> tuple[str, ...]:
     """An array for each column."""
-    return tuple([numbers(column) for column in zip(*rows, strict=True)])
+    return tuple([array_literal(column) for column in zip(*rows, strict=True)])

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from sqlalchemy import Connection
 
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.events.message import Message
 from pillarbox.relay.polling import events
 from pillarbox.relay.polling.events import SEPARATOR, packed, part_count, unpacked_message

@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import Connection
 from sqlalchemy.exc import DataError, IntegrityError
 
-from pillarbox.db.limits import MAX_ATTEMPTS, storable_error
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
 from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.immediate_pruning import AtOnce
@@ -193,7 +193,7 @@ class _Batch:
             sorted(settlement.sent_parked),
             _storable(settlement.parked_again),
             [
-                one._replace(reason=storable_error(one.reason))
+                one._replace(reason=sanitize_error(one.reason))
                 for one in sorted(settlement.holds, key=lambda h: h.ordering_key)
             ],
             sorted(set(settlement.freed)),
@@ -257,7 +257,7 @@ def _report(
 def _by_ids(connection: Connection, sql: str, keys: Sequence[DeliveryKey]) -> set[tuple[Any, ...]]:
     """The rows that the query ``sql`` gives for the events of these keys."""
     found: set[tuple[Any, ...]] = set()
-    for part in in_parts(sorted({key.id for key in keys}), _IDS_PER_STATEMENT):
+    for part in chunked(sorted({key.id for key in keys}), _IDS_PER_STATEMENT):
         found.update(map(tuple, fetch(connection, f"{sql} AND id IN ({','.join(map(str, part))})")))
     return found
 
@@ -267,7 +267,7 @@ def _parked_key(key: DeliveryKey, key_hash: int) -> Key:
 
 
 def _storable(rows: Sequence[Parked]) -> list[Parked]:
-    fit = [one._replace(error=storable_error(one.error), attempts=min(one.attempts, MAX_ATTEMPTS)) for one in rows]
+    fit = [one._replace(error=sanitize_error(one.error), attempts=min(one.attempts, MAX_ATTEMPTS)) for one in rows]
     return sorted(fit, key=lambda one: one.key)
 
 

@@ -8,10 +8,9 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine, text
 
-from pillarbox.db.failures import shown
-from pillarbox.db.id_allocation import check_id_allocation
-from pillarbox.db.lock_holders import silent_holder
-from pillarbox.db.server import Capabilities, look_at
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.inspection import Capabilities, check_id_allocation, check_server
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidUrlError
 from pillarbox.logs import get_logger
@@ -199,7 +198,7 @@ class PollingStore:
         if self._entered and not found.relays:
             self._engine.dispose()  # both kept connections are replaced by it
             raise DatabaseUnavailableError(
-                f"{shown(self._engine.url)} does not show what this relay has written: its registration is not there.",
+                f"{mask_database_url(self._engine.url)} does not show what this relay has written: its registration is not there.",
                 fix="It is read from a server that gets no more data, or was frozen itself; it connects again.",
             )
         return found
@@ -301,7 +300,8 @@ class PollingStore:
         """Without a new connection, too: a pooler hides a failover, and a restore may leave the sessions alone."""
         if self._newest.check(self._database.read, False):
             raise DatabaseUnavailableError(
-                f"{shown(self._engine.url)} has lost commits.", fix="The relay goes on; see `pillarbox status`."
+                f"{mask_database_url(self._engine.url)} has lost commits.",
+                fix="The relay goes on; see `pillarbox status`.",
             )
 
     def _say_refused(self, connection: Connection, reason: str) -> None:
@@ -313,7 +313,9 @@ class PollingStore:
         locked = [one.partition_no for one in states if one.free and one.partition_no in refused]
         self._refusals = self._refusals + 1 if locked else 0
         if self._refusals == 2:
-            who = self._database.read(lambda connection: silent_holder(connection, "outbox_partition"))
+            who = self._database.read(
+                lambda connection: dialect_of(connection).describe_lock_holder(connection, "outbox_partition")
+            )
             numbers = ", ".join(map(str, locked))
             log.warning("partitions %s are free, but locked by %s; they are waited for", numbers, who)
 
@@ -358,9 +360,9 @@ def _database(
 
 
 def _first_look(connection: Connection) -> tuple[Capabilities, int]:
-    server = look_at(connection)
+    server = check_server(connection)
     log.info("outbox on %s", server)
-    return server, int(connection.execute(text("SELECT partitions FROM outbox_meta WHERE one = 1")).scalar_one())
+    return server, int(connection.execute(text("SELECT partitions FROM outbox_meta WHERE singleton = 1")).scalar_one())
 
 
 def _nothing(_connection: Connection) -> None:

@@ -19,7 +19,7 @@ from pillarbox.cdc.switching import use_log
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.outbox.sql.insert import insert, row_of
+from pillarbox.outbox.sql.insert import build_row, insert
 from pillarbox_lab.conformance.consumer import DeliveryConformance
 from pillarbox_lab.conformance.consumer_world import a_message
 from tests.conformance.test_consumer_kafka import Kafka
@@ -69,7 +69,7 @@ def sending(way: str, server: str, kafka: str, connect: str, waiting: Sequence[M
 def write(engine: Engine, messages: Sequence[Message]) -> None:
     with engine.begin() as connection:
         for message in messages:
-            insert(connection, [row_of(message)], mode_of(connection))
+            insert(connection, [build_row(message)], mode_of(connection))
 
 
 def content_of(record: Record) -> tuple[Any, ...]:

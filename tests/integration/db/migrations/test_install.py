@@ -44,7 +44,7 @@ def differences(engine: Engine, metadata: MetaData, **options: Any) -> list[Any]
 
 
 def test_install_makes_what_schema_says_and_a_second_time_nothing(engine: Engine) -> None:
-    assert install(engine) == ["Created the outbox (revision 0006).", "Created the inbox (revision 0003)."]
+    assert install(engine) == ["Created the outbox (revision 1).", "Created the inbox (revision 1)."]
     assert set(inspect(engine).get_table_names()) == TABLES
     assert inspect(engine).get_view_names() == ["outbox_status"]
 
@@ -63,10 +63,10 @@ def test_install_makes_what_schema_says_and_a_second_time_nothing(engine: Engine
 def test_install_says_which_part_it_made(engine: Engine) -> None:
     with pytest.raises(ConfigError, match="no part 'i', only outbox and inbox"):
         install(engine, "inbox")  # type: ignore[arg-type]
-    assert install(engine, ["inbox"]) == ["Created the inbox (revision 0003)."]
+    assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."]
     assert inspect(engine).has_table("inbox_event")
     assert not inspect(engine).has_table("outbox_event")
-    assert install(engine)[0] == "Created the outbox (revision 0006)."
+    assert install(engine)[0] == "Created the outbox (revision 1)."
 
 
 def test_of_two_installs_at_once_one_waits_and_both_succeed(database_url: str) -> None:
@@ -132,7 +132,7 @@ def test_an_install_that_was_killed_half_way_is_finished_by_the_next_one(engine:
         on = " ON outbox_parked" if engine.dialect.name == "mysql" else ""
         connection.execute(text(f"DROP INDEX outbox_parked_state{on}"))
         connection.execute(text("DELETE FROM outbox_alembic"))
-    assert install(engine)[0] == "Created the outbox (revision 0006)."
+    assert install(engine)[0] == "Created the outbox (revision 1)."
     assert set(inspect(engine).get_table_names()) == TABLES
     assert len(inspect(engine).get_indexes("outbox_parked")) == 2
 
@@ -261,6 +261,6 @@ def test_what_a_test_suite_emptied_is_put_back_and_no_event_is_lost(engine: Engi
             assert tuple(facts) == (3, 16, "partition")
             assert connection.execute(text("SELECT count(*) FROM outbox_partition")).scalar() == 16
         assert install(engine) == [
-            "The outbox is up to date (revision 0006).",
-            "The inbox is up to date (revision 0003).",
+            "The outbox is up to date (revision 1).",
+            "The inbox is up to date (revision 1).",
         ]

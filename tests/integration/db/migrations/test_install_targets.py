@@ -36,8 +36,8 @@ def count(engine: Engine, table: str = "outbox_event") -> int:
 
 @on("sqlite", "postgres", "mysql")
 def test_a_url_will_do(engine: Engine, database_url: str) -> None:
-    assert install(make_url(database_url), ["inbox"]) == ["Created the inbox (revision 0003)."]
-    assert install(database_url)[0] == "Created the outbox (revision 0006)."
+    assert install(make_url(database_url), ["inbox"]) == ["Created the inbox (revision 1)."]
+    assert install(database_url)[0] == "Created the outbox (revision 1)."
     assert count(engine) == 0
 
 
@@ -62,7 +62,7 @@ def test_within_a_transaction_of_yours_nothing_of_it_is_committed(engine: Engine
 def test_a_prefix_holds_on_a_connection_of_yours_and_ends_with_the_call(engine: Engine) -> None:
     with engine.begin() as connection:
         install(connection, ["outbox"], table_prefix="shop_")
-        assert install(connection, ["outbox"]) == ["Created the outbox (revision 0006)."]
+        assert install(connection, ["outbox"]) == ["Created the outbox (revision 1)."]
     assert {"shop_outbox_event", "outbox_event"} <= set(inspect(engine).get_table_names())
 
 
@@ -72,10 +72,10 @@ def test_async_engines_and_their_connections(name: str, request: pytest.FixtureR
     url = request.getfixturevalue(f"{server}_url")
 
     async def use(engine: AsyncEngine) -> None:
-        assert install(engine, ["inbox"]) == ["Created the inbox (revision 0003)."], "also while a loop runs"
+        assert install(engine, ["inbox"]) == ["Created the inbox (revision 1)."], "also while a loop runs"
         assert "up to date" in install(engine.sync_engine, ["inbox"])[0]
         async with engine.begin() as connection:
-            assert (await connection.run_sync(install))[0] == "Created the outbox (revision 0006)."
+            assert (await connection.run_sync(install))[0] == "Created the outbox (revision 1)."
             with pytest.raises(SessionTypeError, match=r"PB-027.*run_sync\(install\)"):
                 install(connection)  # type: ignore[arg-type]
         async with engine.begin() as connection:

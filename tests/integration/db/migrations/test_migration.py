@@ -16,9 +16,9 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db import engines
 from pillarbox.db import status_view as view
-from pillarbox.db.engines import check_schema, relay_engine
-from pillarbox.db.migrations.ddl import VERSION_TABLES, Part, ddl, scripts
-from pillarbox.db.migrations.install import downgrade, install
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.inspection import check_schema
+from pillarbox.db.migrations.install import VERSION_TABLES, Part, ddl, downgrade, install, scripts
 from pillarbox.db.schema import outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError, TablesMissingError
 from pillarbox.events.event import Event
@@ -206,7 +206,7 @@ def test_rows_that_relays_have_leased_are_waited_for(engine: Engine, revision: s
         )  # from an earlier time
         run(
             engine,
-            "INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at)"
+            "INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at)"
             f" VALUES ('relay-7', {LATER[engine.dialect.name]}, 'row', '0.2', 'host', {AGO[engine.dialect.name]})",
         )
         with pytest.raises(MigrationLockedError, match=r"PB-009.*relay-7.*Stop them"):
@@ -454,14 +454,14 @@ def test_nothing_is_taken_back_under_living_relays(engine: Engine) -> None:
     later = LATER[engine.dialect.name]
     run(
         engine,
-        f"INSERT INTO outbox_relay (relay_id, seen_until, lease, version, host, started_at)"
+        f"INSERT INTO outbox_relay (relay_id, alive_until, lease, version, host, started_at)"
         f" VALUES ('relay-7', {later}, 'partition', '0.2', 'host', {later})",
     )
     with pytest.raises(MigrationLockedError, match=r"PB-009.*relay-7.*[Ss]top them"):
         downgrade(engine, "0001")
     with pytest.raises(SchemaMismatchError, match="'0099'"):
         downgrade(engine, "0099")
-    run(engine, f"UPDATE outbox_relay SET seen_until = {AGO[engine.dialect.name]}")
+    run(engine, f"UPDATE outbox_relay SET alive_until = {AGO[engine.dialect.name]}")
     assert downgrade(engine, "0001").startswith("Took the outbox back")
 
 
@@ -476,7 +476,7 @@ def test_the_printed_upgrade_runs_as_it_is_on_old_tables(
     assert "outbox_event (" not in script
     engine.dispose()
     run_script(database_url, script)
-    assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 0006)."]
+    assert install(engine, ["outbox"]) == ["The outbox is up to date (revision 1)."]
     assert differences(engine) == []
     assert sent(engine) == ["in flight"]
 

@@ -51,7 +51,7 @@ def test_a_writer_keeps_a_name_until_its_transaction_ends_also_when_prepared(out
         time.sleep(0 if postgres else 1.1)  # MySQL names a transaction by the second in which it began
         for sql in begin:
             writer.exec_driver_sql(sql)
-        insert.insert(writer, [insert.row_of(event(key="k"))])
+        insert.insert(writer, [insert.build_row(event(key="k"))])
         named = eventually(relay.store.open_transactions, lambda found: (found or frozenset()) - others) - others
         for sql in end:
             writer.exec_driver_sql(sql)
@@ -78,7 +78,7 @@ def test_a_list_of_transactions_that_others_keep_stale_is_not_believed(outbox: S
         store = relay.store
         store._writers._pause = lambda seconds: other.execute(look).all()  # type: ignore[attr-defined]
         other.execute(look).all()
-        insert.insert(writer, [insert.row_of(event(key="k"))])
+        insert.insert(writer, [insert.build_row(event(key="k"))])
         other.execute(look).all()
         found = store.open_transactions()
         assert found is None or found

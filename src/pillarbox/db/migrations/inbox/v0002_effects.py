@@ -6,7 +6,7 @@ from alembic.operations import Operations
 from sqlalchemy import BigInteger, Column, DateTime, Integer, PrimaryKeyConstraint, String, Text
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
-from pillarbox.db.catalog import indexes
+from pillarbox.db.inspection import indexes
 
 revision = "0002"
 down_revision = "0001"

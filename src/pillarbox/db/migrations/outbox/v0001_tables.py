@@ -20,7 +20,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
-from pillarbox.db.catalog import indexes
+from pillarbox.db.inspection import indexes
 
 revision = "0001"
 down_revision = None
@@ -174,17 +174,17 @@ def _replay(op: Operations) -> None:
 def _meta(op: Operations) -> None:
     op.create_table(
         "outbox_meta",
-        Column("one", SmallInteger, nullable=False, autoincrement=False),
+        Column("singleton", SmallInteger, nullable=False, autoincrement=False),
         Column("schema_version", Integer, nullable=False),
         Column("partitions", SmallInteger, nullable=False),
         Column("hash_name", _ascii(32), nullable=False),
         Column("mode", _ascii(16), nullable=False),
-        PrimaryKeyConstraint("one"),
+        PrimaryKeyConstraint("singleton"),
         if_not_exists=True,
         **_INNODB,
     )
     op.execute(
-        "INSERT INTO outbox_meta (one, schema_version, partitions, hash_name, mode) "
+        "INSERT INTO outbox_meta (singleton, schema_version, partitions, hash_name, mode) "
         "SELECT 1, 1, 16, 'sha256-60', 'polling' FROM (SELECT 1 AS one) AS row_of_one "
         "WHERE NOT EXISTS (SELECT 1 FROM outbox_meta)"
     )

@@ -20,7 +20,7 @@ from sqlalchemy import (
 )
 from sqlalchemy.dialects import mysql, postgresql
 
-from pillarbox.db.catalog import checks, columns, indexes
+from pillarbox.db.inspection import checks, columns, indexes
 
 revision = "0002"
 down_revision = "0001"
@@ -51,7 +51,7 @@ _SETTINGS = (
 _DIGITS = "(" + " UNION ALL ".join(f"SELECT {digit} AS d" for digit in range(16)) + ")"
 
 
-_PARTITIONS = "SELECT partitions FROM outbox_meta WHERE one = 1"
+_PARTITIONS = "SELECT partitions FROM outbox_meta WHERE singleton = 1"
 _CHECK = "outbox_ready_partition"
 
 
@@ -83,7 +83,7 @@ def upgrade(op: Operations) -> None:
         " AND NOT EXISTS (SELECT 1 FROM outbox_partition p WHERE p.partition_no = n.number)"
     )
     _check_partition(op)
-    op.execute("UPDATE outbox_meta SET schema_version = 2 WHERE one = 1")
+    op.execute("UPDATE outbox_meta SET schema_version = 2 WHERE singleton = 1")
 
 
 def downgrade(op: Operations) -> None:
@@ -91,7 +91,7 @@ def downgrade(op: Operations) -> None:
     if _has_check(op):
         kind = "CHECK" if op.get_context().dialect.name == "mysql" and not _is_mariadb(op) else "CONSTRAINT"
         op.execute(f"ALTER TABLE outbox_ready DROP {kind} {_CHECK}")
-    op.execute("UPDATE outbox_meta SET schema_version = 1 WHERE one = 1")
+    op.execute("UPDATE outbox_meta SET schema_version = 1 WHERE singleton = 1")
     # By state, which is indexed; error_at is when it was parked, so that a HELD one is due at once.
     op.execute("UPDATE outbox_parked SET state = 'RETRY', due_at = error_at WHERE state = 'HELD'")
     op.execute("UPDATE outbox_parked SET state = 'RETRY' WHERE state = 'SCHEDULED'")
@@ -145,7 +145,7 @@ def _relay(op: Operations) -> None:
     op.create_table(
         "outbox_relay",
         Column("relay_id", _ascii(64), nullable=False),
-        Column("seen_until", _moment, nullable=False),
+        Column("alive_until", _moment, nullable=False),
         Column("lease", _ascii(9), nullable=False),
         Column("version", _ascii(32), nullable=False),
         Column("host", _text(255), nullable=False),

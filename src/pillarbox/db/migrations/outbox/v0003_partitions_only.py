@@ -10,7 +10,7 @@ from alembic.operations import Operations
 from sqlalchemy import BigInteger, CheckConstraint, Column, PrimaryKeyConstraint, SmallInteger
 from sqlalchemy.dialects import sqlite
 
-from pillarbox.db.catalog import columns
+from pillarbox.db.inspection import columns
 
 revision = "0003"
 down_revision = "0002"
@@ -51,12 +51,12 @@ def upgrade(op: Operations) -> None:
         op.execute(_HOT)
     else:
         _alter(op, [f"DROP COLUMN {name}" for name in _LEASE if _has(op, name, unseen=True)])
-    op.execute("UPDATE outbox_meta SET schema_version = 3, lease = 'partition' WHERE one = 1")
+    op.execute("UPDATE outbox_meta SET schema_version = 3, lease = 'partition' WHERE singleton = 1")
 
 
 def downgrade(op: Operations) -> None:
     """For relays of the second schema, which own partitions unless they are told otherwise."""
-    op.execute("UPDATE outbox_meta SET schema_version = 2 WHERE one = 1")
+    op.execute("UPDATE outbox_meta SET schema_version = 2 WHERE singleton = 1")
     op.execute("UPDATE outbox_hold SET mode = 'away' WHERE mode = 'outage'")
     dialect = "mysql" if op.get_context().dialect.name == "mariadb" else op.get_context().dialect.name
     kinds = {"moment": _MOMENT[dialect], "ascii": _ASCII.get(dialect, "")}

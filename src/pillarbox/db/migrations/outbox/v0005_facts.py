@@ -8,7 +8,7 @@ from alembic.operations import Operations
 from sqlalchemy import BigInteger, Column, DateTime, SmallInteger, String, Text
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
-from pillarbox.db.catalog import columns, has_table, indexes
+from pillarbox.db.inspection import columns, has_table, indexes
 
 revision = "0005"
 down_revision = "0004"
@@ -48,7 +48,7 @@ def upgrade(op: Operations) -> None:
             op.add_column("outbox_relay", Column(name, kind, nullable=True))
     op.create_table(
         "outbox_stats",
-        Column("minute_at", _moment, primary_key=True),
+        Column("period_start", _moment, primary_key=True),
         Column("destination", _bytewise(_text(255)), primary_key=True),
         Column("waiting", BigInteger, nullable=False),
         Column("oldest_ms", BigInteger, nullable=False),
@@ -60,7 +60,7 @@ def upgrade(op: Operations) -> None:
         "outbox_attempt",
         Column("id", _id, primary_key=True, autoincrement=False),
         Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
-        Column("tried_at", _moment, primary_key=True),
+        Column("attempted_at", _moment, primary_key=True),
         Column("relay", _text(64, "ascii"), nullable=False),
         Column("outcome", _text(9, "ascii"), nullable=False),
         Column("error", _long_text, nullable=False),
@@ -68,10 +68,10 @@ def upgrade(op: Operations) -> None:
     )
     op.create_table(
         "outbox_incident",
-        Column("note_id", _bytewise(_text(64, "ascii")), primary_key=True),
+        Column("incident_id", _bytewise(_text(64, "ascii")), primary_key=True),
         Column("kind", _bytewise(_text(16, "ascii")), nullable=False),
-        Column("noted_at", _moment, nullable=False),
-        Column("noted_by", _text(255), nullable=False),
+        Column("reported_at", _moment, nullable=False),
+        Column("reported_by", _text(255), nullable=False),
         Column("subject", _text(255), nullable=False),
         Column("body", _long_text, nullable=False),
         Column("first_id", BigInteger, nullable=False),
@@ -79,7 +79,7 @@ def upgrade(op: Operations) -> None:
         **_TABLE,
     )
     if script or "outbox_incident_kind" not in indexes(op.get_bind(), "outbox_incident"):
-        op.create_index("outbox_incident_kind", "outbox_incident", ["kind", "noted_at"])
+        op.create_index("outbox_incident_kind", "outbox_incident", ["kind", "reported_at"])
 
 
 def downgrade(op: Operations) -> None:

@@ -8,7 +8,7 @@ from alembic.operations import Operations
 from sqlalchemy import BigInteger, Column, DateTime, SmallInteger, String, Text
 from sqlalchemy.dialects import mysql, postgresql
 
-from pillarbox.db.catalog import columns
+from pillarbox.db.inspection import columns
 
 revision = "0006"
 down_revision = "0005"
@@ -39,7 +39,7 @@ def upgrade(op: Operations) -> None:
         op.add_column("outbox_event", Column("log_key_hash", BigInteger, nullable=True))
     op.create_table(
         "outbox_log",
-        Column("one", SmallInteger, primary_key=True, autoincrement=False),
+        Column("singleton", SmallInteger, primary_key=True, autoincrement=False),
         Column("epoch", BigInteger, nullable=False),
         Column("slot", _ascii(63), nullable=False),
         Column("first_id", BigInteger, nullable=False),

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Generator, MutableMapping, Sequence
+from types import TracebackType
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
-from sqlalchemy import URL, Connection, Engine, insert, make_url
+from sqlalchemy import URL, Connection, Engine, event, insert, make_url
 from sqlalchemy.exc import (
     DBAPIError,
     InvalidRequestError,
@@ -17,13 +18,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, scoped_session
 
-from pillarbox.db.failures import Fault, connect_error, fault_of, shown
-from pillarbox.db.pooler import prepare_nothing
+from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
+from pillarbox.db.multi_engine import chooses_engine, engines_by_table, written_by
+from pillarbox.db.pooler import disable_prepare_behind_pooler
 from pillarbox.db.schema import outbox_event
-from pillarbox.db.session_parts import chooses_engine, engines_by_table, written_by
 from pillarbox.errors import (
     DatabaseUnavailableError,
     EngineMismatchError,
+    NotAwaitedError,
     NoTransactionError,
     SessionClosedError,
     SessionTypeError,
@@ -41,7 +43,7 @@ _USED_BY_TWO: Final = "isce"
 """SQLAlchemy's code for a session that two tasks or threads use at once: its own message says so."""
 
 
-class Face(NamedTuple):
+class ApiClass(NamedTuple):
     """The public class that was called, and its twin of the other colour: for messages."""
 
     name: str
@@ -64,7 +66,7 @@ def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
     )
 
 
-def connection_of(target: Target, bind: Engine | None, face: Face) -> Connection:
+def connection_of(target: Target, bind: Engine | None, face: ApiClass) -> Connection:
     """The open connection of the caller's transaction, begun if it was not.
 
     Raises SessionTypeError (PB-027), SessionClosedError (PB-022), EngineMismatchError (PB-021), NoTransactionError (PB-020, for an Engine),
@@ -88,11 +90,11 @@ def connection_of(target: Target, bind: Engine | None, face: Face) -> Connection
     if bind is not None and not same_engine(connection.engine, bind):
         raise _foreign(face, bind, [connection])
     try:
-        prepare_nothing(connection)
+        disable_prepare_behind_pooler(connection)
     except DBAPIError as error:
-        if fault_of(error) in (Fault.BUSY, Fault.UNKNOWN):
+        if classify_error(error) in (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN):
             raise
-        raise connect_error(error, connection.engine.url) from error
+        raise translate_error(error, connection.engine.url) from error
     return connection
 
 
@@ -104,22 +106,22 @@ def same_engine(one: Engine, other: Engine) -> bool:
 # Sessions ---------------------------------------------------------------------------------------------------------
 
 
-def _of_session(session: Session, bind: Engine | None, face: Face) -> Connection:
+def _of_session(session: Session, bind: Engine | None, face: ApiClass) -> Connection:
     try:
         return session.connection(bind_arguments=_bind_arguments(session, bind, face))
     except (PendingRollbackError, UnboundExecutionError):
         raise
     except DBAPIError as error:
-        if fault_of(error) in (Fault.BUSY, Fault.UNKNOWN):
+        if classify_error(error) in (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN):
             raise
-        raise connect_error(error, _url(session, bind)) from error
+        raise translate_error(error, _url(session, bind)) from error
     except (InvalidRequestError, ResourceClosedError) as error:
         if error.code == _USED_BY_TWO:
             raise
         raise SessionClosedError(f"The session takes no more statements: {error}.") from error
 
 
-def _bind_arguments(session: Session, bind: Engine | None, face: Face) -> dict[str, Any]:
+def _bind_arguments(session: Session, bind: Engine | None, face: ApiClass) -> dict[str, Any]:
     """Which of the session's engines to write to: the one that has the transaction's rows, as far as there are any."""
     written = written_by(session)
     if bind is not None:
@@ -140,12 +142,12 @@ def _bind_arguments(session: Session, bind: Engine | None, face: Face) -> dict[s
 _WHAT: Final = {"outbox": "event", "inbox": "mark"}
 
 
-def _foreign(face: Face, bind: Engine, used: Sequence[Engine | Connection]) -> EngineMismatchError:
+def _foreign(face: ApiClass, bind: Engine, used: Sequence[Engine | Connection]) -> EngineMismatchError:
     fix = f"Use a session of the engine given to {face.name}(bind=...): {_WHAT[face.thing]} and row commit together."
     if any(one.engine.url == bind.url for one in used):
         fix = "These are two engines for one address, a transaction each: bind the one that writes the rows, or none."
     return EngineMismatchError(
-        f"The {face.thing} is bound to {shown(bind.url)}; what writes here is {_urls(used)}.", fix=fix
+        f"The {face.thing} is bound to {mask_database_url(bind.url)}; what writes here is {_urls(used)}.", fix=fix
     )
 
 
@@ -174,33 +176,33 @@ def _url(session: Session, bind: Engine | None) -> URL:
 
 
 def _urls(engines: Sequence[Engine | Connection]) -> str:
-    return ", ".join(sorted({shown(one.engine.url) for one in engines})) or "none"
+    return ", ".join(sorted({mask_database_url(one.engine.url) for one in engines})) or "none"
 
 
 # Colours ----------------------------------------------------------------------------------------------------------
 
 
-class AsyncSide(NamedTuple):
+class AsyncHandle(NamedTuple):
     """An async session or connection, as its sync self and the way to run a function with it."""
 
     sync: Session | Connection
     run: Callable[[Callable[[Any], R]], Any]
 
 
-def async_side(target: AsyncTarget, face: Face) -> AsyncSide:
+def unwrap_async(target: AsyncTarget, face: ApiClass) -> AsyncHandle:
     """Take an async session or connection apart. Raises SessionTypeError (PB-027) and SessionClosedError (PB-022)."""
     if isinstance(target, async_scoped_session):
         target = target()
     if isinstance(target, AsyncSession):
-        return AsyncSide(target.sync_session, target.run_sync)
+        return AsyncHandle(target.sync_session, target.run_sync)
     if isinstance(target, AsyncConnection):
         if target.sync_connection is None or target.closed:
             raise SessionClosedError("The connection is closed, or was not opened yet.")
-        return AsyncSide(target.sync_connection, target.run_sync)
+        return AsyncHandle(target.sync_connection, target.run_sync)
     return _refuse(target, face, "an AsyncSession or AsyncConnection")
 
 
-def _refuse(target: object, face: Face, wanted: str) -> NoReturn:
+def _refuse(target: object, face: ApiClass, wanted: str) -> NoReturn:
     kind = type(target).__name__
     if isinstance(target, (Engine, AsyncEngine)):
         raise NoTransactionError(
@@ -209,3 +211,86 @@ def _refuse(target: object, face: Face, wanted: str) -> NoReturn:
     if isinstance(target, (Session, scoped_session, Connection, AsyncSession, async_scoped_session, AsyncConnection)):
         raise SessionTypeError(f"{face.name} takes {wanted}, got {kind}.", fix=f"Use {face.twin} with this {kind}.")
     raise SessionTypeError(f"{face.name} takes {wanted} first, got {kind}.", fix="Pass the session, then the event.")
+
+
+# JOINED An async call that was made but not awaited: it wrote nothing, so the commit must not pass.
+_PENDING: Final = "pillarbox.pending"
+
+T = TypeVar("T")
+Info = MutableMapping[Any, Any]
+
+
+class PendingCall(Coroutine[Any, Any, T]):
+    """A coroutine that counts as pending, with the session or connection it is for, until it is awaited."""
+
+    __slots__ = ("_coroutine", "_start", "_waiting", "what")
+
+    def __init__(self, waiting: list[PendingCall[Any]], what: str, start: Callable[[], Coroutine[Any, Any, T]]) -> None:
+        self.what = what
+        self._waiting = waiting
+        self._start = start
+        self._coroutine: Coroutine[Any, Any, T] | None = None
+        waiting.append(self)
+
+    def _begun(self) -> Coroutine[Any, Any, T]:
+        if self._coroutine is None:
+            if self in self._waiting:
+                self._waiting.remove(self)
+            self._coroutine = self._start()
+        return self._coroutine
+
+    def __await__(self) -> Generator[Any, Any, T]:
+        return self._begun().__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._begun().send(value)
+
+    def throw(
+        self,
+        kind: type[BaseException] | BaseException,
+        value: BaseException | object = None,
+        traceback: TracebackType | None = None,
+    ) -> Any:
+        return self._begun().throw(kind, value, traceback) if value is not None else self._begun().throw(kind)  # type: ignore[arg-type]
+
+    def close(self) -> None:
+        if self._coroutine is not None:
+            self._coroutine.close()
+
+
+def pending_calls_of(side: Session | Connection) -> list[PendingCall[Any]]:
+    """The calls pending for a session or connection; for a session the first call arranges the check before commit."""
+    info: Info = side.info
+    if _PENDING not in info:
+        info[_PENDING] = []
+        if isinstance(side, Session):
+            event.listen(side, "before_commit", _before_commit)
+            event.listen(side, "after_soft_rollback", _after_rollback)
+    found: list[PendingCall[Any]] = info[_PENDING]
+    return found
+
+
+def not_awaited_error(info: Info) -> NotAwaitedError | None:
+    """The error for calls that are still pending."""
+    waiting = info.get(_PENDING)
+    if not waiting:
+        return None
+    names = ", ".join(dict.fromkeys(one.what for one in waiting))
+    return NotAwaitedError(f"{len(waiting)} call(s) were not awaited, so nothing of them is written: {names}.")
+
+
+def discard_pending_calls(info: Info) -> None:
+    """A transaction that is rolled back takes its pending calls with it."""
+    if _PENDING in info:
+        info[_PENDING].clear()
+
+
+def _before_commit(session: Session) -> None:
+    found = None if session.in_nested_transaction() else not_awaited_error(session.info)
+    if found is not None:
+        raise found
+
+
+def _after_rollback(session: Session, previous: Any) -> None:
+    if previous.parent is None:
+        discard_pending_calls(session.info)

@@ -26,53 +26,57 @@ from pillarbox.errors import (
 from pillarbox.masking import MASK, mask_url, mask_whole_url
 
 
-class Fault(Enum):
+class ErrorKind(Enum):
     """The classes of database errors that make a difference to us."""
 
-    BUSY = "a lock conflict: the transaction was undone and may be run again"
-    LOST = "the connection or the server is gone, or the server has no room"
+    LOCK_CONFLICT = "a lock conflict: the transaction was undone and may be run again"
+    UNAVAILABLE = "the connection or the server is gone, or the server has no room"
     READ_ONLY = "this server does not take writes: a replica, or a failover is under way"
-    REFUSED = "user, password or permission"
+    ACCESS_DENIED = "user, password or permission"
     NO_DATABASE = "the URL names a database that does not exist"
     NO_TABLE = "the tables are not there"
     NO_COLUMN = "the tables are of another schema version"
-    SETTING = "a setting of the server makes it refuse our statements"
+    SERVER_SETTING = "a setting of the server makes it refuse our statements"
     UNKNOWN = "none of these: an application sees it as it is, a relay waits for its end"
 
 
 _MYSQL: Final = {
-    **dict.fromkeys((1205, 1213, 1020, 1614, 3101, 3572), Fault.BUSY),
-    **dict.fromkeys((1290, 1792, 1836), Fault.READ_ONLY),
-    **dict.fromkeys((1044, 1045, 1130, 1142, 1143, 1227, 1251, 1698, 1820, 1862, 2059, 3118, 4151), Fault.REFUSED),
-    1049: Fault.NO_DATABASE,
-    1665: Fault.SETTING,  # binlog_format STATEMENT with READ COMMITTED
-    1146: Fault.NO_TABLE,
-    1054: Fault.NO_COLUMN,
+    **dict.fromkeys((1205, 1213, 1020, 1614, 3101, 3572), ErrorKind.LOCK_CONFLICT),
+    **dict.fromkeys((1290, 1792, 1836), ErrorKind.READ_ONLY),
+    **dict.fromkeys(
+        (1044, 1045, 1130, 1142, 1143, 1227, 1251, 1698, 1820, 1862, 2059, 3118, 4151), ErrorKind.ACCESS_DENIED
+    ),
+    1049: ErrorKind.NO_DATABASE,
+    1665: ErrorKind.SERVER_SETTING,  # binlog_format STATEMENT with READ COMMITTED
+    1146: ErrorKind.NO_TABLE,
+    1054: ErrorKind.NO_COLUMN,
     # Full disk or memory, too many connections, shutting down, time limit of a statement, cluster not ready.
-    **dict.fromkeys((3, 1021, 1037, 1038, 1040, 1041, 1047, 1053, 1077, 1114, 1129, 1135, 1152), Fault.LOST),
-    **dict.fromkeys((1158, 1159, 1160, 1161, 1180, 1184, 1203, 1226, 1317, 1927, 1969, 3024, 3032, 4031), Fault.LOST),
-    **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), Fault.LOST),
-    **dict.fromkeys((9001, 9002, 9006), Fault.LOST),  # ProxySQL: no server behind it, or none in time
+    **dict.fromkeys((3, 1021, 1037, 1038, 1040, 1041, 1047, 1053, 1077, 1114, 1129, 1135, 1152), ErrorKind.UNAVAILABLE),
+    **dict.fromkeys(
+        (1158, 1159, 1160, 1161, 1180, 1184, 1203, 1226, 1317, 1927, 1969, 3024, 3032, 4031), ErrorKind.UNAVAILABLE
+    ),
+    **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), ErrorKind.UNAVAILABLE),
+    **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL: no server behind it, or none in time
 }
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
 _MYSQL_FULL: Final = (3, 1021, 1114)
 _POSTGRES_FULL: Final = "53100"
 _POSTGRES: Final = {
-    **dict.fromkeys(("40001", "40P01", "55P03"), Fault.BUSY),
-    "25006": Fault.READ_ONLY,
-    **dict.fromkeys(("28000", "28P01", "42501"), Fault.REFUSED),
-    "3D000": Fault.NO_DATABASE,
-    **dict.fromkeys(("42P01", "3F000"), Fault.NO_TABLE),
-    "42703": Fault.NO_COLUMN,
-    "25P03": Fault.LOST,
+    **dict.fromkeys(("40001", "40P01", "55P03"), ErrorKind.LOCK_CONFLICT),
+    "25006": ErrorKind.READ_ONLY,
+    **dict.fromkeys(("28000", "28P01", "42501"), ErrorKind.ACCESS_DENIED),
+    "3D000": ErrorKind.NO_DATABASE,
+    **dict.fromkeys(("42P01", "3F000"), ErrorKind.NO_TABLE),
+    "42703": ErrorKind.NO_COLUMN,
+    "25P03": ErrorKind.UNAVAILABLE,
 }
 _PREPARED_ELSEWHERE: Final = ("26000", "42P05")
 """PostgreSQL knows no prepared statement of this name, or has another one."""
 _POSTGRES_LOST_CLASSES: Final = ("08", "53", "57", "58")
 _SQLITE: Final = {
-    **dict.fromkeys((5, 6), Fault.BUSY),
-    **dict.fromkeys((3, 8, 23), Fault.REFUSED),
-    **dict.fromkeys((10, 11, 13, 14, 26), Fault.LOST),
+    **dict.fromkeys((5, 6), ErrorKind.LOCK_CONFLICT),
+    **dict.fromkeys((3, 8, 23), ErrorKind.ACCESS_DENIED),
+    **dict.fromkeys((10, 11, 13, 14, 26), ErrorKind.UNAVAILABLE),
 }
 _REFUSED_AT_CONNECT: Final = re.compile(
     r"authentication failed|no password supplied|no pg_hba\.conf entry|role .{1,200} does not exist|permission denied"
@@ -93,56 +97,58 @@ _INSTALL: Final = {
 }
 
 
-def fault_of(error: BaseException) -> Fault:
+def classify_error(error: BaseException) -> ErrorKind:
     """The class of an error that SQLAlchemy or a driver raised."""
     if isinstance(error, (exc.TimeoutError, OSError)):
-        return Fault.LOST
+        return ErrorKind.UNAVAILABLE
     if isinstance(error, exc.DBAPIError):
         if error.connection_invalidated:
-            return Fault.LOST
-        return fault_of(error.orig) if error.orig is not None else Fault.UNKNOWN
+            return ErrorKind.UNAVAILABLE
+        return classify_error(error.orig) if error.orig is not None else ErrorKind.UNKNOWN
     return _fault_of_driver(error)
 
 
-def takes_no_writes(error: BaseException) -> bool:
+def rejects_all_writes(error: BaseException) -> bool:
     """True when the server is read-only or its disk is full: whoever writes next is refused, too."""
     if not isinstance(error, exc.DBAPIError) or error.orig is None:
         return False
     state = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
     code = error.orig.args[0] if error.orig.args else None
-    return fault_of(error) is Fault.READ_ONLY or code in _MYSQL_FULL or state == _POSTGRES_FULL
+    return classify_error(error) is ErrorKind.READ_ONLY or code in _MYSQL_FULL or state == _POSTGRES_FULL
 
 
-def _fault_of_driver(error: BaseException) -> Fault:
+def _fault_of_driver(error: BaseException) -> ErrorKind:
     if error.args and isinstance(error.args[0], int):  # before sqlstate, which PyMySQL has, too, and which says less
-        return _MYSQL.get(error.args[0], Fault.UNKNOWN)
+        return _MYSQL.get(error.args[0], ErrorKind.UNKNOWN)
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if isinstance(state, str):
-        return _POSTGRES.get(state) or (Fault.LOST if state[:2] in _POSTGRES_LOST_CLASSES else Fault.UNKNOWN)
+        return _POSTGRES.get(state) or (
+            ErrorKind.UNAVAILABLE if state[:2] in _POSTGRES_LOST_CLASSES else ErrorKind.UNKNOWN
+        )
     code = getattr(error, "sqlite_errorcode", None)
     if isinstance(code, int):
         return _SQLITE.get(code & 0xFF) or _sqlite_by_text(str(error))
     return _without_code(error)
 
 
-def _sqlite_by_text(text: str) -> Fault:
+def _sqlite_by_text(text: str) -> ErrorKind:
     # SQLite has one code, 1, for everything that is wrong with a statement.
     if text.startswith("no such table"):
-        return Fault.NO_TABLE
-    return Fault.NO_COLUMN if "no such column" in text or "has no column named" in text else Fault.UNKNOWN
+        return ErrorKind.NO_TABLE
+    return ErrorKind.NO_COLUMN if "no such column" in text or "has no column named" in text else ErrorKind.UNKNOWN
 
 
-def _without_code(error: BaseException) -> Fault:
+def _without_code(error: BaseException) -> ErrorKind:
     # PyMySQL's InternalError without a code: what came from the server is not its protocol, the connection broke off.
     if type(error).__name__ not in {"OperationalError", "ConnectionTimeout", "InterfaceError", "InternalError"}:
-        return Fault.UNKNOWN
+        return ErrorKind.UNKNOWN
     text = str(error)
     if _NO_DATABASE_AT_CONNECT.search(text):
-        return Fault.NO_DATABASE
-    return Fault.REFUSED if _REFUSED_AT_CONNECT.search(text) else Fault.LOST
+        return ErrorKind.NO_DATABASE
+    return ErrorKind.ACCESS_DENIED if _REFUSED_AT_CONNECT.search(text) else ErrorKind.UNAVAILABLE
 
 
-def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
+def translate_error(error: BaseException, url: str | URL) -> PillarboxError:
     """The sentence for a user about an error met while using the database at ``url``; passwords are masked.
 
     InvalidUrlError (PB-002), MissingDependencyError (PB-003), or a DatabaseUnavailableError (PB-004): TablesMissingError (PB-006), SchemaMismatchError
@@ -150,31 +156,31 @@ def connect_error(error: BaseException, url: str | URL) -> PillarboxError:
     """
     if isinstance(error, PillarboxError):
         return error
-    where, reason = shown(url), server_message(error, url)
+    where, reason = mask_database_url(url), server_message(error, url)
     if isinstance(error, ImportError):
         return missing_driver(error.name or "", where)
     if isinstance(error, RuntimeError) and "cryptography" in str(error):
         return missing_driver("cryptography", where)
     if isinstance(error, (exc.ArgumentError, exc.NoSuchModuleError, ValueError)):
         return InvalidUrlError(f"The database URL {where} cannot be used: {reason}.")
-    match fault_of(error):
-        case Fault.BUSY:
+    match classify_error(error):
+        case ErrorKind.LOCK_CONFLICT:
             return DatabaseBusyError(f"{where} refused the transaction because of a lock conflict: {reason}.")
-        case Fault.REFUSED:
+        case ErrorKind.ACCESS_DENIED:
             return AccessDeniedError(f"{where} refused access: {reason}.", fix=_hidden(url))
-        case Fault.NO_DATABASE:
+        case ErrorKind.NO_DATABASE:
             return TablesMissingError(
                 f"The database of {where} does not exist: {reason}.", fix="Create it, or correct the URL's last part."
             )
-        case Fault.NO_TABLE:
+        case ErrorKind.NO_TABLE:
             return TablesMissingError(f"{where} has no Pillarbox tables: {reason}.")
-        case Fault.NO_COLUMN:
+        case ErrorKind.NO_COLUMN:
             return SchemaMismatchError(f"The tables of {where} are of another version: {reason}.")
-        case Fault.SETTING:
+        case ErrorKind.SERVER_SETTING:
             return DatabaseUnavailableError(
                 f"{where} cannot be used: {reason}.", fix="Set binlog_format to ROW (or MIXED) on the server."
             )
-        case Fault.READ_ONLY:
+        case ErrorKind.READ_ONLY:
             return DatabaseUnavailableError(
                 f"{where} does not take writes: {reason}.",
                 fix="Point the URL at the primary; after a failover it recovers alone.",
@@ -188,7 +194,7 @@ def _other_error(error: BaseException, where: str, reason: str) -> DatabaseUnava
     code = _server_code(error)
     if code is None:
         return DatabaseUnavailableError(f"{where} does not answer as it should: {reason}.")
-    if fault_of(error) is Fault.LOST:
+    if classify_error(error) is ErrorKind.UNAVAILABLE:
         return DatabaseUnavailableError(
             f"{where} reported error {code}: {reason}.",
             fix="Resolve the cause that the server names, then try again. Relays and consumers retry automatically.",
@@ -239,7 +245,7 @@ def parse_url(url: str | URL) -> URL:
         parsed = make_url(url.rstrip() if isinstance(url, str) else url)  # a secret's file ends with a newline
     except (exc.ArgumentError, ValueError):  # a port that is not a number is a ValueError
         # SQLAlchemy's message quotes the text, so it must not appear in a traceback either.
-        raise InvalidUrlError(f"The database URL {shown(url)} cannot be parsed.") from None
+        raise InvalidUrlError(f"The database URL {mask_database_url(url)} cannot be parsed.") from None
     # SQLAlchemy ends the password at the first "@". The driver would look up the rest in DNS and quote it in errors.
     misplaced = "@" in (parsed.host or "")
     if isinstance(url, str) and parsed.password is not None:
@@ -247,13 +253,13 @@ def parse_url(url: str | URL) -> URL:
         misplaced |= _OPTION_AS_PASSWORD.match(parsed.password) is not None
     if misplaced:
         raise InvalidUrlError(
-            f"The database URL {shown(url)} has an '@' that is not percent-encoded.",
+            f"The database URL {mask_database_url(url)} has an '@' that is not percent-encoded.",
             fix="Write each @ in a password or an option as %40.",
         )
     return parsed
 
 
-def shown(url: str | URL) -> str:
+def mask_database_url(url: str | URL) -> str:
     """The parts of the URL that are safe to print."""
     return mask_whole_url(url if isinstance(url, str) else url.render_as_string(hide_password=False))
 

@@ -54,7 +54,7 @@ def for_sync_driver(url: URL) -> URL:
     return url.set(drivername=_SYNC[driver])
 
 
-def log_in_like(ours: Engine, theirs: Engine | AsyncEngine, own: Mapping[str, Any]) -> None:
+def copy_credentials(ours: Engine, theirs: Engine | AsyncEngine, own: Mapping[str, Any]) -> None:
     """Have connections of ``ours`` made with the arguments of ``theirs`` at that moment; ``own`` ones win.
 
     Raises ConfigError (PB-001) for an async engine that makes its connections by a function of its own.
@@ -68,7 +68,7 @@ def log_in_like(ours: Engine, theirs: Engine | AsyncEngine, own: Mapping[str, An
 
     @event.listens_for(ours, "do_connect")
     def do_connect(_dialect: object, record: ConnectionPoolEntry, _arguments: Any, parameters: dict[str, Any]) -> Any:
-        found = login_beyond_url(engine, record)
+        found = resolve_credentials(engine, record)
         if not isinstance(found, Mapping):  # a connection
             _settle(found, ours.dialect.driver, record, own)
             return found
@@ -88,7 +88,7 @@ def _arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | None:
     return (list(positional), dict(known["cparams"])) if "cparams" in known else None
 
 
-def login_beyond_url(engine: Engine, record: ConnectionPoolEntry) -> Any:
+def resolve_credentials(engine: Engine, record: ConnectionPoolEntry) -> Any:
     """What the engine's arguments and listeners add to its URL or change of it; or the connection that they made."""
     known = _arguments(engine)
     if known is None:

@@ -13,25 +13,25 @@ from pillarbox.masking import mask_url
 REMINDERS: Final = 300.0
 """Seconds between reminders of a long outage."""
 
-LONGEST: Final = 15.0
+MAX_RETRY_DELAY: Final = 15.0
 """Seconds between two attempts, at most: so late is noticed that a long outage is over."""
 
 
-def may_pass(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """False for wrong usage, which no waiting can cure. What nobody expected may pass, too."""
     may = isinstance(error, DatabaseUnavailableError | BrokerUnavailableError)
     return may or not isinstance(error, PillarboxError | ImportError)
 
 
-class Waiting:
+class OutageTracker:
     """An outage is said when it begins, now and then while it lasts, and when it is over, however many wait for it.
 
     ``what`` is missing, ``who`` waits. Any thread may call; times are ``monotonic`` seconds.
 
-    >>> waiting = Waiting(logging.getLogger("shop"), "relay", "the database", iter([0.0, 1.0, 80.0, 81.0]).__next__)
-    >>> waiting.pause(OSError("refused"), 1.0), waiting.pause(OSError("refused"), 1.0), waiting.pause(OSError(), 1.0)
+    >>> waiting = OutageTracker(logging.getLogger("shop"), "relay", "the database", iter([0.0, 1.0, 80.0, 81.0]).__next__)
+    >>> waiting.record_failure(OSError("refused"), 1.0), waiting.record_failure(OSError("refused"), 1.0), waiting.record_failure(OSError(), 1.0)
     (1.0, 1.0, 10.0)
-    >>> waiting.over()
+    >>> waiting.record_success()
     """
 
     def __init__(self, log: logging.Logger, who: str, what: str, monotonic: Callable[[], float]) -> None:
@@ -48,7 +48,7 @@ class Waiting:
         self.reason = ""
         """What it waits for, in the words of the last error; empty when it waits for nothing."""
 
-    def pause(self, error: BaseException | str, shortest: float) -> float:
+    def record_failure(self, error: BaseException | str, shortest: float) -> float:
         """Note a failed attempt. Returns seconds until the next one, which grow with the outage.
 
         A refused login is tried ever more rarely from the start: servers lock users out who try too often.
@@ -68,9 +68,9 @@ class Waiting:
                 more = "" if begins else f" for {lasted:.0f} s, {self._tries} attempts"
                 trace = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
                 self._log.warning("%s waits for %s%s: %s", self._who, self._what, more, self.reason, exc_info=trace)
-        return min(max(shortest, lasted if isinstance(error, AccessDeniedError) else lasted / 8), LONGEST)
+        return min(max(shortest, lasted if isinstance(error, AccessDeniedError) else lasted / 8), MAX_RETRY_DELAY)
 
-    def over(self) -> None:
+    def record_success(self) -> None:
         """It works. Costs nothing when there was no outage."""
         if self._since is None:
             return

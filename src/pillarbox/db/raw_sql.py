@@ -20,15 +20,15 @@ def fetch(connection: Connection, sql: str, parameters: tuple[Any, ...] = ()) ->
     return rows
 
 
-def in_parts(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def chunked(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Slices of at most ``size``."""
     return (items[i : i + size] for i in range(0, len(items), size))
 
 
-def in_light_parts(items: Sequence[T], size: int, weight: Callable[[T], int], limit: int) -> Iterator[Sequence[T]]:
+def chunked_by_weight(items: Sequence[T], size: int, weight: Callable[[T], int], limit: int) -> Iterator[Sequence[T]]:
     """Slices of at most ``size`` items that weigh ``limit`` together; what weighs more by itself is a slice alone.
 
-    >>> [*in_light_parts([1, 1, 1, 5, 9, 1], 2, int, 6)]
+    >>> [*chunked_by_weight([1, 1, 1, 5, 9, 1], 2, int, 6)]
     [[1, 1], [1, 5], [9], [1]]
     """
     start = total = 0
@@ -42,7 +42,7 @@ def in_light_parts(items: Sequence[T], size: int, weight: Callable[[T], int], li
         yield items[start:]
 
 
-def numbers(values: Iterable[int | None]) -> str:
+def array_literal(values: Iterable[int | None]) -> str:
     """A PostgreSQL array literal; cheaper than a list, of which the driver looks at every element.
 
     Made from the list's own text, which is the quickest way there: numbers only, so that no word but None is in it.
@@ -50,7 +50,7 @@ def numbers(values: Iterable[int | None]) -> str:
     return "{" + str([*values])[1:-1].replace("None", "NULL") + "}"
 
 
-def styled(sql: str, paramstyle: str) -> str:
+def with_paramstyle(sql: str, paramstyle: str) -> str:
     """The statement with the driver's own marks in place of ``?``."""
     if paramstyle in ("format", "pyformat"):
         return sql.replace("%", "%%").replace("?", "%s")

@@ -10,10 +10,10 @@ from typing import Final
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
-from pillarbox.db.drivers import driver_of, is_autocommit
 from pillarbox.db.engines import BEGIN_OPTION
-from pillarbox.db.failures import Fault, fault_of
-from pillarbox.db.naming import Naming, naming_of, prefixed, speaking
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.naming import Naming, naming_of, speaking, with_table_prefix
+from pillarbox.db.transaction_state import driver_of, is_autocommit
 from pillarbox.errors import ConfigError, MigrationLockedError
 
 _LOCK: Final = 0x70696C6C617262  # "pillarb": the advisory lock's number, the same for every process of one outbox
@@ -33,7 +33,7 @@ class Place:
         if isinstance(database, Connection) and _commits_ddl(database):
             database = database.engine
         self.is_ours = isinstance(database, Engine)
-        self.database = prefixed(database, table_prefix) if isinstance(database, Engine) else database
+        self.database = with_table_prefix(database, table_prefix) if isinstance(database, Engine) else database
         self.naming = Naming(table_prefix) if table_prefix else naming_of(self.database)
         self.schema = schema
         if schema and self.database.dialect.name != "postgresql":
@@ -100,7 +100,7 @@ def lock_tables(connection: Connection, tables: Sequence[str], deadline: float) 
                 connection.execute(text(f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE"))
             return
         except DBAPIError as error:
-            if fault_of(error) is not Fault.BUSY:
+            if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
             if time.monotonic() > end:
                 raise in_use(f"the tables ({', '.join(tables)})", deadline) from error
@@ -185,7 +185,7 @@ def _on_mysql(connection: Connection, deadline: float, naming: Naming) -> Iterat
         with connection.begin():  # committed before the next one gets the lock: not everything here is DDL
             yield
     except DBAPIError as error:
-        if fault_of(error) is not Fault.BUSY:
+        if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
         raise in_use("the tables", deadline) from error
     finally:
@@ -214,7 +214,7 @@ def _within_sqlite(connection: Connection, deadline: float, _naming: Naming) -> 
         try:
             connection.exec_driver_sql("BEGIN IMMEDIATE")
         except DBAPIError as error:
-            if fault_of(error) is not Fault.BUSY:
+            if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
             raise _busy(deadline) from error
         finally:

@@ -10,16 +10,15 @@ from __future__ import annotations
 import re
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine, bindparam, event, text
 from sqlalchemy.orm import Session, SessionTransaction
 
-from pillarbox.db.failures import shown
-from pillarbox.db.hidden_writes import describe_hidden_write, find_called_names
+from pillarbox.db.errors import mask_database_url
 from pillarbox.errors import EngineMismatchError, PillarboxWarning
 
 _PARTS: Final = "pillarbox.parts"
@@ -47,7 +46,7 @@ class Part:
     ours: bool = False
 
 
-def follow_sessions() -> None:
+def track_multi_engine_sessions() -> None:
     """From now on, note what sessions with several engines write where."""
     if not event.contains(Session, "after_begin", _after_begin):
         event.listen(Session, "after_begin", _after_begin)
@@ -157,7 +156,7 @@ def _check(parts: Sequence[Part]) -> None:
         return
     others = [part for part in written if part is not alone]
     raise EngineMismatchError(
-        f"The session has written an event or inbox mark over one engine ({shown(alone.engine.url)}), and the rest of "
+        f"The session has written an event or inbox mark over one engine ({mask_database_url(alone.engine.url)}), and the rest of "
         f"its transaction over another ({_urls(others)}): they would commit apart. All was rolled back."
         + "".join(f" {reason}" for reason in hidden_writes),
         fix="Bind the outbox and the inbox to the engine that writes the rows, with their tables in its database; "
@@ -166,4 +165,40 @@ def _check(parts: Sequence[Part]) -> None:
 
 
 def _urls(parts: Sequence[Part]) -> str:
-    return ", ".join(shown(part.engine.url) for part in parts)
+    return ", ".join(mask_database_url(part.engine.url) for part in parts)
+
+
+# JOINED Detect writes that the first word of a statement does not show, such as ``SELECT place_order()``.
+_CALL: Final = re.compile(r"(?<![\w$])([\w$]++)[`\"]?\s*+\(")
+
+# Reading pg_locks is expensive, so it is only done for a transaction that has an ID. The ID alone proves nothing,
+# because SELECT ... FOR UPDATE also assigns one.
+_POSTGRES_HAS_WRITTEN: Final = text(
+    "SELECT CASE WHEN txid_current_if_assigned() IS NULL THEN false ELSE EXISTS ("
+    "SELECT 1 FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
+    " WHERE l.pid = pg_backend_pid() AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'"
+    " AND l.mode IN ('RowExclusiveLock', 'AccessExclusiveLock')) END"
+)
+_MYSQL_WRITING_FUNCTION: Final = text(
+    "SELECT routine_name FROM information_schema.routines WHERE routine_type = 'FUNCTION'"
+    " AND routine_schema <> 'sys' AND sql_data_access NOT IN ('NO SQL', 'READS SQL DATA')"
+    " AND LOWER(routine_name) IN :names LIMIT 1"
+).bindparams(bindparam("names", expanding=True))
+
+
+def find_called_names(connection: Connection, statement: str) -> list[str]:
+    """Return the words in a MySQL statement that could be function calls. Other databases do not need them."""
+    return _CALL.findall(statement.lower()) if connection.dialect.name in ("mysql", "mariadb") else []
+
+
+def describe_hidden_write(connection: Connection, called_names: Collection[str]) -> str | None:
+    """Return a sentence about a write in the connection's open transaction, or None if it has only read.
+
+    PostgreSQL reports whether the transaction has written. MySQL does not tell an unprivileged session, so a call to
+    any stored function that is not declared read-only counts as a write.
+    """
+    if connection.dialect.name == "postgresql" and connection.scalar(_POSTGRES_HAS_WRITTEN):
+        return "PostgreSQL reports that a query changed data, for example by calling a function."
+    if called_names and (name := connection.scalar(_MYSQL_WRITING_FUNCTION, {"names": sorted(called_names)})):
+        return f"The stored function {name}() counts as a write, because it is not declared READS SQL DATA or NO SQL."
+    return None

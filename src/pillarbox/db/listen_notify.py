@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.db.engines import connect_error, relay_engine
-from pillarbox.db.failures import shown
-from pillarbox.db.logins import Database
+from pillarbox.db.credentials import Database
+from pillarbox.db.engines import relay_engine
+from pillarbox.db.errors import mask_database_url, translate_error
 from pillarbox.db.naming import check_prefix
 from pillarbox.db.pooler import is_pooled
 from pillarbox.errors import ConfigError, PillarboxError, UsedAfterForkError
@@ -72,7 +72,7 @@ class Listener:
         engine = relay_engine(database, pool_size=1)
         if engine.dialect.name != "postgresql" or engine.dialect.driver != "psycopg":
             raise ConfigError(
-                f"Only PostgreSQL with psycopg can be listened to, not {shown(engine.url)}.",
+                f"Only PostgreSQL with psycopg can be listened to, not {mask_database_url(engine.url)}.",
                 fix="Leave relay.listen out; the relay polls.",
             )
         self._engine = engine
@@ -121,7 +121,7 @@ class Listener:
     def _listen(self, connection: psycopg.Connection[Any]) -> None:
         if is_pooled(connection):
             raise ConfigError(
-                f"{shown(self._engine.url)} is a pooler, which passes no notifications on.",
+                f"{mask_database_url(self._engine.url)} is a pooler, which passes no notifications on.",
                 fix="Leave relay.listen out, or give the relay the server's own address.",
             )
         connection.execute(f"LISTEN {self._channel}")
@@ -136,7 +136,7 @@ class Listener:
         self._connected.clear()
 
     def _explained(self, error: Exception) -> PillarboxError | Exception:
-        return connect_error(error, self._engine.url)
+        return translate_error(error, self._engine.url)
 
 
 def _connect(engine: Engine) -> psycopg.Connection[Any]:

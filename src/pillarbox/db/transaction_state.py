@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple
@@ -95,14 +96,14 @@ def _sqlite_commits_alone(connection: Connection) -> bool:
     driver = _driver(connection)
     if getattr(driver, "autocommit", _LEGACY) is True:
         return True
-    return not driver.in_transaction and not begins_by_itself(connection)
+    return not driver.in_transaction and not begins_implicitly(connection)
 
 
 def _sqlite_in_transaction(connection: Connection) -> bool:
     return bool(_driver(connection).in_transaction)
 
 
-def begins_by_itself(connection: Connection) -> bool:
+def begins_implicitly(connection: Connection) -> bool:
     """SQLite: the driver begins before INSERT, UPDATE and DELETE, but not before SAVEPOINT (its legacy mode)."""
     driver = _driver(connection)
     return driver.isolation_level is not None and getattr(driver, "autocommit", _LEGACY) == _LEGACY
@@ -132,3 +133,32 @@ DRIVERS: Final[Mapping[str, Driver]] = {
     "aiosqlite": _SQLITE,
 }
 """The drivers that the test-suite runs."""
+
+
+# JOINED What ends a transaction behind the back of whoever began it: some statements, and on MySQL a deadlock.
+_COMMENTS: Final = r"(?>\s|/\*(?!M?!).*?\*/|--[^\n]*\n)*+"
+_BY_NAME: Final = r"commit|end|abort|rollback(?!(?:\s+(?:work|transaction))?\s+to\b)"
+# MySQL's manual, "Statements That Cause an Implicit Commit". They commit first, also when they then fail.
+_IMPLICITLY: Final = (
+    r"(?:create|drop)(?!(?:\s+or\s+replace)?\s+temporary\b|\s+prepare\b)|alter|rename|truncate|lock|grant|revoke"
+    r"|(?:analyze|check|optimize|repair)\s+table|flush|start\s+transaction|begin(?!\s+not\b)"
+)
+_ANYWHERE: Final = re.compile(rf"{_COMMENTS}(?:{_BY_NAME})\b", re.I | re.S)
+_ON_MYSQL: Final = re.compile(rf"{_COMMENTS}(?:{_BY_NAME}|{_IMPLICITLY})\b", re.I | re.S)
+_UNDONE: Final = (1213, 1020)  # a deadlock; MariaDB's conflict under snapshot isolation
+
+
+def ends_transaction(sql: str, dialect_name: str) -> bool:
+    """As far as its first words tell; a procedure may hide more.
+
+    >>> [ends_transaction(sql, "mysql") for sql in ("/* why */ TRUNCATE t", "DROP TEMPORARY TABLE t", "ROLLBACK TO s")]
+    [True, False, False]
+    >>> [ends_transaction(sql, "postgresql") for sql in ("TRUNCATE t", "rollback")]
+    [False, True]
+    """
+    return (_ON_MYSQL if dialect_name in ("mysql", "mariadb") else _ANYWHERE).match(sql) is not None
+
+
+def rolled_back_transaction(error: BaseException) -> bool:
+    """Whether MySQL has rolled everything back for this error. The next statement begins anew, without a word."""
+    return bool(error.args) and error.args[0] in _UNDONE
