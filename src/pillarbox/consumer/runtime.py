@@ -27,7 +27,7 @@ from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.workers import PollingThreadWorker, ThreadWorkers, Workers
 from pillarbox.db.credentials import Database
-from pillarbox.db.outages import Waiting, is_transient
+from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import InvalidConsumerError, PillarboxError
 from pillarbox.events.message import Message, to_headers
 from pillarbox.logs import get_logger
@@ -70,7 +70,7 @@ class ConsumerRuntime:
         self._failures = failures
         self._broker_options = dict(broker_options)
         self._run_lock = threading.Lock()
-        self._outage = Waiting(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
+        self._outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
         self._loop: PollLoop | None = None
 
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:

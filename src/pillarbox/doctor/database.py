@@ -67,7 +67,7 @@ class Database:
     @cached_property
     def server(self) -> Capabilities:
         """Its kind and version."""
-        return self.ask(detect)
+        return self.ask(detect_capabilities)
 
     def needs_a_server(self) -> None:
         """Raise DoesNotApply on SQLite."""

@@ -39,7 +39,7 @@ class Preview(NamedTuple):
 
 def preview(tables: Transactions, keep: Keep, *, batch: int) -> Preview:
     """Count. It walks once along the old receipts, in short reads of 1,000 events each."""
-    dialect = dialect_of(tables.read(detect))
+    dialect = dialect_of(tables.read(detect_capabilities))
     limits = tables.read(partial(bounds, dialect=dialect, keep=keep))
     going = {
         "SENT": _sent(tables, dialect, limits)

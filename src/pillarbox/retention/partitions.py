@@ -34,7 +34,7 @@ def drop_partitions(engine: Engine, keep: Keep, *, dry_run: bool = False) -> Ite
     table's lock away: run it again.
     """
     tables = Transactions(engine, tries=1)
-    dialect = dialect_of(tables.read(detect))
+    dialect = dialect_of(tables.read(detect_capabilities))
     mine = turn(engine)
     if not mine.take():
         raise PruneLockedError("Another pruner is at work on this database.")

@@ -173,7 +173,7 @@ class Pruner:
         """The bounds of the run; found anew when it begins."""
         if self._bounds is None:
             if self._words is None:
-                self._words = dialect_of(self._tables.read(detect))
+                self._words = dialect_of(self._tables.read(detect_capabilities))
                 if self._rules.archive == TO_TABLE:
                     self._tables.write(create_archive)
             self._bounds = self._tables.read(partial(bounds, dialect=self._words, keep=self._rules.keep))

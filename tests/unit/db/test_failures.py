@@ -83,7 +83,7 @@ def sqlite(code: int, text: str = "said the library") -> Exception:
     ],
     ids=repr,
 )
-def test_each_code_has_its_meaning(error: Exception, fault: Fault) -> None:
+def test_each_code_has_its_meaning(error: Exception, fault: ErrorKind) -> None:
     assert classify_error(error) is fault
     wrapped = exc.OperationalError("SELECT 1", None, error)
     assert isinstance(error, exc.TimeoutError) or classify_error(wrapped) is fault

@@ -36,7 +36,7 @@ from pillarbox.outbox.sql.postgres import write_postgresql
 from pillarbox.outbox.sql.rows import Executor, Row, Write, as_text, build_row, naive
 from pillarbox.outbox.sql.sqlite import write_sqlite
 
-__all__ = ["ConnectionExecutor", "Executor", "Row", "build_row", "insert", "insert_with", "is_past", "standing"]
+__all__ = ["ConnectionExecutor", "Executor", "Row", "build_row", "find_stored_ids", "insert", "insert_with", "is_past"]
 
 WRITERS: Final[dict[str, Write]] = {
     "postgresql": write_postgresql,
