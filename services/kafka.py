@@ -1,19 +1,15 @@
-"""Apache Kafka 4 (KRaft): one controller and three brokers, each a JVM of its own.
+"""Apache Kafka 4 (KRaft) with one controller and three brokers, each in its own JVM.
 
-The controller is apart, so that two dead brokers are just that: in a cluster of three nodes that are both, the second
-kill also takes the controllers' majority, and the in-sync set never shrinks.
+The controller is a separate node so that tests can kill two brokers. If the three brokers were also controllers, the
+second kill would end the controller quorum, and the set of in-sync replicas would never shrink.
 """
 
-import base64
 import shutil
-import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import AdminClient
-
+from pillarbox_lab.kafka_launcher import KafkaNode, broker_settings, controller_settings, registered_brokers
 from services import apt, maven
 from services.apt import Package
 from services.place import Place, user_for
@@ -21,30 +17,16 @@ from services.process import Process, run
 
 LIBRARIES = ["org.apache.kafka:kafka_2.13:4.4.0", "org.slf4j:slf4j-simple:1.7.36"]
 CONTROLLER, BROKERS = 0, (1, 2, 3)
-FIRST_PORT = 40  # of the controller; broker N is N above it
-# A client comes back to the address that a broker advertises, so a proxy in front of it must be what it advertises.
-# The listener LAB says "broker N is at LAB_ADVERTISED + N", where nobody listens until the fault lab's proxies do.
-LAB_ADVERTISED, LAB_REAL = 50, 53
-# The quick compiler alone: it starts in two thirds of the time. In benchmarks, all sides get these brokers.
-JVM = [
-    "-XX:TieredStopAtLevel=1",
-    "-XX:+UseSerialGC",
-    "-Xss512k",
-    "-XX:ReservedCodeCacheSize=64m",
-    "-XX:MaxMetaspaceSize=160m",
-]
-HEAP_MB = {CONTROLLER: 128, 1: 320, 2: 320, 3: 320}
-SHARED = {
-    "controller.listener.names": "CONTROLLER",
-    "listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,LAB:PLAINTEXT",
-    "auto.create.topics.enable": "false",
+# Offsets in the checkout's block of ports. A node adds its ID to each of them.
+FIRST_PORT, PROXY_PORT, BEHIND_PROXY_PORT = 40, 50, 53
+SETTINGS = {
     "default.replication.factor": 3,
     "min.insync.replicas": 2,
     "num.partitions": 6,
-    # One event may have 4 MiB; a follower has to be able to fetch it with its batch header.
+    # An event can have 4 MiB, and a follower must be able to fetch it together with its batch header.
     "message.max.bytes": 4194304,
     "replica.fetch.max.bytes": 5242880,
-    # The internal topics: as safe as the others, but not with 50 partitions each on a small machine.
+    # Replicate the internal topics like the others, but give them fewer than the default 50 partitions.
     "offsets.topic.replication.factor": 3,
     "offsets.topic.num.partitions": 3,
     "transaction.state.log.replication.factor": 3,
@@ -53,17 +35,19 @@ SHARED = {
     "share.coordinator.state.topic.replication.factor": 3,
     "share.coordinator.state.topic.min.isr": 2,
     "share.coordinator.state.topic.num.partitions": 1,
-    "group.initial.rebalance.delay.ms": 0,
-    "num.network.threads": 2,
     "num.io.threads": 4,
     "num.recovery.threads.per.data.dir": 1,
     "background.threads": 2,
-    "log.cleaner.dedupe.buffer.size": 4194304,  # 128 MiB by default, a third of this heap
     "log.segment.bytes": 268435456,
-    # A dead broker is noticed after 6 s instead of 9 s, a slow follower after 10 s instead of 30 s.
+    # Detect a dead broker after 6 s instead of 9 s, and a slow follower after 10 s instead of 30 s.
     "broker.session.timeout.ms": 6000,
     "replica.lag.time.max.ms": 10000,
 }
+
+
+def kafka_jars(place: Place) -> Path:
+    """Return the folder with Kafka's jars, and download them if necessary."""
+    return maven.jars(place, "kafka-4.4.0", *LIBRARIES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +57,9 @@ class Kafka:
     needs: Sequence[Package] = (apt.JAVA, apt.MAVEN)
 
     def settings(self) -> Mapping[str, str]:
-        via = (f"{self._at(LAB_ADVERTISED + node)}={self._at(LAB_REAL + node)}" for node in BROKERS)
+        via = (f"{self._address(PROXY_PORT + node)}={self._address(BEHIND_PROXY_PORT + node)}" for node in BROKERS)
         return {
-            "PILLARBOX_TEST_KAFKA": "kafka://" + ",".join(map(self._address, BROKERS)),
+            "PILLARBOX_TEST_KAFKA": "kafka://" + ",".join(self._address(FIRST_PORT + node) for node in BROKERS),
             "PILLARBOX_TEST_KAFKA_VIA": ",".join(via),
         }
 
@@ -83,7 +67,7 @@ class Kafka:
         return {_part(node): Process.at(self.place, _part(node)) for node in (CONTROLLER, *BROKERS)}
 
     def fetch(self) -> None:
-        self._jars()
+        kafka_jars(self.place)
 
     def running(self) -> bool:
         return all(process.pid() is not None for process in self.parts().values())
@@ -102,103 +86,51 @@ class Kafka:
             self._wait(node, {node})
 
     def end(self) -> None:
-        parts = list(self.parts().values())
-        # The controller last: an orderly stop of a broker waits for it.
-        for process in (*parts[1:], parts[0]):
+        controller, *brokers = self.parts().values()
+        # A broker needs the controller to shut down cleanly.
+        for process in (*brokers, controller):
             process.end()
 
-    def _jars(self) -> Path:
-        return maven.jars(self.place, "kafka-4.4.0", *LIBRARIES)
-
-    def _address(self, node: int) -> str:
-        return self._at(FIRST_PORT + node)
-
-    def _at(self, offset: int) -> str:
+    def _address(self, offset: int) -> str:
         return f"127.0.0.1:{self.place.port(offset)}"
 
-    def _data(self, node: int) -> Path:
-        return self.place.path("data", _part(node), owner=user_for("nobody"))
+    def _node(self, node: int) -> KafkaNode:
+        controller = self._address(FIRST_PORT + CONTROLLER)
+        if node == CONTROLLER:
+            role, heap_mb = controller_settings(controller), 128
+        else:
+            address, proxy, behind = (
+                self._address(offset + node) for offset in (FIRST_PORT, PROXY_PORT, BEHIND_PROXY_PORT)
+            )
+            role, heap_mb = broker_settings(address, controller=controller, proxy=proxy, behind_proxy=behind), 320
+        data = self.place.path("data", _part(node), owner=user_for("nobody"))
+        return KafkaNode(node, kafka_jars(self.place), data, {**SETTINGS, **role}, heap_mb)
 
     def _spawn(self, node: int) -> None:
         process = self.parts()[_part(node)]
         if process.pid() is None:
-            process.spawn(self._java(node, "kafka.Kafka", str(self._properties(node))), user=user_for("nobody"))
-
-    def _java(self, node: int, main: str, *arguments: str) -> list[str]:
-        log = [
-            "-Dorg.slf4j.simpleLogger.showDateTime=true",
-            "-Dorg.slf4j.simpleLogger.dateTimeFormat=HH:mm:ss.SSS",
-        ]
-        heap = [f"-Xmx{HEAP_MB[node]}m", "-Xms64m"]
-        return ["java", *heap, *JVM, *log, "-cp", f"{self._jars()}/*", main, *arguments]
-
-    def _properties(self, node: int) -> Path:
-        properties = {
-            "node.id": node,
-            "process.roles": "controller" if node == CONTROLLER else "broker",
-            **self._listeners(node),
-            "controller.quorum.voters": f"{CONTROLLER}@{self._address(CONTROLLER)}",
-            "log.dirs": self._data(node),
-            **SHARED,
-        }
-        path = self.place.path("data") / f"{_part(node)}.properties"
-        path.write_text("".join(f"{name}={value}\n" for name, value in properties.items()))
-        return path
-
-    def _listeners(self, node: int) -> dict[str, str]:
-        if node == CONTROLLER:
-            return {"listeners": f"CONTROLLER://{self._address(node)}"}
-        plain = f"PLAINTEXT://{self._address(node)}"
-        return {
-            "listeners": f"{plain},LAB://{self._at(LAB_REAL + node)}",
-            "advertised.listeners": f"{plain},LAB://{self._at(LAB_ADVERTISED + node)}",
-            "inter.broker.listener.name": "PLAINTEXT",
-        }
+            process.spawn(self._node(node).start_command(), user=user_for("nobody"))
 
     def _format(self) -> None:
-        """Gives each node its empty log folder. One run of Kafka's tool, then copies: three JVM starts less."""
-        made = self.place.path("data") / f"{self.name}.made"
-        if made.exists():
+        """Create the data folder of each node, unless an earlier run has finished doing so."""
+        formatted = self.place.path("data") / f"{self.name}.made"
+        if formatted.exists():
             return
         for node in (CONTROLLER, *BROKERS):
-            shutil.rmtree(self._data(node))
-        first, owner = self._data(CONTROLLER), user_for("nobody")
-        cluster = ["--cluster-id", _random_id(), "--config", str(self._properties(CONTROLLER))]
-        log = self.parts()[_part(CONTROLLER)].log
-        run(
-            self._java(CONTROLLER, "kafka.tools.StorageTool", "format", *cluster),
-            log,
-            seconds=120,
-            user=owner,
-        )
-        for node in BROKERS:
-            run(["cp", "-rT", first, self._data(node)], log, seconds=60, user=owner)
-            meta = self._data(node) / "meta.properties"
-            meta.write_text(_renamed(meta.read_text(), node))
-        made.touch()
+            shutil.rmtree(self._node(node).data)
+        controller, owner = self._node(CONTROLLER), user_for("nobody")
+        run(controller.format_command(), self.parts()[_part(CONTROLLER)].log, seconds=120, user=owner)
+        for broker in map(self._node, BROKERS):
+            broker.copy_format_from(controller)
+            if owner is not None:
+                for path in broker.data.rglob("*"):
+                    shutil.chown(path, owner)
+        formatted.touch()
 
-    def _wait(self, node: int, members: set[int]) -> None:
-        self.parts()[_part(node)].wait(lambda: members <= self._registered(node), seconds=60)
-
-    def _registered(self, node: int) -> set[int]:
-        """The brokers that one broker knows as alive. A new client each time: an old one may ask another broker."""
-        client = AdminClient({"bootstrap.servers": self._address(node), "log_level": 0})
-        try:
-            return set(client.list_topics(timeout=2).brokers)
-        except KafkaException:
-            return set()
+    def _wait(self, node: int, brokers: set[int]) -> None:
+        address = self._address(FIRST_PORT + node)
+        self.parts()[_part(node)].wait(lambda: brokers <= registered_brokers(address), seconds=60)
 
 
 def _part(node: int) -> str:
     return "kafka-controller" if node == CONTROLLER else f"kafka{node}"
-
-
-def _random_id() -> str:
-    return base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")
-
-
-def _renamed(meta: str, node: int) -> str:
-    """meta.properties of one node made into that of another: own node id, own directory id."""
-    own = {"node.id": str(node), "directory.id": _random_id()}
-    lines = [line.partition("=") for line in meta.splitlines()]
-    return "".join(f"{name}{equals}{own.get(name, value)}\n" for name, equals, value in lines)

@@ -9,12 +9,13 @@ import fcntl
 import json
 import os
 import shutil
-import socket
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+
+from pillarbox_lab.ports import port_is_free
 
 LONGEST_SOCKET_PATH = 107
 # Ports come in blocks, so that two checkouts can have their servers up side by side. They stay below 32768, where
@@ -88,16 +89,6 @@ def locked(path: Path) -> Iterator[None]:
 def passable(folder: Path) -> bool:
     """Whether another user can walk into `folder`: every parent has the x bit for others."""
     return all(parent.stat().st_mode & 0o001 for parent in (folder, *folder.parents))
-
-
-def port_is_free(port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-        return True
 
 
 def _choose_folder(own: Path) -> Path:

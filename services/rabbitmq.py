@@ -14,9 +14,10 @@ from pathlib import Path
 import pika
 from pika.exceptions import AMQPError
 
+from pillarbox_lab.ports import port_is_free
 from services import conda
 from services.apt import Package
-from services.place import Place, port_is_free, user_for
+from services.place import Place, user_for
 from services.process import Process
 
 # The script itself: the one on PATH insists on the package's own data folder and hides why a start fails.

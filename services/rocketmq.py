@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from pillarbox_lab.kafka_launcher import JVM_OPTIONS
 from services import apt, maven
 from services.apt import Package
-from services.kafka import JVM
 from services.place import Place, user_for
 from services.process import Process
 
@@ -77,7 +77,17 @@ class RocketMQ:
     def _java(self, home: Path) -> list[str | Path]:
         opens = [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in OPENED]
         properties = ["-Djava.net.preferIPv4Stack=true", f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
-        return ["java", "-Xmx512m", *JVM, *opens, *properties, "-cp", f"{self._jars()}/*", home / "RocketMQ.java", home]
+        return [
+            "java",
+            "-Xmx512m",
+            *JVM_OPTIONS,
+            *opens,
+            *properties,
+            "-cp",
+            f"{self._jars()}/*",
+            home / "RocketMQ.java",
+            home,
+        ]
 
     def _home(self) -> Path:
         """The folder of its settings, logs and store."""

@@ -4,44 +4,40 @@ It may be frozen, cut off and killed without disturbing the shared cluster.
 """
 
 from __future__ import annotations
-
-import shutil
-import socket
-import tempfile
-import time
 from collections.abc import Iterator
+from confluent_kafka.admin import AclBinding
+from confluent_kafka.admin import AclBindingFilter
+from confluent_kafka.admin import AclOperation
+from confluent_kafka.admin import AclPermissionType
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AlterConfigOpType
+from confluent_kafka.admin import ConfigEntry
+from confluent_kafka.admin import ConfigResource
+from confluent_kafka.admin import NewTopic
+from confluent_kafka.admin import ResourcePatternType
+from confluent_kafka.admin import ResourceType
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from subprocess import STDOUT, Popen, run
-from typing import NamedTuple
-
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import (
-    AclBinding,
-    AclBindingFilter,
-    AclOperation,
-    AclPermissionType,
-    AdminClient,
-    AlterConfigOpType,
-    ConfigEntry,
-    ConfigResource,
-    NewTopic,
-    ResourcePatternType,
-    ResourceType,
-)
-
 from pillarbox.testing.proxy import FaultProxy
-from services.kafka import JVM, LIBRARIES
-from services.maven import jars
+from pillarbox_lab.kafka_launcher import KafkaNode
+from pillarbox_lab.kafka_launcher import registered_brokers
+from pillarbox_lab.ports import free_port
+from services.kafka import kafka_jars
 from services.place import Place
+from subprocess import Popen
+from subprocess import STDOUT
+from subprocess import run
 from tests.certificates import Authority
-from tests.ports import reserve_ports
+from tests.waiting import wait_until
+from typing import NamedTuple
+import shutil
+import tempfile
+import time
 
 _HOSTS = {"SSL": "localhost", "SASL_SSL": "localhost", "MUTUAL": "localhost"}
 """By listener: where the client verifies the broker's name, it has one."""
 
-CLUSTER_ID = "cGlsbGFyYm94LXRlc3RzLQ"
 JAAS = "org.apache.kafka.common.security"
 PASSWORD = "wonderland"
 
@@ -58,7 +54,6 @@ class KafkaBroker:
     folder: Path
     ports: Ports
     authority: Authority
-    java: list[str]
     process: Popen[bytes] | None = None
 
     @property
@@ -153,10 +148,14 @@ class KafkaBroker:
 
     def start(self) -> None:
         """Start it, and wait until it answers."""
-        with (self.folder / "log").open("ab") as log:
-            command = [*self.java, "kafka.Kafka", str(self.folder / "server.properties")]
-            self.process = Popen(command, stdout=log, stderr=STDOUT)
-        _wait_until_ready(self.process, self.ports.direct, self.folder / "log")
+        log = self.folder / "log"
+        with log.open("ab") as output:
+            self.process = process = Popen(self.node().start_command(), stdout=output, stderr=STDOUT)
+        wait_until(lambda: process.poll() is not None or registered_brokers(self.direct), 180, "the Kafka broker")
+        assert process.poll() is None, log.read_text(errors="replace")[-2_000:]
+
+    def node(self) -> KafkaNode:
+        return KafkaNode(1, kafka_jars(Place.of_checkout()), self.folder / "data", _settings(self))
 
     def kill(self) -> None:
         """SIGKILL, frozen or not; returns when it is gone."""
@@ -168,19 +167,16 @@ class KafkaBroker:
 @contextmanager
 def kafka_broker() -> Iterator[KafkaBroker]:
     """Start a broker (about 5 s) and stop it afterwards."""
-    java = ["java", "-Xmx256m", *JVM, "-cp", f"{jars(Place.of_checkout(), 'kafka-4.4.0', *LIBRARIES)}/*"]
     folder = Path(tempfile.mkdtemp(prefix="pillarbox-kafka-"))
-    first_port = reserve_ports(len(Ports._fields))
+    first_port = free_port(len(Ports._fields))
     ports = Ports(*range(first_port, first_port + len(Ports._fields)))
     try:
         with FaultProxy("127.0.0.1", ports.plain) as proxy:
-            broker = KafkaBroker(proxy, folder, ports, Authority(folder / "tls"), java)
-            properties = folder / "server.properties"
-            properties.write_text(_properties(broker))
-            alice = f"SCRAM-SHA-256=[name=alice,password={PASSWORD}]"
-            command = ["kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", str(properties), "-S", alice]
+            broker = KafkaBroker(proxy, folder, ports, Authority(folder / "tls"))
+            broker.authority.issue("server", "localhost")
+            command = broker.node().format_command("--add-scram", f"SCRAM-SHA-256=[name=alice,password={PASSWORD}]")
             with (folder / "log").open("wb") as log:
-                run([*java, *command], stdout=log, stderr=STDOUT, check=True, timeout=60)
+                run(command, stdout=log, stderr=STDOUT, check=True, timeout=60)
             try:
                 broker.start()
                 yield broker
@@ -202,7 +198,7 @@ class Ports(NamedTuple):
     controller: int
 
 
-def _properties(broker: KafkaBroker) -> str:
+def _settings(broker: KafkaBroker) -> dict[str, object]:
     ports = broker.ports
     listeners = {
         "PLAINTEXT": ports.plain,
@@ -214,11 +210,9 @@ def _properties(broker: KafkaBroker) -> str:
     }
     told = listeners | {"PLAINTEXT": broker.proxy.port}
     protocols = {name: name for name in listeners} | {"DIRECT": "PLAINTEXT", "MUTUAL": "SSL", "CONTROLLER": "PLAINTEXT"}
-    settings = {
-        "node.id": 1,
+    return {
         "process.roles": "broker,controller",
         "controller.quorum.voters": f"1@127.0.0.1:{ports.controller}",
-        "controller.listener.names": "CONTROLLER",
         "listeners": _addresses(listeners | {"CONTROLLER": ports.controller}),
         "advertised.listeners": _addresses(told),
         "inter.broker.listener.name": "DIRECT",
@@ -229,16 +223,11 @@ def _properties(broker: KafkaBroker) -> str:
         **_tls(broker),
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
         "super.users": "User:ANONYMOUS;User:CN=shop",
-        "log.dirs": broker.folder / "data",
-        "auto.create.topics.enable": "false",
         "offsets.topic.replication.factor": 1,
         "transaction.state.log.replication.factor": 1,
         "transaction.state.log.min.isr": 1,
-        "log.cleaner.dedupe.buffer.size": 4194304,
-        "num.network.threads": 2,
-        "num.io.threads": 2,
+        "group.initial.rebalance.delay.ms": 3000,  # Kafka's default
     }
-    return "".join(f"{name}={value}\n" for name, value in settings.items())
 
 
 def _passwords(listener: str) -> dict[str, str]:
@@ -255,7 +244,6 @@ def _passwords(listener: str) -> dict[str, str]:
 
 
 def _tls(broker: KafkaBroker) -> dict[str, object]:
-    broker.authority.issue("server", "localhost")
     folder = broker.folder / "tls"
     both = folder / "both.pem"
     both.write_bytes((folder / "server.key").read_bytes() + (folder / "server.pem").read_bytes())
@@ -270,20 +258,3 @@ def _tls(broker: KafkaBroker) -> dict[str, object]:
 
 def _addresses(listeners: dict[str, int]) -> str:
     return ",".join(f"{name}://{_HOSTS.get(name, '127.0.0.1')}:{port}" for name, port in listeners.items())
-
-
-def _wait_until_ready(process: Popen[bytes], port: int, log: Path) -> None:
-    deadline = time.monotonic() + 180
-    while process.poll() is None and time.monotonic() < deadline:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)) == 0:
-                break
-        time.sleep(0.05)
-    client = AdminClient({"bootstrap.servers": f"127.0.0.1:{port}", "log_level": 0})
-    while time.monotonic() < deadline:
-        try:
-            client.list_topics(timeout=2)
-        except KafkaException:
-            continue
-        return
-    raise TimeoutError(f"the broker is not ready: {log.read_text(errors='replace')[-2_000:]}")

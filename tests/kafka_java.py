@@ -6,9 +6,10 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+from pillarbox_lab.kafka_launcher import JVM_OPTIONS
 from services.cache import kept
-from services.kafka import JVM, LIBRARIES
-from services.maven import jar, jars
+from services.kafka import kafka_jars
+from services.maven import jar
 from services.place import Place
 
 TOOLS = "org.apache.kafka:kafka-tools:4.4.0"
@@ -35,9 +36,9 @@ def java_quota(servers: str, client_id: str, bytes_per_second: int) -> None:
 def _run(tool: str, *arguments: str, text: str = "") -> None:
     place = Place.of_checkout()
     tools = kept(place.cache / "kafka-tools-alone-4.4.0", lambda new: _fetch(place, new))
-    classpath = f"{tools}/*:{jars(place, 'kafka-4.4.0', *LIBRARIES)}/*"
+    classpath = f"{tools}/*:{kafka_jars(place)}/*"
     subprocess.run(
-        ["java", "-Xmx128m", *JVM, "-cp", classpath, f"org.apache.kafka.tools.{tool}", *arguments],
+        ["java", "-Xmx128m", *JVM_OPTIONS, "-cp", classpath, f"org.apache.kafka.tools.{tool}", *arguments],
         input=text.encode(),
         capture_output=True,
         check=True,

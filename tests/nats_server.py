@@ -17,9 +17,9 @@ from pillarbox.brokers.nats.headers import read
 from pillarbox.brokers.nats.own_streams import DEAD_STREAM, RETRY_STREAM
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox_lab.conformance.publisher_world import Arrived
+from pillarbox_lab.ports import free_port
 from services.nats import PORT, Nats, answers, program
 from services.place import PORTS_IN_A_BLOCK, Place
-from tests.ports import reserve_ports
 from tests.servers import unique
 
 
@@ -155,7 +155,7 @@ def own_nats(extra: str = "", ready: Callable[[int], bool] = answers) -> Iterato
     """Started in a tenth of a second; its data goes with it."""
     with tempfile.TemporaryDirectory(prefix="pillarbox-nats-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
-        server = OwnNats(Place(folder, folder, folder, reserve_ports(PORTS_IN_A_BLOCK)), extra=extra, ready=ready)
+        server = OwnNats(Place(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), extra=extra, ready=ready)
         try:
             server.start()
             yield server

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pymysql
 
+from pillarbox_lab.ports import free_port
 from services.mysql import MySQL, mysql9
 from services.place import Place, user_for
-from tests.ports import reserve_ports
 
 SMALL_MIB = 8
 OPTIONS = (
@@ -38,7 +38,7 @@ class OwnMySQL:
         self.data = folder / "data"
         shared = Place.of_checkout()
         found = kind(shared)
-        place = Place(shared.checkout, folder, shared.cache, reserve_ports() - found.port_offset)
+        place = Place(shared.checkout, folder, shared.cache, free_port() - found.port_offset)
         # Tablespaces outside of the data folder have to be in a known one, and there from the start on.
         own = (*OPTIONS, f"--innodb-directories={self._small}") if kind is mysql9 else OPTIONS[-3:]
         self._server: MySQL = replace(found, place=place, options=(*found.options, *own, *options))

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import make_url
 
+from pillarbox_lab.ports import free_port
 from services.place import user_for
-from tests.ports import reserve_ports
 from tests.servers import PREFIX, read_settings
 from tests.services_fixtures import _absent
 
@@ -43,7 +43,7 @@ def own_pgbouncer(server_url: str, more: str = "") -> Iterator[str]:
     root = read_settings().get(f"{PREFIX}PGBOUNCER")
     if root is None:
         _absent(f"{PREFIX}PGBOUNCER is not set; python -m services up pgbouncer")
-    url, port, folder = make_url(server_url), reserve_ports(), Path(tempfile.mkdtemp(prefix="pillarbox-pgbouncer-"))
+    url, port, folder = make_url(server_url), free_port(), Path(tempfile.mkdtemp(prefix="pillarbox-pgbouncer-"))
     text = CONFIGURATION.format(host=url.host, server_port=url.port, port=port, user=url.username, more=more)
     (folder / "pgbouncer.ini").write_text(text)
     folder.chmod(0o755)

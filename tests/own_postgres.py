@@ -14,9 +14,9 @@ from pathlib import Path
 
 import psycopg
 
+from pillarbox_lab.ports import free_port
 from services.place import Place, user_for
 from services.postgres import binaries
-from tests.ports import reserve_ports
 
 VERSION = int(os.environ.get("PILLARBOX_OWN_POSTGRES", "15"))
 """The major version, unless a test asks for one."""
@@ -39,7 +39,7 @@ class OwnPostgres:
         self._programs = programs
         self.data = folder / "data"
         self._user = user_for("postgres")
-        self._port = reserve_ports()
+        self._port = free_port()
         self._process: subprocess.Popen[bytes] | None = None
         self.small: Path | None = None
         self.url = f"postgresql+psycopg://pillarbox@127.0.0.1:{self._port}/postgres"

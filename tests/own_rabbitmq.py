@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from pillarbox_lab.ports import free_port
 from services.place import PORTS_IN_A_BLOCK, Place
 from services.rabbitmq import AMQP, MANAGEMENT, SERVER, RabbitMQ
 from tests.certificates import Authority
-from tests.ports import reserve_ports
 
 TLS = 34
 LISTENER = """\
@@ -68,7 +68,7 @@ def own_rabbitmq() -> Iterator[OwnRabbitMQ]:
         authority = Authority(folder / "tls")
         authority.issue("server", "localhost")
         authority.issue("client", "relay.example")
-        node = OwnRabbitMQ(Place(folder, folder, folder, reserve_ports(PORTS_IN_A_BLOCK)), certificates=folder / "tls")
+        node = OwnRabbitMQ(Place(folder, folder, folder, free_port(PORTS_IN_A_BLOCK)), certificates=folder / "tls")
         try:
             node.start()
             yield node

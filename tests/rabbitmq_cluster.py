@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from pillarbox_lab.ports import free_port
 from services.place import PORTS_IN_A_BLOCK, Place
 from services.process import Process
 from services.rabbitmq import AMQP, EPMD, MANAGEMENT, SERVER, RabbitMQ
-from tests.ports import reserve_ports
 
 CLUSTERED = """\
 cluster_partition_handling = pause_minority
@@ -99,7 +99,7 @@ def rabbitmq_cluster() -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory(prefix="pillarbox-cluster-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         folder.chmod(0o755)
-        first = reserve_ports(PORTS_IN_A_BLOCK * len(NUMBERS))
+        first = free_port(PORTS_IN_A_BLOCK * len(NUMBERS))
         places = [Place(folder, folder, folder, first + (number - 1) * PORTS_IN_A_BLOCK) for number in NUMBERS]
         nodes = [
             Node(place, f"rabbitmq{number}", number=number, epmd_port=first + EPMD)

@@ -1,7 +1,6 @@
 """The services' processes, which come back whenever they die, as systemd or Kubernetes would bring them back."""
 
 import os
-import random
 import signal
 import socket
 import subprocess
@@ -11,14 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Self
 
-from services.place import port_is_free
-
 PAUSE_SECONDS = 0.5
-
-
-def free_port() -> int:
-    """A port that is free just now, below those that an outgoing connection could take while its server is dead."""
-    return next(filter(port_is_free, random.sample(range(30_000, 32_768), 100)))
 
 
 def listens(port: int) -> bool:

@@ -9,8 +9,9 @@ import time
 from pathlib import Path
 
 from examples.harness.backlog import Watch, waiting
-from examples.harness.processes import Processes, free_port, listens
+from examples.harness.processes import Processes, listens
 from examples.harness.report import print_account
+from pillarbox_lab.ports import free_port
 from services.process import wait_until
 
 from .balance import Balance, balance, undecided

@@ -9,7 +9,6 @@ from __future__ import annotations
 import secrets
 import shutil
 import subprocess
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -137,7 +136,7 @@ class Scene:
 
 def until(condition: Callable[[], object], what: str, seconds: float = 100) -> None:
     """Without hurry: each look opens a connection."""
-    wait_until(lambda: condition() or time.sleep(0.3), seconds, what)
+    wait_until(condition, seconds, what, interval=0.3)
 
 
 def large() -> str:

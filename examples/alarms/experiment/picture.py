@@ -13,7 +13,7 @@ from fastapi.middleware.trustedhost import TrustedHostMiddleware
 from fastapi.responses import FileResponse
 
 from examples.harness.backlog import Watch
-from examples.harness.processes import free_port
+from pillarbox_lab.ports import free_port
 from services.process import wait_until
 
 from .progress import Stage, latency, stages, unnotified

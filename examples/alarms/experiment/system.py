@@ -15,7 +15,8 @@ from sqlalchemy import Engine, text
 import services
 from examples.harness.backlog import waiting
 from examples.harness.databases import drop_database, fresh_database
-from examples.harness.processes import Processes, Service, free_port
+from examples.harness.processes import Processes, Service
+from pillarbox_lab.ports import free_port
 
 from .. import settings
 from ..prepare import OUTBOXES, prepare_database, prepare_topics

@@ -1,8 +1,6 @@
 """A member that fetches nothing for a while must fetch again, whatever the group did meanwhile."""
 
 import threading
-import time
-from collections.abc import Callable
 
 from confluent_kafka.admin import AdminClient
 
@@ -11,6 +9,7 @@ from pillarbox.brokers.retries import DelayedMessages
 from pillarbox_lab.conformance.source_world import SourceWorld
 from tests.conformance.test_consumer_kafka import Kafka
 from tests.services_fixtures import MakeTopic
+from tests.waiting import wait_until
 
 
 def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
@@ -26,27 +25,22 @@ def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
         source.open()
         return source
 
-    def until(condition: Callable[[], object]) -> None:
-        end = time.monotonic() + 30
-        while not condition():
-            assert time.monotonic() < end
-
     first = member()
     world.send(*[world.message(n, key=f"k{n}") for n in range(30)])
-    until(lambda: (first.poll(0.1, 0), first._unasked.full and first._paused)[1])
+    wait_until(lambda: (first.poll(0.1, 0), first._unasked.full and first._paused)[1])
     everything = set(first._partitions.held)
     second = member()
-    until(lambda: (first.poll(0.05, 0), second.poll(0.05, 0), second._partitions.held)[2])
+    wait_until(lambda: (first.poll(0.05, 0), second.poll(0.05, 0), second._partitions.held)[2])
     found = set[str | None]()
 
     def first_reads() -> None:
         found.update(one.key for one in first.poll(0.05, 100))
 
-    until(lambda: (first_reads(), not first._paused)[1])
+    wait_until(lambda: (first_reads(), not first._paused)[1])
     leaving = threading.Thread(target=second.close)
     leaving.start()
-    until(lambda: (first_reads(), set(first._partitions.held) == everything)[1])
+    wait_until(lambda: (first_reads(), set(first._partitions.held) == everything)[1])
     leaving.join(10)
-    until(lambda: (first_reads(), len(found) == 30)[1])
+    wait_until(lambda: (first_reads(), len(found) == 30)[1])
     first.close()
     under_test.clean_up()

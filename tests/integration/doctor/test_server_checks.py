@@ -10,8 +10,9 @@ import pytest
 from pymysql.constants import COMMAND
 
 from pillarbox.doctor.sql import binlog
+from pillarbox_lab.ports import port_is_free
 from services.apt import unpack
-from services.place import Place, port_is_free
+from services.place import Place
 from services.postgres import BINARIES
 from tests.acceptance.processes import COMMAND as PILLARBOX
 from tests.integration.doctor.patient import Patient, on

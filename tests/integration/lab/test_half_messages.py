@@ -10,11 +10,12 @@ from pillarbox.errors import LabError
 from pillarbox_lab.matrix.run import run_lab
 from pillarbox_lab.matrix.schedule import LabOptions
 from pillarbox_lab.model import Outcome
+from pillarbox_lab.ports import port_is_free
 from pillarbox_lab.sandboxes import refuse_foreign, remove_leftovers
 from pillarbox_lab.sandboxes.claims import claim
 from pillarbox_lab.sandboxes.rocketmq_admin import endpoints
 from pillarbox_lab.sandboxes.rocketmq_names import create, remove, topics
-from services.place import Place, port_is_free
+from services.place import Place
 from services.rocketmq import GRPC, RocketMQ
 from tests.integration.lab.test_real_servers import as_expected
 

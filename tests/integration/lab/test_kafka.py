@@ -18,12 +18,11 @@ from pillarbox_lab.kafka.replicas import EARLY, LATE, strike
 from pillarbox_lab.kafka.running import run_trials
 from pillarbox_lab.kafka.trial import Trial
 from pillarbox_lab.kafka.via import Detour, KafkaVia, kafka_via, parse_via, why_not
-from services.kafka import LIBRARIES
-from services.maven import jars
+from pillarbox_lab.ports import free_port
+from services.kafka import kafka_jars
 from services.place import Place, locked
 from tests.kafka_broker import KafkaBroker
 from tests.paths import ROOT
-from tests.ports import reserve_ports
 from tests.servers import read_settings
 
 EVENTS = 5
@@ -71,7 +70,7 @@ def test_idempotence_ends_with_the_session_and_a_resend_doubles(lone_kafka: Kafk
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with private_cluster(jars(Place.of_checkout(), "kafka-4.4.0", *LIBRARIES)) as cluster:
+    with private_cluster(kafka_jars(Place.of_checkout())) as cluster:
         yield cluster
 
 
@@ -167,7 +166,7 @@ def test_clients_stay_behind_the_proxies_of_a_whole_cluster(cluster: Cluster) ->
 @pytest.mark.services
 def test_a_broker_that_advertises_another_address_is_refused(lone_kafka: KafkaBroker) -> None:
     """A client would go past the proxy, and the fault would strike nobody."""
-    free = reserve_ports()
+    free = free_port()
     mapping = f"127.0.0.1:{free}=127.0.0.1:{lone_kafka.ports.direct}"
     with pytest.raises(LabError, match="none of the proxies"), kafka_via(mapping):
         pass

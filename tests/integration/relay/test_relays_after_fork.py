@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -22,7 +21,9 @@ from pillarbox.db.listen_notify import Listener
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.ops.sql.backlog import backlog
+from pillarbox_lab.ports import free_port
 from tests.docs.test_documentation import ROOT, blocks
+from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
@@ -118,8 +119,7 @@ def test_gunicorn_with_preload_runs_a_relay_in_each_worker_and_refuses_the_one_m
     (tmp_path / "shop_wsgi.py").write_text(APPLICATION.format(database=database, broker=broker))
     (tmp_path / "gunicorn.conf.py").write_text(dict(blocks(ROOT / "docs" / "deployment.md"))["file: gunicorn.conf.py"])
     env = os.environ | {"PILLARBOX_DATABASE": database, "PILLARBOX_BROKER": broker}
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     command = ["-m", "gunicorn", "--preload", "--workers", "2", "--bind", f"127.0.0.1:{port}", "shop_wsgi:app"]
     with (tmp_path / "gunicorn.log").open("wb") as log:
         server = subprocess.Popen([sys.executable, *command], cwd=tmp_path, env=env, stdout=log, stderr=log)
@@ -153,7 +153,4 @@ def count(engine: object, statement: str) -> int:
 
 
 def until(condition: Callable[[], bool], folder: Path) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, (folder / "gunicorn.log").read_text()[-3000:]
-        time.sleep(0.05)
+    wait_until(condition, what=lambda: f"Gunicorn, whose log ends: {(folder / 'gunicorn.log').read_text()[-3000:]}")

@@ -1,43 +1,33 @@
-"""A Kafka cluster of the lab's own, whose brokers it may freeze and kill: one controller, three brokers, in one folder.
+"""A temporary Kafka cluster whose brokers the lab may freeze and kill.
 
-The controller is apart, so that a dead broker is just that. Everything is on 127.0.0.1 and gone at the end.
+It has three brokers and a separate controller, so killing a broker does not affect the controller quorum. All nodes
+listen on 127.0.0.1 and keep their data in one temporary folder.
 """
 
 from __future__ import annotations
 
-import base64
 import os
-import secrets
 import shutil
 import signal
-import socket
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from subprocess import DEVNULL, STDOUT, Popen, run
 from typing import Final
 
-from confluent_kafka import KafkaException
-
 from pillarbox.errors import LabError
-from pillarbox_lab.kafka.topics import admin, wait_for
+from pillarbox_lab.kafka.topics import wait_for
+from pillarbox_lab.kafka_launcher import KafkaNode, broker_settings, controller_settings, registered_brokers
+from pillarbox_lab.ports import free_port
 
 BROKERS: Final = (1, 2, 3)
 _CONTROLLER: Final = 0
-_START: Final = 120.0  # seconds; some 8 s when the machine has nothing else to do
-_JVM: Final = ("-Xmx256m", "-Xms64m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xss512k")
-_SHARED: Final[Mapping[str, object]] = {
-    "controller.listener.names": "CONTROLLER",
-    "listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,LAB:PLAINTEXT",
-    "auto.create.topics.enable": "false",
+_START_TIMEOUT: Final = 120.0  # seconds; an idle machine needs about 8
+_SETTINGS: Final[Mapping[str, object]] = {
     "offsets.topic.num.partitions": 1,
-    "group.initial.rebalance.delay.ms": 0,
-    "log.cleaner.dedupe.buffer.size": 4_194_304,  # 128 MiB by default, more than this heap can spare
-    "num.network.threads": 2,
-    "num.io.threads": 2,
-    # The controller takes a broker that is silent for 6 s (9 s by default) for dead. A leader by itself would drop a
-    # slow follower after 30 s, Kafka's default: until then a frozen follower counts as in sync.
+    # The controller declares a broker dead after 6 s without a heartbeat (the default is 9 s). Until then, a frozen
+    # follower counts as in sync, because its leader would only remove it after 30 s.
     "broker.session.timeout.ms": 6_000,
     "broker.heartbeat.interval.ms": 500,
     "replica.lag.time.max.ms": 30_000,
@@ -46,168 +36,132 @@ _SHARED: Final[Mapping[str, object]] = {
 
 
 class Cluster:
-    """The brokers by number. ``bootstrap`` names all; ``address`` one of them; ``via`` is for proxies before them."""
+    """The processes of the cluster. Brokers are identified by their node IDs.
 
-    def __init__(self, java: list[str], folder: Path) -> None:
-        self._java = java
-        self._folder = folder
-        ports = iter(_free_ports(1 + 3 * len(BROKERS)))
-        self._ports = {node: next(ports) for node in (_CONTROLLER, *BROKERS)}
-        self._detours = {node: (next(ports), next(ports)) for node in BROKERS}
+    Attributes:
+        bootstrap: The addresses of all brokers, separated by commas.
+        via: The addresses for fault proxies, in the format of ``--kafka-via``.
+    """
+
+    def __init__(self, java: tuple[str, ...], jars: Path, folder: Path) -> None:
+        self._addresses = {node: _free_address() for node in (_CONTROLLER, *BROKERS)}
+        proxies = {node: (_free_address(), _free_address()) for node in BROKERS}
+        controller = self._addresses[_CONTROLLER]
+        roles = {_CONTROLLER: controller_settings(controller)}
+        for node, (proxy, behind) in proxies.items():
+            roles[node] = broker_settings(self.address(node), controller=controller, proxy=proxy, behind_proxy=behind)
+        self._nodes = {
+            node: KafkaNode(node, jars, folder / str(node), {**_SETTINGS, **role}, java=java)
+            for node, role in roles.items()
+        }
         self._running: dict[int, Popen[bytes]] = {}
-
-    @property
-    def bootstrap(self) -> str:
-        return ",".join(map(self.address, BROKERS))
-
-    @property
-    def via(self) -> str:
-        """``advertised=real`` of each broker's second listener."""
-        return ",".join(f"127.0.0.1:{told}=127.0.0.1:{real}" for told, real in self._detours.values())
+        self.bootstrap = ",".join(map(self.address, BROKERS))
+        self.via = ",".join(f"{proxy}={behind}" for proxy, behind in proxies.values())
 
     def address(self, node: int) -> str:
-        return f"127.0.0.1:{self._ports[node]}"
+        return self._addresses[node]
 
     def format(self) -> None:
-        """Give every node its empty folder: one run of Kafka's tool, then copies with ids of their own."""
-        tool = ["kafka.tools.StorageTool", "format", "--cluster-id", _random_id(), "--config"]
+        """Create the data folder of each node."""
+        controller = self._nodes[_CONTROLLER]
         with self._log(_CONTROLLER).open("ab") as log:
-            command = [*self._java, *tool, str(self._properties(_CONTROLLER))]
-            done = run(command, stdin=DEVNULL, stdout=log, stderr=STDOUT, timeout=_START, check=False)
-        if done.returncode != 0:
-            raise LabError(f"Kafka's storage tool failed: {self._end_of_log(_CONTROLLER)}")
+            command = controller.format_command()
+            result = run(command, stdin=DEVNULL, stdout=log, stderr=STDOUT, timeout=_START_TIMEOUT, check=False)
+        if result.returncode != 0:
+            raise LabError(f"Kafka's storage tool failed: {self._log_tail(_CONTROLLER)}")
         for node in BROKERS:
-            shutil.copytree(self._folder / str(_CONTROLLER), self._folder / str(node))
-            meta = self._folder / str(node) / "meta.properties"
-            lines = [line.partition("=") for line in meta.read_text().splitlines()]
-            own = {"node.id": str(node), "directory.id": _random_id()}
-            meta.write_text("".join(f"{name}{equals}{own.get(name, value)}\n" for name, equals, value in lines))
+            self._nodes[node].copy_format_from(controller)
 
     def start(self, *nodes: int) -> None:
-        """Start brokers, and wait until the cluster counts them in (a killed one: once its old session is over)."""
+        """Start brokers and wait until they are registered. After a kill, the old session must expire first."""
         for node in nodes:
             self._spawn(node)
-        what = f"brokers {', '.join(map(str, nodes))} are up"
-        wait_for(lambda: all(set(nodes) <= self._known_to(node) for node in nodes), what, _START)
+        goal = f"brokers {', '.join(map(str, nodes))} are up"
+        wait_for(lambda: all(set(nodes) <= self._brokers_known_to(node) for node in nodes), goal, _START_TIMEOUT)
 
     def start_all(self) -> None:
-        """Controller and brokers."""
+        """Start the controller and all brokers."""
         self._spawn(_CONTROLLER)
         self.start(*BROKERS)
 
     def kill(self, node: int) -> None:
-        """SIGKILL; returns when it is gone."""
+        """Send SIGKILL to a node and wait until it has exited."""
         self._running[node].kill()
         self._running.pop(node).wait(10)
 
     def freeze(self, *nodes: int) -> None:
-        """SIGSTOP: their connections stay open."""
+        """Send SIGSTOP to nodes. Their connections stay open."""
         for node in nodes:
             self._running[node].send_signal(signal.SIGSTOP)
 
     def thaw(self, *nodes: int) -> None:
-        """SIGCONT."""
+        """Send SIGCONT to nodes."""
         for node in nodes:
             self._running[node].send_signal(signal.SIGCONT)
 
-    def end(self) -> None:
-        """SIGKILL for all: what they have on disk goes, too."""
+    def kill_all(self) -> None:
         for node in list(self._running):
             self.kill(node)
 
     def _spawn(self, node: int) -> None:
         with self._log(node).open("ab") as log:
-            command = [*self._java, "kafka.Kafka", str(self._properties(node))]
-            self._running[node] = Popen(command, stdin=DEVNULL, stdout=log, stderr=STDOUT)
+            self._running[node] = Popen(self._nodes[node].start_command(), stdin=DEVNULL, stdout=log, stderr=STDOUT)
 
-    def _known_to(self, node: int) -> set[int]:
+    def _brokers_known_to(self, node: int) -> set[int]:
         if self._running[node].poll() is not None:
-            raise LabError(f"A broker of the lab has ended: {self._end_of_log(node)}")
-        try:
-            return set(admin(self.address(node)).list_topics(timeout=2).brokers)
-        except KafkaException:
-            return set()
+            raise LabError(f"The lab's Kafka broker {node} has exited: {self._log_tail(node)}")
+        return registered_brokers(self.address(node))
 
     def _log(self, node: int) -> Path:
-        return self._folder / f"{node}.log"
+        return self._nodes[node].data.with_suffix(".log")
 
-    def _end_of_log(self, node: int) -> str:
+    def _log_tail(self, node: int) -> str:
         return self._log(node).read_text(errors="replace")[-1_000:]
-
-    def _properties(self, node: int) -> Path:
-        settings = {
-            "node.id": node,
-            **self._listeners(node),
-            "controller.quorum.voters": f"{_CONTROLLER}@{self.address(_CONTROLLER)}",
-            "log.dirs": self._folder / str(node),
-            **_SHARED,
-        }
-        path = self._folder / f"{node}.properties"
-        path.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-        return path
-
-    def _listeners(self, node: int) -> dict[str, str]:
-        if node == _CONTROLLER:
-            return {"process.roles": "controller", "listeners": f"CONTROLLER://{self.address(node)}"}
-        told, real = self._detours[node]
-        plain = f"PLAINTEXT://{self.address(node)}"
-        return {
-            "process.roles": "broker",
-            "listeners": f"{plain},LAB://127.0.0.1:{real}",
-            "advertised.listeners": f"{plain},LAB://127.0.0.1:{told}",
-            "inter.broker.listener.name": "PLAINTEXT",
-        }
 
 
 @contextmanager
 def private_cluster(home: Path) -> Iterator[Cluster]:
-    """Start three brokers from a Kafka distribution (some 8 s), and remove them at the end.
+    """Start a temporary cluster, which takes about 8 seconds, and delete it on exit.
 
-    ``home`` is an unpacked distribution, or a folder with its jars; Java is that of ``JAVA_HOME`` or the path. Raises
-    LabError (PB-100) when one of them is missing, or a broker does not come up.
+    Args:
+        home: An unpacked Kafka distribution, or a folder with its jars.
+
+    Raises:
+        LabError: Kafka or Java (from ``JAVA_HOME`` or ``PATH``) is missing, or a broker does not start (PB-100).
     """
-    java = _java(home)
+    jars, java = _find_jars(home), _java_command()
     folder = Path(tempfile.mkdtemp(prefix="pillarbox_lab_kafka_"))
     try:
-        cluster = Cluster(java, folder)
+        cluster = Cluster(java, jars, folder)
         try:
             cluster.format()
             cluster.start_all()
             yield cluster
         finally:
-            cluster.end()
+            cluster.kill_all()
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _java(home: Path) -> list[str]:
-    jars = next((folder for folder in (home / "libs", home) if any(folder.glob("kafka_*.jar"))), None)
-    if jars is None:
-        raise LabError(
-            f"{home} has no Kafka: neither libs/kafka_*.jar nor kafka_*.jar.",
-            fix="Give --kafka-home the folder of an unpacked Kafka distribution (4.0 or later).",
-        )
-    chosen = Path(os.environ.get("JAVA_HOME", "/nowhere")) / "bin" / "java"
-    java = str(chosen) if chosen.is_file() else shutil.which("java")
+def _find_jars(home: Path) -> Path:
+    for folder in (home / "libs", home):
+        if any(folder.glob("kafka_*.jar")):
+            return folder.resolve()
+    raise LabError(
+        f"{home} has no Kafka: neither libs/kafka_*.jar nor kafka_*.jar.",
+        fix="Set --kafka-home to the folder of an unpacked Kafka distribution (4.0 or later).",
+    )
+
+
+def _java_command() -> tuple[str, ...]:
+    in_java_home = Path(os.environ.get("JAVA_HOME", "/nowhere")) / "bin" / "java"
+    java = str(in_java_home) if in_java_home.is_file() else shutil.which("java")
     if java is None:
-        raise LabError("There is no Java to run Kafka with.", fix="Install a JDK or JRE, 17 or later.")
-    # Brokers must not outlive a lab that is killed; where the system has no such tool, only a killed lab leaves some.
-    guard = shutil.which("setpriv")
-    return [*([guard, "--pdeathsig", "KILL"] if guard else []), java, *_JVM, "-cp", f"{jars.resolve()}/*"]
+        raise LabError("Java is needed to run Kafka, but was not found.", fix="Install a JDK or JRE, 17 or later.")
+    # setpriv makes the kernel kill the brokers if the lab itself is killed.
+    setpriv = shutil.which("setpriv")
+    return (setpriv, "--pdeathsig", "KILL", java) if setpriv else (java,)
 
 
-def _random_id() -> str:
-    return base64.urlsafe_b64encode(secrets.token_bytes(16)).decode().rstrip("=").replace("-", "A")
-
-
-def _free_ports(count: int) -> list[int]:
-    # Below 32768: above it an outgoing connection may hold the port by the time the broker starts.
-    found: list[int] = []
-    for port in range(23_000 + os.getpid() % 500 * 16, 32_000):
-        with socket.socket() as probe, suppress(OSError):
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(("127.0.0.1", port))
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise LabError("There are no free ports below 32000 on 127.0.0.1.")
+def _free_address() -> str:
+    return f"127.0.0.1:{free_port()}"

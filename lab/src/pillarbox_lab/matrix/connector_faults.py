@@ -7,7 +7,6 @@ the broker's confirmation and the stored offset, a minute by default, stays open
 from __future__ import annotations
 
 import shutil
-import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -31,6 +30,7 @@ from pillarbox_lab.matrix.application_faults import break_applications, serve
 from pillarbox_lab.matrix.running_cell import RunningCell
 from pillarbox_lab.matrix.schedule import ScheduledAlarm, schedule
 from pillarbox_lab.model import EventId, Freeze, Kill, Lane, LoseAnswer
+from pillarbox_lab.ports import free_port
 
 SESSION: Final = 10
 """Seconds after which a silent worker loses its task."""
@@ -157,8 +157,7 @@ class _Workers:
     def _start(self) -> None:
         cell = self._cell
         assert cell.debezium is not None
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         worker = LocalWorker(cell.debezium, bootstrap_servers(cell.broker.url), f"{self._topic}.connect", port)
         self.process = cell.worker(worker.command(cell.log.with_suffix(f".{port}.properties"), _JVM, _WORKER))
         self.connector = Connector(Connect(worker.url), self._topic.lower())

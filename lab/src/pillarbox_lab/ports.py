@@ -1,0 +1,47 @@
+"""Choose free TCP ports for servers that the lab or a test starts."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from pillarbox.errors import LabError
+
+# Linux assigns ports from 32768 upwards to outgoing connections, which could take a port before its server starts.
+_PORTS: Final = range(22_000, 32_000)
+
+
+def free_port(count: int = 1) -> int:
+    """Return the first of ``count`` consecutive free ports on 127.0.0.1.
+
+    Checking that a port is free is not enough: it stays free until its server has started, so another process could
+    choose it too. All processes of one user therefore take their ports from a counter in a shared file.
+    """
+    path = Path(tempfile.gettempdir()) / f"pillarbox-next-port-{os.getuid()}"
+    with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+") as counter:
+        fcntl.flock(counter, fcntl.LOCK_EX)
+        first = int(counter.read() or _PORTS.start)
+        for _ in _PORTS:
+            if first + count > _PORTS.stop:
+                first = _PORTS.start
+            if all(port_is_free(port) for port in range(first, first + count)):
+                counter.seek(0)
+                counter.write(str(first + count))
+                return first
+            first += 1
+    raise LabError(f"There are no {count} consecutive free ports between {_PORTS.start} and {_PORTS.stop}.")
+
+
+def port_is_free(port: int) -> bool:
+    """Return whether a server could listen on this port of 127.0.0.1 now."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        return True
