@@ -41,7 +41,7 @@ bench: $(VENV)/.dev  ## the product against a raw loop, on the same servers in t
 	@$(PY) -m services run -- $(PY) -m bench $(ARGS)
 
 long: $(VENV)/.dev  ## the tests that take minutes; long measurements: make bench ARGS="record --long steady"
-	@$(PY) -m services run -- $(PY) -m pytest --durations=10 --corners-are-long -m long $(ARGS)
+	@$(PY) -m services run -- $(PY) -m pytest --durations=10 --reduce-matrix -m long $(ARGS)
 
 browser: $(VENV)/.browser  ## the page in Chromium: each screen by axe, and the ten incidents cured on it
 	@$(PY) -m services run -- $(PY) -m pytest -m long tests/integration/dashboard $(ARGS)

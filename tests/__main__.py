@@ -17,7 +17,7 @@ import pytest
 WORKERS = os.environ.get("PILLARBOX_TEST_WORKERS", "4")
 """Twice the cores of a small machine, because tests mostly wait for a lease, a consumer group or a server."""
 
-PARALLEL = ["-n", WORKERS, "--dist", "worksteal", "--maxfail", "50", "--corners-are-long"]
+PARALLEL = ["-n", WORKERS, "--dist", "worksteal", "--maxfail", "50", "--reduce-matrix"]
 
 
 def main(arguments: list[str]) -> int:

@@ -4,36 +4,38 @@ It may be frozen, cut off and killed without disturbing the shared cluster.
 """
 
 from __future__ import annotations
-from collections.abc import Iterator
-from confluent_kafka.admin import AclBinding
-from confluent_kafka.admin import AclBindingFilter
-from confluent_kafka.admin import AclOperation
-from confluent_kafka.admin import AclPermissionType
-from confluent_kafka.admin import AdminClient
-from confluent_kafka.admin import AlterConfigOpType
-from confluent_kafka.admin import ConfigEntry
-from confluent_kafka.admin import ConfigResource
-from confluent_kafka.admin import NewTopic
-from confluent_kafka.admin import ResourcePatternType
-from confluent_kafka.admin import ResourceType
-from contextlib import contextmanager
-from dataclasses import dataclass
-from pathlib import Path
-from pillarbox.testing.proxy import FaultProxy
-from pillarbox_lab.kafka_launcher import KafkaNode
-from pillarbox_lab.kafka_launcher import registered_brokers
-from pillarbox_lab.ports import free_port
-from services.kafka import kafka_jars
-from services.place import Place
-from subprocess import Popen
-from subprocess import STDOUT
-from subprocess import run
-from tests.certificates import Authority
-from tests.waiting import wait_until
-from typing import NamedTuple
+
 import shutil
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import STDOUT, Popen, run
+from typing import NamedTuple
+
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    AclOperation,
+    AclPermissionType,
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewTopic,
+    ResourcePatternType,
+    ResourceType,
+)
+
+from pillarbox.testing.proxy import FaultProxy
+from pillarbox_lab.kafka_launcher import KafkaNode, registered_brokers
+from pillarbox_lab.ports import free_port
+from services.kafka import kafka_jars
+from services.place import Place
+from tests.certificates import Authority
+from tests.waiting import wait_until
 
 _HOSTS = {"SSL": "localhost", "SASL_SSL": "localhost", "MUTUAL": "localhost"}
 """By listener: where the client verifies the broker's name, it has one."""

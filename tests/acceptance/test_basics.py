@@ -96,6 +96,7 @@ def test_a_closed_stream_is_silence_and_no_failure(tmp_path: Path, redirected: s
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
 @pytest.mark.parametrize("command", ["config show", "config show --json"])
+@pytest.mark.matrix("once")
 def test_a_full_disk_behind_the_output_is_said_in_a_sentence(tmp_path: Path, command: str) -> None:
     done = in_a_shell(f"{command} > /dev/full", tmp_path)
     assert done.returncode == 1

@@ -8,6 +8,8 @@ import pytest
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import COMMAND, Inline, environment
 
+pytestmark = pytest.mark.matrix("each_case")
+
 Graves = tuple[Shop, dict[str, list[str]]]
 
 

@@ -59,6 +59,7 @@ def test_a_broker_that_the_demo_does_not_know_is_refused_in_one_sentence() -> No
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.matrix("once")
 def test_a_demo_that_is_ended_leaves_no_process_and_no_file(tmp_path: Path, number: signal.Signals) -> None:
     with a_running_demo(tmp_path) as (running, children):
         running.send_signal(number)

@@ -8,6 +8,8 @@ from sqlalchemy import inspect
 from pillarbox.db.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
 
+pytestmark = pytest.mark.matrix("each_case")
+
 
 def tables(url: str) -> set[str]:
     engine = relay_engine(url)

@@ -38,6 +38,7 @@ def test_a_run_shows_a_loss_without_an_outbox_and_none_with_it(cli: Cli) -> None
     assert [str(one.key) for one in kept.cells] == ["W2-S2", "W2-S5"]
 
 
+@pytest.mark.matrix("once")
 def test_ctrl_c_keeps_what_was_done_and_reports_it(cli: Cli) -> None:
     with cli.started("lab", "run", "--window", "B1", "--rounds", "12", "--parallel", "1", "--out", "kept") as running:
         running.wait_for("B1-S1: ")

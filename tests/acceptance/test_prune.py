@@ -14,6 +14,8 @@ from pillarbox.events.message import Message
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
 
+pytestmark = pytest.mark.matrix("each_case")
+
 ARCHIVE = """
 import json
 def store(events):

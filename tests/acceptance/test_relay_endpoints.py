@@ -12,6 +12,8 @@ import pytest
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
 
+pytestmark = pytest.mark.matrix("each_case")
+
 ANYWHERE = ("--http", "127.0.0.1:0")
 
 

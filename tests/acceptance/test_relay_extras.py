@@ -14,6 +14,8 @@ from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
+pytestmark = pytest.mark.matrix("each_case")
+
 
 def sent(shop: Shop) -> int:
     return int(shop.rows("SELECT COUNT(*) FROM outbox_receipt")[0][0])

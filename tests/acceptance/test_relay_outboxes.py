@@ -12,6 +12,8 @@ from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get
 
+pytestmark = pytest.mark.matrix("each_case")
+
 
 def served(cli: Cli, **shops: Shop) -> tuple[str, ...]:
     """A settings file for these, and the command."""

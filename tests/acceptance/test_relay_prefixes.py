@@ -14,6 +14,8 @@ from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_relay_endpoints import get
 from tests.acceptance.test_relay_outboxes import by_outbox, sent, served, write_settings
 
+pytestmark = pytest.mark.matrix("each_case")
+
 KEYS = 4
 families = pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
 

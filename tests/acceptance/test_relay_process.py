@@ -9,6 +9,8 @@ import pytest
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
 
+pytestmark = pytest.mark.matrix("each_case")
+
 
 def test_until_empty_sends_everything_reports_it_and_ends(cli: Cli, shop: Shop) -> None:
     shop.place(500)

@@ -12,6 +12,8 @@ from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Started
 from tests.acceptance.test_relay_endpoints import ANYWHERE, get, metric
 
+pytestmark = pytest.mark.matrix("each_case")
+
 TWO = ("relay", "--processes", "2", "--lease", "2", "--broker-deadline", "0.5")
 
 

@@ -11,6 +11,8 @@ from pillarbox.db.engines import relay_engine
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli
 
+pytestmark = pytest.mark.matrix("each_case")
+
 
 def place(shop: Shop, count: int, available_at: datetime | None = None) -> list[str]:
     """Events of one key, in one transaction."""

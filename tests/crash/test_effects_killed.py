@@ -31,6 +31,8 @@ from tests.payment_server import Bank, payment_server
 from tests.servers import fresh_database
 from tests.services_fixtures import _need
 
+pytestmark = pytest.mark.matrix("each_case")
+
 IN_FLIGHT = "in flight"  # charged, the answer has not arrived
 BEFORE = ["effect.before-start", "effect.started"]
 CHARGED = [IN_FLIGHT, "effect.called"]

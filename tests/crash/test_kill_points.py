@@ -12,6 +12,8 @@ from pillarbox_lab.demo.tally import Tally
 from pillarbox_lab.demo.way import run_way
 from tests.crash.pairs import PAIRS
 
+pytestmark = pytest.mark.matrix("each_case")
+
 ORDERS = 80
 POINTS = [  # role, point, which passage of it
     ("shop", "shop.before-commit", 20),

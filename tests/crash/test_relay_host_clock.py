@@ -12,6 +12,8 @@ from services.place import Place
 from tests.crash.relay_lab import Lab
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case")
+
 
 @pytest.fixture(scope="session")
 def library() -> Path:

@@ -14,6 +14,8 @@ from tests.crash.relay_lab import KEYS, Lab
 from tests.servers import unique
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case")
+
 LEASE = 1.0
 long = pytest.mark.long
 

@@ -18,6 +18,8 @@ from tests.crash.relay_order import in_topic, wrong
 from tests.servers import bootstrap_of
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case")
+
 LEASE, DEADLINE = 3.0, 1.4
 SESSION_TIMEOUT = Timeouts().statement + MYSQL_IDLE_MARGIN
 """Seconds. A relay that is frozen inside a transaction keeps its row locks until the server closes its session."""

@@ -11,6 +11,8 @@ from tests.crash.relay_lab import Lab
 from tests.deadlines import FOREVER
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case")
+
 LEASE = 5.0
 
 

@@ -85,6 +85,7 @@ def test_on_a_database(worlds: list[SqlWorld], rounds: int) -> None:
 @pytest.mark.services
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.matrix("each_case")
 def test_with_processes_that_are_killed_and_stopped(worlds: list[SqlWorld], tmp_path: Path) -> None:
     """C084: SIGKILL at any moment, SIGSTOP beyond the lease."""
     report(play(worlds, seeds(2_000, 2), tmp_path))

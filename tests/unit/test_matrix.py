@@ -1,36 +1,31 @@
-"""What ``make test-integration`` leaves to ``make long``."""
+"""Which combinations of a test matrix CI runs."""
 
-import pytest
+from collections import Counter
 
-from tests.matrix import redundant
+from tests.matrix import select
 
-SERVERS = ["sqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql", "mysql57", "mariadb102"]
-
-
-def kept(file: str, servers: list[str]) -> set[tuple[str, str]]:
-    corners = {f"tests/{file}::test_it[{case}-{server}]": (case, server) for case in "ab" for server in servers}
-    return {corners[one] for one in corners.keys() - redundant(corners)}
+DATABASES = ["sqlite", "postgres-psycopg", "postgres-psycopg2", "mysql-pymysql", "mysql57", "mariadb102"]
 
 
-@pytest.mark.parametrize("file", ["conformance/test_stores.py", "integration/test_new.py"])
-def test_contracts_and_what_no_rule_names_run_whole(file: str) -> None:
-    assert len(kept(file, SERVERS)) == 12
+def selected(strategy: str, databases: list[str]) -> set[tuple[str, str]]:
+    combinations = {f"{case}-{database}": (case, database) for case in "ab" for database in databases}
+    return {combinations[parameter_id] for parameter_id in select(combinations, strategy, Counter())}
 
 
-def test_what_differs_between_versions_stays_on_the_old_servers() -> None:
-    found = kept("integration/outbox/test_migration.py", SERVERS)
-    assert {server for _, server in found} == set(SERVERS) - {"postgres-psycopg2"}
-    assert {case for case, _ in found} == {"a", "b"}
+def test_each_case_and_database_includes_the_old_versions() -> None:
+    runs = selected("each_case_and_database", DATABASES)
+    assert {database for _, database in runs} == set(DATABASES) - {"postgres-psycopg2"}
+    assert {case for case, _ in runs} == {"a", "b"}
 
 
-def test_each_case_stays_on_both_families() -> None:
-    both = {(case, server) for case in "ab" for server in ("postgres-psycopg", "mysql-pymysql")}
-    assert kept("integration/outbox/test_view.py", SERVERS) == both
+def test_each_case_runs_on_mysql_and_on_postgres() -> None:
+    expected = {(case, database) for case in "ab" for database in ("postgres-psycopg", "mysql-pymysql")}
+    assert selected("each_case_on_mysql_and_postgres", DATABASES) == expected
 
 
-def test_a_test_for_an_old_server_alone_stays() -> None:
-    assert kept("integration/outbox/test_view.py", ["mysql57"]) == {("a", "mysql57"), ("b", "mysql57")}
+def test_a_test_for_an_old_version_only_still_runs() -> None:
+    assert selected("each_case_on_mysql_and_postgres", ["mysql57"]) == {("a", "mysql57"), ("b", "mysql57")}
 
 
-def test_servers_take_turns_where_each_corner_starts_processes() -> None:
-    assert kept("crash/test_kill_points.py", SERVERS) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}
+def test_databases_take_turns_when_each_case_runs_once() -> None:
+    assert selected("each_case", DATABASES) == {("a", "postgres-psycopg"), ("b", "mysql-pymysql")}

@@ -117,6 +117,7 @@ print(json.dumps([run.complete, [str(one.key) for one in run.cells if one.ran]])
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.matrix("once")
 def test_ctrl_c_keeps_what_was_finished_and_leaves_nothing_behind(
     number: signal.Signals, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

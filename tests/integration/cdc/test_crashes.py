@@ -15,6 +15,8 @@ from pillarbox.faultpoints import POINTS
 from tests.integration.cdc.world import World
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case")
+
 MANY = (
     "INSERT INTO outbox_event (event_id, event_type, schema_version, event_key, destination, content_type, payload,"
     " occurred_at, recorded_at, log_key_hash) SELECT LPAD(CONCAT(n), 36, '0'), 't', 1, CONCAT('k', MOD(n, 1000)), 'orders',"

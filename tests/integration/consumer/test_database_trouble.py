@@ -258,6 +258,7 @@ def test_a_duplicate_leaves_the_connection_usable(behind: BehindProxy) -> None:
     assert (consumer.stats.database_unavailable, consumer.stats.dead) == (0, 0)
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_a_deadlock_is_tried_again(behind: BehindProxy) -> None:
     """The victim of a deadlock is rolled back by the server; the next attempt goes through."""
     world = behind.world

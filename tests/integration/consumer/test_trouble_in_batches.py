@@ -10,10 +10,7 @@ from pillarbox import Received, RetryPolicy
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
-from tests.integration.consumer.test_database_trouble import (
-    BehindProxy,
-    write_effect_row,
-)
+from tests.integration.consumer.test_database_trouble import BehindProxy, write_effect_row
 
 
 def test_a_pooled_connection_that_broke_before_its_first_use_is_an_outage_and_no_crash(behind: BehindProxy) -> None:
@@ -88,6 +85,7 @@ def test_two_consumers_of_one_name_on_different_databases_share_the_events_and_e
 
 
 @pytest.mark.parametrize("batch", [1, 10])
+@pytest.mark.matrix("each_case_and_database")
 def test_a_deadlock_in_handlers_of_workers_is_tried_again_as_a_whole(behind: BehindProxy, batch: int) -> None:
     world = behind.world
     consumer, meet, first_try = world.consumer(workers=2, batch=batch), threading.Barrier(2), {"a": True, "b": True}

@@ -19,7 +19,7 @@ from pillarbox_lab.conformance.store_world import event as message
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)
 each_kind = pytest.mark.parametrize("shared_outbox", ["postgres", "mysql", "mariadb102"], indirect=True)
 MOST_STATEMENTS = 40
@@ -195,6 +195,7 @@ def take_again(relay: Owner, numbers: list[int]) -> list[int]:
 
 
 @each_server
+@pytest.mark.matrix("each_case_and_database")
 def test_a_lock_that_somebody_keeps_is_waited_for_and_then_told(outbox: SqlOutbox) -> None:
     engine = relay_engine(outbox.url, timeouts=Timeouts(lock=1))
     store = PollingStore(engine, relay_id="a", lease=60.0, pause=lambda _: None)

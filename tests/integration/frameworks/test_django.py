@@ -87,6 +87,7 @@ class Project:
     [("sqlite", ""), ("postgres", "psycopg"), ("postgres", "psycopg2"), ("mysql", "pymysql"), ("mariadb", "mysqldb")],
     indirect=["database_name"],
 )
+@pytest.mark.matrix("each_case_on_mysql_and_postgres")
 def test_the_cases_pass_under_djangos_runner(
     database_url: str, driver: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -17,6 +17,8 @@ from pillarbox.errors import EngineMismatchError, InvalidEventError, NoTransacti
 from pillarbox.inbox.inbox import Inbox
 from tests.integration.shop import SYNC, Order, installed, new_name, orders, through
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 SERVERS = [name for name in SYNC if not name.startswith("sqlite")]
 
 
@@ -80,6 +82,7 @@ def test_a_savepoint_that_sqlite_would_commit_alone_is_refused(shops: Any) -> No
     plain.dispose()
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_only_the_conflict_of_exactly_that_key_means_already(database_url: str) -> None:
     with installed(database_url) as engine:
         with engine.begin() as connection:
@@ -111,12 +114,14 @@ def test_a_second_consumer_waits_for_the_first_ones_outcome(engine: Engine, comm
 
 
 @through(*SERVERS)
+@pytest.mark.matrix("each_case_and_database")
 def test_neighbouring_marks_of_concurrent_consumers_do_not_deadlock(engine: Engine) -> None:
     """C042: no gap locks by reading first; each event is applied once, no transaction is chosen as a victim."""
     check_concurrent_marks(engine, "READ COMMITTED")
 
 
 @through(*(name for name in SERVERS if not name.startswith("postgres")))  # which refuses to serialise them: 40001
+@pytest.mark.matrix("each_case_and_database")
 def test_neighbouring_marks_do_not_deadlock_under_repeatable_read_either(engine: Engine) -> None:
     """C042: MySQL's default isolation."""
     check_concurrent_marks(engine, "REPEATABLE READ")

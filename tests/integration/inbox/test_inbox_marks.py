@@ -19,10 +19,13 @@ from pillarbox.inbox.inbox import KEY_MARK, AsyncInbox, Inbox
 from pillarbox.inbox.sql.inbox import ROWS, mark, mark_many
 from tests.integration.shop import SYNC, Order, installed, new_name, orders, through
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 SERVERS = [name for name in SYNC if not name.startswith("sqlite")]
 ISOLATIONS = ["READ COMMITTED", "REPEATABLE READ"]
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_a_batch_tells_which_of_its_ids_are_new(engine: Engine) -> None:
     name = new_name()
     ids = [f"{name}-{number:04}" for number in range(ROWS + 50)]  # more than one statement
@@ -61,6 +64,7 @@ def test_a_batch_with_an_id_that_cannot_be_held_marks_nothing(engine: Engine) ->
         assert mark(connection, "stock", name)
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_only_the_conflict_of_exactly_that_key_makes_an_id_of_a_batch_old(database_url: str) -> None:
     with installed(database_url) as engine:
         with engine.begin() as connection:
@@ -106,6 +110,7 @@ def test_of_two_consumers_with_the_same_event_one_waits_and_then_sees_it(
 
 
 @through(*SERVERS)
+@pytest.mark.matrix("each_case_and_database")
 def test_batches_of_consumers_that_have_the_same_events_do_not_deadlock(engine: Engine) -> None:
     name, together = new_name(), threading.Barrier(2)
     ids = [f"{name}-{number:03}" for number in range(60)]

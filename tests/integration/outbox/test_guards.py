@@ -36,6 +36,8 @@ from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.shop import SYNC, Base, Order, events, insert_order, installed, new_name, orders, through
 from tests.integration.shop import event as order_created
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 MYSQL = ("mysql", "mariadb")
 
 
@@ -473,6 +475,7 @@ def test_a_swallowed_error_of_another_statement_is_found_before_the_commit_unles
 
 
 @through("mysql-pymysql", "mysql-mysqldb", "mariadb102-pymysql")
+@pytest.mark.matrix("each_case_and_database")
 def test_a_swallowed_deadlock_that_rolled_the_events_back_is_found_before_the_commit(engine: Engine) -> None:
     outbox, lost, after = Outbox(engine), new_name(), new_name()
     with Session(engine) as session, session.begin():

@@ -20,6 +20,8 @@ from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.shop import event, events, insert_order, installed, new_name, orders, through
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 SOON = datetime(2100, 6, 1, 12, 30, 15, 123456, tzinfo=timezone(timedelta(hours=2)))
 DESTINATIONS: list[str | Destination] = ["orders", Exchange("shop", "a.b")]
 

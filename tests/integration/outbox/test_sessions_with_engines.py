@@ -18,6 +18,8 @@ from pillarbox import AsyncOutbox, Inbox, Outbox, PillarboxWarning
 from pillarbox.errors import EngineMismatchError
 from tests.integration.shop import Order, event, events, installed, new_name, open_engine, orders, through
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 on_servers = through("postgres-psycopg", "mysql-pymysql")
 
 

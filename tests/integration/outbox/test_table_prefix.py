@@ -38,6 +38,8 @@ from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import TABLES
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 PREFIXES = ("shop_", "billing_")
 SHOP, BILLING = (Outbox(table_prefix=prefix) for prefix in PREFIXES)
 

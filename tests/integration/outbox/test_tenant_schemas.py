@@ -10,6 +10,8 @@ from pillarbox import Event, Inbox, Outbox, install, relay_for, tables
 from pillarbox.inbox.effects import Effects
 from pillarbox.ops.status import Monitor
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 
 @pytest.fixture
 def engine(postgres_url: str) -> Iterator[Engine]:

@@ -37,6 +37,8 @@ from tests.integration.shop import (
     through,
 )
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 SERVERS = [name for name in SYNC if not name.startswith("sqlite")]
 ASYNC_SERVERS = [name for name in ASYNC if not name.startswith("sqlite")]
 

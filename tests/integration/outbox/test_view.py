@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
+import pytest
 from sqlalchemy import Engine, text
 
 from pillarbox.db.engines import relay_engine
@@ -16,6 +17,8 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Settlement
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.shop import installed
+
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
 SOON = {
     "postgresql": "clock_timestamp() + interval '1 hour'",

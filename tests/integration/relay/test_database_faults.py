@@ -100,6 +100,7 @@ def test_rows_that_a_foreign_session_keeps_locked_are_waited_for(lab: Lab, broke
     at_work(lab, broker, lock)
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_deadlocks_with_a_foreign_session_are_tried_again(lab: Lab, broker: MemoryPublisher) -> None:
     """It locks what waits, and then the partitions: the other way round than a relay."""
 

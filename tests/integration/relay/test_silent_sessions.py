@@ -16,6 +16,8 @@ from tests.crash.relay_lab import KEYS, Lab
 from tests.integration.relay.working import relay, wrong
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case_and_database")
+
 LOCKED = [key for key in KEYS if partition_of(hash_of(key)) < 8]
 
 

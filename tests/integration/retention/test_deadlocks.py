@@ -28,7 +28,7 @@ from tests.sql_outbox import SqlOutbox
 RELAYS = PRUNERS = 10
 WRITERS = 6
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")]
 each_server = pytest.mark.parametrize("shared_outbox", ["mysql", "mysql57", "mariadb", "postgres"], indirect=True)
 
 

@@ -14,6 +14,8 @@ from pillarbox.inbox.effects import Effects
 from pillarbox.inbox.sql.inbox import mark, mark_many
 from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxRules
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 OLD, YOUNG = "2020-01-01 00:00:00.000", "2099-01-01 00:00:00.000"
 
 

@@ -11,6 +11,8 @@ from tests.integration.retention.mixture import DAY, Planned, event_ids, mixture
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.matrix("each_case")
+
 CHILD = """
 import sys, threading
 from pillarbox import faultpoints

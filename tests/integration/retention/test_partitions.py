@@ -19,7 +19,7 @@ from tests.sql_outbox import SqlOutbox
 TEXT = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
 WEEK = Keep(sent=7 * DAY)
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 both = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
 
 

@@ -23,7 +23,7 @@ CROWD = 32_768
 BATCH = 500
 LOOK_UPS = 200  # the ends of ranges in 16 partitions and 5 states, and the bisection
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")]
 on_mysql = pytest.mark.parametrize("crowded", [name for name in DATABASES if name != "postgres"], indirect=True)
 on_postgres = pytest.mark.parametrize("crowded", ["postgres"], indirect=True)
 

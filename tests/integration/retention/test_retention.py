@@ -20,6 +20,8 @@ from pillarbox.retention.selection import bounds
 from tests.integration.retention.mixture import DAY, Planned, event_ids, everything, mixture, put, receipt_ids
 from tests.sql_outbox import SqlOutbox
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 WEEK = Keep(sent=7 * DAY)
 
 
@@ -40,6 +42,7 @@ def prune(engine: Engine, rules: PruneRules) -> Pruner:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("keep_dead", [None, 30], ids=["dead-stay", "dead-go-after-30-days"])
+@pytest.mark.matrix("each_case_and_database")
 def test_exactly_what_is_finished_and_old_goes_and_nothing_else(
     outbox: SqlOutbox, engine: Engine, seed: int, keep_dead: int | None
 ) -> None:

@@ -19,6 +19,8 @@ from tests.integration.retention.mixture import event_ids, receipt_ids
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 
 def settle(connection: Connection, sent: list[tuple[int, int]]) -> set[int]:
     """As a store would: ready rows first, then what can go at once, then receipts for the rest."""

@@ -13,6 +13,8 @@ from pillarbox.errors import MigrationLockedError
 from pillarbox.inbox.effects import Effects
 from pillarbox.inbox.inbox import Inbox
 
+pytestmark = pytest.mark.matrix("each_case_and_database")
+
 EFFECTS = {"inbox_effect", "inbox_resolution"}
 
 

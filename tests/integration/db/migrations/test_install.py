@@ -23,6 +23,8 @@ from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError,
 from pillarbox.outbox import Outbox
 from tests.integration.shop import Base, event, events, new_name, open_engine
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 TABLES = {*outbox_metadata.tables, *inbox_metadata.tables, "outbox_alembic", "inbox_alembic"}
 
 
@@ -43,6 +45,7 @@ def differences(engine: Engine, metadata: MetaData, **options: Any) -> list[Any]
         return list(compare_metadata(context, metadata))
 
 
+@pytest.mark.matrix("each_case_and_database")
 def test_install_makes_what_schema_says_and_a_second_time_nothing(engine: Engine) -> None:
     assert install(engine) == ["Created the outbox (revision 1).", "Created the inbox (revision 1)."]
     assert set(inspect(engine).get_table_names()) == TABLES

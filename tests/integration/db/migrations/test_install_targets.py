@@ -19,6 +19,8 @@ from pillarbox.errors import ConfigError, SessionTypeError, TablesMissingError
 from tests.integration.db.migrations.test_install import on
 from tests.integration.shop import ASYNC, open_async_engine, open_engine, with_driver
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 EVENT = Event({"total": "19.90"}, type="order.created", aggregate=("order", 1))
 
 

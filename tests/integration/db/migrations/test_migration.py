@@ -30,6 +30,8 @@ from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import Owner, hold_on, park
 from tests.integration.db.migrations.test_install import on, run_script
 
+pytestmark = pytest.mark.matrix("each_case_and_database")
+
 AGO = {
     "postgresql": "clock_timestamp() - interval '1 minute'",
     "mysql": "UTC_TIMESTAMP(6) - INTERVAL 1 MINUTE",

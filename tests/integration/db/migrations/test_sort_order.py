@@ -20,6 +20,8 @@ from pillarbox.inbox.inbox import Inbox
 from pillarbox.relay.polling.store import PollingStore
 from tests.integration.db.migrations.test_migration import old_schema, one, put, run, sent, states
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 MARKS = [str(uuid.uuid4()) for _ in range(100)] + [f"order-{n}-{s}" for n in range(100) for s in ("paid", "Paid2")]
 
 

@@ -24,7 +24,7 @@ CROWD = 20_000
 BATCH = 200
 MOST = 40  # how many rows any of these statements is about, at most, apart from the read
 
-pytestmark = pytest.mark.services
+pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_and_database")]
 
 
 class Crowded:

@@ -11,6 +11,8 @@ from pillarbox_lab.conformance.store_world import event
 from tests.integration.relay.polling.draining import drain, ready
 from tests.sql_outbox import SqlOutbox
 
+pytestmark = pytest.mark.matrix("each_case_and_database")
+
 PROCESSES = 8
 EVENTS = 4_000
 

@@ -16,6 +16,8 @@ from pillarbox_lab.conformance.store_world import event, park
 from tests.servers import DATABASES
 from tests.sql_outbox import SqlOutbox
 
+pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
+
 each_server = pytest.mark.parametrize("shared_outbox", DATABASES, indirect=True)
 
 
@@ -67,6 +69,7 @@ def test_a_lock_conflict_that_stays_ends_as_an_error_with_a_fix(impatient: Engin
 
 @each_server
 @pytest.mark.services
+@pytest.mark.matrix("each_case_and_database")
 def test_a_deadlock_is_survived_by_both(outbox: SqlOutbox) -> None:
     first, second = sorted(outbox.add([event(key=str(n)) for n in range(2)]))
     both_hold_one = threading.Barrier(2, timeout=10)
