@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from pillarbox_lab.demo.screen import console, report
-from pillarbox_lab.demo.tally import Tally
+from pillarbox_lab.verdict import Tally
 
 
 def print_account(

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, Engine, text
 
-from pillarbox_lab.demo.tally import Tally, tally
+from pillarbox_lab.verdict import Tally, tally
 
 
 class Balance(NamedTuple):

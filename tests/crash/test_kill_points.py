@@ -6,10 +6,10 @@ only, so that a failure names the place.
 
 import pytest
 
+from pillarbox_lab.demo.comparison import run_way
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.services import failing_orders
-from pillarbox_lab.demo.tally import Tally
-from pillarbox_lab.demo.way import run_way
+from pillarbox_lab.verdict import Tally
 from tests.crash.pairs import PAIRS
 
 pytestmark = pytest.mark.matrix("each_case")

@@ -7,8 +7,8 @@ from itertools import cycle, islice
 from typing import Any
 from uuid import UUID, uuid5
 
-from pillarbox_lab.demo.tally import Tally, tally
 from pillarbox_lab.sandboxes.kafka import read_committed
+from pillarbox_lab.verdict import Tally, tally
 
 from .. import settings
 from .system import System

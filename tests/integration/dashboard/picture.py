@@ -1,7 +1,7 @@
 """Makes the README's pictures of the page, from five real minutes of the demo: `make picture`."""
 
 from pillarbox_lab.demo import DemoOptions
-from pillarbox_lab.demo.on_call import living_shop
+from pillarbox_lab.demo.dashboard_tour import living_shop
 from tests.integration.dashboard.chromium import DESK, chromium, settled
 from tests.paths import ROOT
 

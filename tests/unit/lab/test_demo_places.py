@@ -1,7 +1,7 @@
 """Where a demo lives: apart from everything else on the same servers."""
 
 from pillarbox_lab.demo.options import DemoOptions
-from pillarbox_lab.demo.places import PREFIX, new_world
+from pillarbox_lab.demo.servers import PREFIX, new_world
 
 
 def test_each_run_reads_under_a_name_of_its_own() -> None:

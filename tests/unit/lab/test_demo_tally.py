@@ -1,6 +1,6 @@
 """The demo's tally: ghosts, losses and double effects are found by event id."""
 
-from pillarbox_lab.demo.tally import tally
+from pillarbox_lab.verdict import tally
 
 
 def test_found_that_agree_are_balanced() -> None:

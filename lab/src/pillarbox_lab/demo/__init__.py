@@ -22,8 +22,8 @@ def run(options: DemoOptions) -> int:
 
     The naive ways are shown, not judged. The last line is ``ghosts 0, losses 0, applied twice 0`` of the outbox way.
     """
+    from pillarbox_lab.demo.comparison import run_way
     from pillarbox_lab.demo.screen import TITLES, announce, console, live, report
-    from pillarbox_lab.demo.way import run_way
 
     screen = console(quiet=options.json)
     announce(screen, options)
@@ -47,7 +47,7 @@ def run(options: DemoOptions) -> int:
 
 def run_with_page(options: DemoOptions) -> int:
     """A shop in which things go wrong, and the page on which to mend them, until Ctrl-C or for an hour."""
-    from pillarbox_lab.demo.on_call import living_shop
+    from pillarbox_lab.demo.dashboard_tour import living_shop
 
     announce = partial(print, "Open the page (each address works once):", flush=True)
     with _ended_by_signals(), living_shop(options, announce) as shop:

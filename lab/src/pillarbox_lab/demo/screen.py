@@ -10,9 +10,9 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
+from pillarbox_lab.demo.comparison import Glance
 from pillarbox_lab.demo.options import DemoOptions, Way
-from pillarbox_lab.demo.tally import Tally
-from pillarbox_lab.demo.way import Glance
+from pillarbox_lab.verdict import Tally
 
 TITLES: Mapping[Way, str] = {
     "inside": "send inside the transaction",

@@ -36,7 +36,7 @@ from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import relay_for
 from pillarbox_lab.demo.options import Way
-from pillarbox_lab.demo.places import engine_for
+from pillarbox_lab.demo.servers import engine_for
 
 TASK_VARIABLE = "DEMO_TASK"
 

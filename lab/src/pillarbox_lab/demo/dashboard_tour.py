@@ -27,10 +27,10 @@ from pillarbox.outbox.drafts import Routes
 from pillarbox.relay_factory import config_for
 from pillarbox.retry import RetryPolicy
 from pillarbox.telemetry.server import ListenAddress
+from pillarbox_lab.demo.comparison import RELAY, Service
 from pillarbox_lab.demo.options import DemoOptions
-from pillarbox_lab.demo.places import World, engine_for, new_world
+from pillarbox_lab.demo.servers import World, engine_for, new_world
 from pillarbox_lab.demo.services import Movement, PlacedOrder, ShopTables, StockTables
-from pillarbox_lab.demo.way import RELAY, Service
 
 _ROUTES: Final[Routes] = {
     "order.placed": "orders",

@@ -21,10 +21,10 @@ from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.sql.inspect import overview
 from pillarbox_lab.demo.options import DemoOptions, Way
-from pillarbox_lab.demo.places import World, engine_for, new_world
+from pillarbox_lab.demo.servers import World, engine_for, new_world
 from pillarbox_lab.demo.services import TASK_VARIABLE, Movement, PlacedOrder, ShopTables, StockTables
-from pillarbox_lab.demo.tally import Tally, tally
 from pillarbox_lab.errors import DemoFailedError
+from pillarbox_lab.verdict import Tally, tally
 
 _KILLED: Final = (-9, 9)  # the latter on Windows
 
