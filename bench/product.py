@@ -8,8 +8,14 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from bench.job import Job, Stopwatch
-from pillarbox.brokers.outcomes import Confirmed, Outcome
-from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher, PublisherCapabilities
+from pillarbox.brokers.publishing import (
+    Confirmed,
+    InFlightBatch,
+    Outcome,
+    PipelinedPublisher,
+    Publisher,
+    PublisherCapabilities,
+)
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine
@@ -130,4 +136,4 @@ class WatchedPipeline(WatchedPublisher):
 
 def watched(publisher: Publisher, *, measure: Measure = nullcontext, see: See = lambda *_: None) -> Any:
     """The same publisher, with the same methods."""
-    return (WatchedPipeline if isinstance(publisher, PipelinesBatches) else WatchedPublisher)(publisher, measure, see)
+    return (WatchedPipeline if isinstance(publisher, PipelinedPublisher) else WatchedPublisher)(publisher, measure, see)

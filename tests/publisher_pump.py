@@ -7,8 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Withheld
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Withheld
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import Arrived, message

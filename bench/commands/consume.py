@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 from bench import machine
 from bench.raw import consumer as raw_consumer
 from bench.servers import DATABASES, fresh_database, server_of
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -89,7 +89,7 @@ class Round:
 
 
 def timed(
-    engine: Engine, url: str, messages: Sequence[Incoming], batch: int, consume: Callable[[str, Any, int], None]
+    engine: Engine, url: str, messages: Sequence[IncomingMessage], batch: int, consume: Callable[[str, Any, int], None]
 ) -> Round:
     """Consume the messages; RuntimeError unless each has its row."""
     before, cpu, start = rows(engine), time.process_time(), time.perf_counter()
@@ -106,11 +106,11 @@ def rows(engine: Engine) -> int:
         return int(connection.scalar(select(func.count()).select_from(EFFECT)) or 0)
 
 
-def make_messages(number: int) -> list[Incoming]:
+def make_messages(number: int) -> list[IncomingMessage]:
     """New events of 100 keys, as a source delivers them."""
     moment = "2026-01-02T03:04:05.678901Z"
     return [
-        Incoming(
+        IncomingMessage(
             "orders",
             {"id": str(uuid4()), "eventType": "order.created", "schemaVersion": "1", "occurredAt": moment},
             b'{"total":%d,"text":"%s"}' % (n, b"x" * 250),
@@ -122,12 +122,12 @@ def make_messages(number: int) -> list[Incoming]:
     ]
 
 
-def by_hand(url: str, messages: Sequence[Incoming], batch: int) -> None:
+def by_hand(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
     """The raw loop."""
     raw_consumer.consume(url, messages, batch)
 
 
-def by_product(url: str, messages: Sequence[Incoming], batch: int) -> None:
+def by_product(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
     """As a user writes it."""
     engine = consumer_engine(url)
     feed = Feed(messages)
@@ -158,7 +158,7 @@ def by_product(url: str, messages: Sequence[Incoming], batch: int) -> None:
 class Feed:
     """A broker that has everything in memory, and its source."""
 
-    def __init__(self, messages: Sequence[Incoming]) -> None:
+    def __init__(self, messages: Sequence[IncomingMessage]) -> None:
         self._messages = messages
         self._next = 0
         self._left = len(messages)
@@ -170,23 +170,23 @@ class Feed:
     def open(self) -> None:
         """Nothing to connect to."""
 
-    def poll(self, _timeout: float, limit: int) -> list[Incoming]:
+    def poll(self, _timeout: float, limit: int) -> list[IncomingMessage]:
         found = list(self._messages[self._next : self._next + limit])
         self._next += len(found)
         return found
 
-    def holds(self, _incoming: Incoming) -> bool:
+    def owns(self, _incoming: IncomingMessage) -> bool:
         return True
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         self._left -= len(done)
         if not self._left:
             self.when_done()
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         raise RuntimeError(f"{incoming.headers} was set aside: {reason} after {attempts}")
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         raise RuntimeError(f"{incoming.headers} was put back for {seconds} s: {reason} after {attempts}")
 
     def close(self) -> None:

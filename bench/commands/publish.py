@@ -19,7 +19,7 @@ from bench.job import Side
 from bench.raw.loop import Row
 from bench.raw.rabbitmq import RawRabbitMQ
 from bench.servers import fresh_broker, server_of, wait_for_arrival
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message

@@ -19,7 +19,7 @@ from bench.processes.child import Told, questions, say
 from bench.product import RELAY_ID, make_relay, open_publisher, watched
 from bench.raw import open_broker, open_database
 from bench.raw.loop import Position, RawBroker, Row, drain, follow
-from pillarbox.brokers.outcomes import Confirmed, Outcome
+from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message
 from pillarbox.memory_limit import reduced_garbage_collection

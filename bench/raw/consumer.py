@@ -11,7 +11,7 @@ import psycopg
 import pymysql
 from sqlalchemy import make_url
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 
 CONSUMER = "raw"
 MARK = "INSERT INTO inbox_event (consumer, event_id, applied_at) VALUES (%s, %s, {now})"
@@ -24,10 +24,10 @@ EFFECTS_POSTGRES = "INSERT INTO bench_effect (event_id, total) SELECT * FROM unn
 NEW = " ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1"
 
 
-def consume(url: str, messages: Sequence[Incoming], batch: int) -> None:
+def consume(url: str, messages: Sequence[IncomingMessage], batch: int) -> None:
     """All messages, ``batch`` of them in each transaction; 1 means one by one, with its own statements."""
     postgres = make_url(url).get_backend_name() == "postgresql"
-    apply: dict[tuple[bool, bool], Callable[[Any, Sequence[Incoming]], None]] = {
+    apply: dict[tuple[bool, bool], Callable[[Any, Sequence[IncomingMessage]], None]] = {
         (True, False): _one_on_postgres,
         (True, True): _many_on_postgres,
         (False, False): _one_on_mysql,
@@ -56,32 +56,32 @@ def _connect(url: str) -> Any:
     return connection
 
 
-def _one_on_postgres(cursor: Any, messages: Sequence[Incoming]) -> None:
+def _one_on_postgres(cursor: Any, messages: Sequence[IncomingMessage]) -> None:
     (message,) = messages
     event_id = message.headers["id"]
     if cursor.execute(MARK.format(now="clock_timestamp()") + NEW, (CONSUMER, event_id)).fetchone():
         cursor.execute(EFFECT, (event_id, json.loads(message.body)["total"]))
 
 
-def _many_on_postgres(cursor: Any, messages: Sequence[Incoming]) -> None:
+def _many_on_postgres(cursor: Any, messages: Sequence[IncomingMessage]) -> None:
     payloads = {message.headers["id"]: json.loads(message.body)["total"] for message in messages}
     new = [row[0] for row in cursor.execute(MARKS_POSTGRES, (CONSUMER, list(payloads))).fetchall()]
     cursor.execute(EFFECTS_POSTGRES, (new, [payloads[one] for one in new]))
 
 
-def _one_on_mysql(cursor: Any, messages: Sequence[Incoming]) -> None:
+def _one_on_mysql(cursor: Any, messages: Sequence[IncomingMessage]) -> None:
     (message,) = messages
     event_id = message.headers["id"]
     cursor.execute(MARK.format(now="UTC_TIMESTAMP(6)"), (CONSUMER, event_id))  # a duplicate would be an error to catch
     cursor.execute(EFFECT, (event_id, json.loads(message.body)["total"]))
 
 
-def _many_on_mysql(cursor: Any, messages: Sequence[Incoming]) -> None:
+def _many_on_mysql(cursor: Any, messages: Sequence[IncomingMessage]) -> None:
     payloads = {message.headers["id"]: json.loads(message.body)["total"] for message in messages}
     cursor.executemany(MARK.format(now="UTC_TIMESTAMP(6)"), [(CONSUMER, one) for one in payloads])
     cursor.executemany(EFFECT, list(payloads.items()))
 
 
-def _slices(messages: Sequence[Incoming], size: int) -> Iterator[Sequence[Incoming]]:
+def _slices(messages: Sequence[IncomingMessage], size: int) -> Iterator[Sequence[IncomingMessage]]:
     for start in range(0, len(messages), size):
         yield messages[start : start + size]

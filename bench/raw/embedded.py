@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from bench.raw.loop import Position, Row
 from pillarbox.brokers.embedded.log import EmbeddedLog
-from pillarbox.brokers.embedded.murmur2 import partition_of_key
 from pillarbox.brokers.embedded.url import parse_embedded_url
+from pillarbox.brokers.ordering import partition_of_key
 
 INSERT = "INSERT INTO record (partition_id, position, key, headers, body) VALUES (?, ?, ?, ?, ?)"
 PARTITIONS = "SELECT id, next_offset FROM topic_partition WHERE topic = ? ORDER BY number"

@@ -11,10 +11,9 @@ from inspect import unwrap
 from typing import Any, Final, overload
 from uuid import UUID
 
-from pillarbox.brokers.clients import importing
-from pillarbox.brokers.one_by_one import one_by_one
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
-from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
+from pillarbox.brokers.ordering import publish_one_by_one
+from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
+from pillarbox.brokers.registry import importing
 from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
 from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
@@ -155,7 +154,7 @@ class DramatiqPublisher:
     'dramatiq'
     """
 
-    capabilities = PublisherCapabilities(scheme="dramatiq", positions=False, headers=False, one_in_flight=True)
+    capabilities = PublisherCapabilities(scheme="dramatiq", positions=False, headers=False, one_in_flight_per_key=True)
 
     def __init__(self, broker: dramatiq.Broker) -> None:
         self._broker = broker
@@ -164,7 +163,7 @@ class DramatiqPublisher:
         """Nothing: the broker connects when it is used."""
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiesBroker. A broker other than Redis is identified only by its type."""
+        """See ports.IdentifiablePublisher. A broker other than Redis is identified only by its type."""
         pool = getattr(getattr(self._broker, "client", None), "connection_pool", None)
         options = getattr(pool, "connection_kwargs", {})
         if "host" not in options:
@@ -177,7 +176,7 @@ class DramatiqPublisher:
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
         """Enqueue one after the other."""
-        return one_by_one(messages, unordered, self._send, _BATCH_SECONDS)
+        return publish_one_by_one(messages, unordered, self._send, _BATCH_SECONDS)
 
     def _send(self, message: Message) -> Outcome:
         try:

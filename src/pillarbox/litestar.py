@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 
 from pillarbox.application import Pillarbox
-from pillarbox.brokers.clients import importing
+from pillarbox.brokers.registry import importing
 
 with importing("litestar"):
     from litestar.config.app import AppConfig

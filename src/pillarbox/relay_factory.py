@@ -201,7 +201,7 @@ def _relay(
     *,
     keep_sent: bool = True,
 ) -> Relay:
-    from pillarbox.brokers.greenlets import beside_greenlets
+    from pillarbox.brokers.greenlets import adapt_to_greenlets
     from pillarbox.cdc.store import LogStore
     from pillarbox.relay.loop import RelayLoop
 
@@ -216,7 +216,7 @@ def _relay(
         version=__version__,
         keep_sent=keep_sent,
     )
-    publisher = beside_greenlets(publisher, engine.driver)
+    publisher = adapt_to_greenlets(publisher, engine.driver)
     return RelayLoop(
         store, publisher, settings, journal=store.journal, transaction_log=store, broker_registry=store.broker_registry
     )
@@ -288,17 +288,17 @@ def broker_of(config: Config) -> Any:
 
 
 def broker_to_read(text: str) -> Any:
-    """The same for consumers and their dead letters (:class:`.consume.brokers.KeepsDeadLetters`). A publisher of tasks
+    """The same for consumers and their dead letters (:class:`.consume.brokers.DeadLetterBroker`). A publisher of tasks
     stands for the URL in its ``events``."""
     found = _broker(text)
     return url if isinstance(url := getattr(found, "events", None), str) else found
 
 
 def _broker(text: str) -> Any:
-    from pillarbox.brokers.registry import PUBLISHERS
+    from pillarbox.brokers.registry import is_registered
     from pillarbox.config.named import is_name
 
-    if not is_name(text) or text.partition(":")[0].lower() in PUBLISHERS:  # embedded:log
+    if not is_name(text) or is_registered(text.partition(":")[0].lower()):  # embedded:log
         return text
     return _named(text, "a publisher or URL", _is_broker)
 

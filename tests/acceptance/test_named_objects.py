@@ -11,7 +11,7 @@ APPLICATION = """
 from pathlib import Path
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.publishing import PublisherCapabilities
 
 engine = create_engine({database!r})

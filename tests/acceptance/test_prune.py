@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from pillarbox import relay_for
-from pillarbox.brokers.outcomes import Outcome, Rejected
-from pillarbox.brokers.publishing import PublisherCapabilities
+from pillarbox.brokers.publishing import Outcome, PublisherCapabilities, Rejected
 from pillarbox.events.message import Message
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline

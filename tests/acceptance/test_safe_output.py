@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy import text
 
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, RetryPolicy
-from pillarbox.brokers.broker_url import parse_broker_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
+from pillarbox.brokers.url import parse_broker_url
 from pillarbox.config import load
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.dashboard import PageOptions

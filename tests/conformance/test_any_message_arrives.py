@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import RESERVED_HEADERS, Message, from_wire
 from pillarbox_lab.conformance.publisher_world import PublisherUnderTest, PublisherWorld, message
 from tests.conformance.test_embedded_and_memory_publishers import Embedded

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine
 
 from pillarbox.brokers.nats.own_streams import DEAD_STREAM, dead_subject, durable_of
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import KEY, Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, DeadCopy, DeliveryConformance

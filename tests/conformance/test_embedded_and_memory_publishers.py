@@ -7,7 +7,7 @@ import pytest
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Outcome, Rejected
+from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message, to_headers
 from pillarbox_lab.conformance.publisher import PublisherConformance
@@ -49,7 +49,7 @@ class InMemory:
 
     def answer(self, message: Message) -> Outcome | None:
         if message.destination in self.missing:
-            return Rejected(f"no topic {message.destination!r}", permanent=False, of_destination=True)
+            return Rejected(f"no topic {message.destination!r}", permanent=False, destination_wide=True)
         if len(message.payload) >= self.too_large:
             return Rejected("too large", permanent=True)
         return None

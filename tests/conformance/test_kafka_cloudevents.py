@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient
 from sqlalchemy import create_engine
 
 from pillarbox import Consumer, Received, event_type, install
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import from_wire
 from pillarbox_lab.conformance.publisher_world import message
 from tests.conformance.test_kafka_publisher import Kafka

@@ -8,8 +8,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from pillarbox.brokers.outcomes import Confirmed, Rejected
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Publisher, Rejected
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox_lab.conformance.publisher import PublisherConformance

@@ -13,9 +13,8 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from pillarbox import Event
-from pillarbox.brokers.outcomes import Confirmed
-from pillarbox.brokers.registry import open_publisher
-from pillarbox.brokers.sources import make_source
+from pillarbox.brokers.publishing import Confirmed
+from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.errors import BrokerUnavailableError, InvalidUrlError, LabError
 from pillarbox.events.event import to_message
 from pillarbox.testing.proxy import Address

@@ -8,8 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.events.destination import Destination, Topic
 from pillarbox.events.message import Message

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Collection, Sequence
 
 from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
-from pillarbox.brokers.outcomes import Outcome, Rejected, Withheld
+from pillarbox.brokers.publishing import Outcome, Rejected, Withheld
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.message import Message

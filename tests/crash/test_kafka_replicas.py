@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order
@@ -57,7 +57,7 @@ def test_a_topic_with_too_few_replicas_in_sync_waits_uncharged_and_the_others_go
                 starved, fine = publisher.publish([message(strict), message(other)])
                 assert not isinstance(starved, Rejected)
                 assert not (isinstance(starved, Unknown) and starved.destination_healthy)
-                if isinstance(starved, Unavailable) and starved.broker_answers:
+                if isinstance(starved, Unavailable) and starved.broker_reachable:
                     break
                 assert time.monotonic() < deadline, starved
             assert isinstance(fine, Confirmed)

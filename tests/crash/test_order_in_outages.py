@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order

@@ -13,8 +13,7 @@ import pika
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unknown
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Destination, Exchange, Topic
 from pillarbox_lab.conformance.publisher_world import message, messages

@@ -8,9 +8,17 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
-from pillarbox.brokers.batch import DestinationKey, MessageBatch
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.publishing import InFlightBatch, PublisherCapabilities
+from pillarbox.brokers.ordering import MessageBatch, OrderingKey
+from pillarbox.brokers.publishing import (
+    Confirmed,
+    InFlightBatch,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+    Withheld,
+)
 from pillarbox.events.message import Message
 from tests.property.fate import Fate, dead_broker
 
@@ -92,8 +100,8 @@ class DicePublisher:
         self._odds = odds
         self._random = random
         # Whether rounds have few partitions or many.
-        self.capabilities = self.capabilities._replace(one_in_flight=random.random() < 0.5)
-        self._under_way: list[set[DestinationKey | None]] = []
+        self.capabilities = self.capabilities._replace(one_in_flight_per_key=random.random() < 0.5)
+        self._under_way: list[set[OrderingKey | None]] = []
 
     def open(self) -> None:
         """Nothing to connect."""
@@ -110,7 +118,7 @@ class DicePublisher:
             self._broker.count("outage")
             return [Unavailable("outage")] * len(messages)
         batch = MessageBatch(messages, unordered)
-        blocked: set[DestinationKey | None] = set()
+        blocked: set[OrderingKey | None] = set()
         outcomes: list[Outcome] = []
         for index, message in enumerate(messages):
             if not self._fate.boundary():
@@ -125,7 +133,7 @@ class DicePublisher:
         return outcomes
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """See ports.PipelinesBatches: all that it may do to a batch, it does while the one before is not awaited."""
+        """See ports.PipelinedPublisher: all that it may do to a batch, it does while the one before is not awaited."""
         batch = MessageBatch(messages, unordered)
         keys = {batch.ordering_key(index) for index in range(len(messages))} - {None}
         assert all(keys.isdisjoint(others) for others in self._under_way), "two batches under way share an ordering key"
@@ -148,7 +156,7 @@ class DicePublisher:
             return Rejected("never", permanent=True)
         if self._hits(odds.destination_outage):
             self._broker.count("destination outage")
-            return Unavailable("no leader", broker_answers=True)
+            return Unavailable("no leader", broker_reachable=True)
         if self._hits(odds.unknown):
             return self._unknown(message)
         return self._broker.take(self._fate.name, message)

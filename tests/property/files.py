@@ -5,7 +5,7 @@ import os
 from collections import Counter
 from pathlib import Path
 
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.message import Message
 from tests.property.broker import Arrival
 from tests.property.writers import MADE

@@ -1,21 +1,36 @@
-"""What a consumer needs of a broker."""
+"""The interfaces for reading from a broker: a source for consumers, and a topic reader for diagnostic tools."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import NamedTuple, Protocol
 
 from pillarbox.events.cloudevents import to_plain
-from pillarbox.events.ids import read_event_id
+from pillarbox.events.destination import Destination
+from pillarbox.events.identity import read_event_id
 from pillarbox.events.message import TYPE
 
 
-class Incoming(NamedTuple):
-    """One message as a source delivered it. ``position`` is the source's own handle for acknowledging.
+class IncomingMessage(NamedTuple):
+    """A message that a :class:`Source` received.
 
-    ``attempts``: how often it has failed already, where it comes from the consumer's own retry topic or queue; else 0.
-    ``due``: when it was to come again from there (seconds since 1970), which names that delivery; else 0.
-    ``resumed``: the first one since its partition was taken over, from a broker that tells of no redelivery.
+    Attributes:
+        source: The topic or queue that the consumer subscribed to.
+        headers: The message headers, as text.
+        body: The encoded payload.
+        key: The ordering key, or None.
+        position: An opaque value that the source uses to acknowledge the message.
+        redelivered: The broker reported that it has delivered this message before.
+        attempts: The number of failed attempts, for a message from the consumer's retry topic or queue. Otherwise 0.
+        due: The Unix time at which a retry was due, which also identifies that retry. 0 for other messages.
+        resumed: This is the first message since its partition was assigned. Set only by brokers that do not report
+            redeliveries.
+
+    Example:
+        >>> headers = {"id": "42", "eventType": "order.created"}
+        >>> print(IncomingMessage("orders", headers, b"{}", key="order-7", position=0, redelivered=False))
+        event 42 (order.created) of 'orders'
     """
 
     source: str
@@ -35,43 +50,153 @@ class Incoming(NamedTuple):
 
 
 class Source(Protocol):
-    """A subscription to topics or queues of one broker, used by one thread."""
+    """A subscription to topics or queues of one broker. It is used by a single thread."""
 
     def open(self) -> None:
-        """Connect and subscribe, or raise BrokerUnavailableError, AccessDeniedError, SourceMissingError or MissingDependencyError."""
-        ...
+        """Connect and subscribe.
 
-    def poll(self, timeout: float, limit: int) -> list[Incoming]:
-        """Up to ``limit`` messages, waiting at most ``timeout`` seconds for the first. Keeps the connection alive.
-
-        ``limit`` 0 delivers nothing and waits the whole ``timeout``. While the broker is away it waits, too, and
-        reconnects.
+        Raises:
+            MissingDependencyError: The client library is not installed (PB-003).
+            BrokerUnavailableError: The broker cannot be reached (PB-005).
+            AccessDeniedError: The broker denied access (PB-008).
+            SourceMissingError: A topic or queue does not exist (PB-042).
         """
         ...
 
-    def holds(self, incoming: Incoming) -> bool:
-        """False once the broker took the message back (partition revoked, channel lost): it comes again."""
-        ...
+    def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
+        """Receive messages and keep the connection alive. During an outage, wait and reconnect instead of raising.
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
-        """Tell the broker that these are finished (commit offsets, ack). Called only after the database commit."""
-        ...
+        Args:
+            timeout: The maximum time to wait for the first message, in seconds.
+            limit: The maximum number of messages. With 0, wait for the whole timeout and return no messages.
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
-        """Put a copy, with its headers, ``reason`` and ``attempts``, into the dead-letter topic or queue, confirmed.
-
-        The caller acknowledges the original afterwards. Raises BrokerUnavailableError when it is not safely there.
+        Returns:
+            The messages, or an empty list if none arrived in time.
         """
         ...
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
-        """Put a copy into this consumer's own retry topic or queue, confirmed: it comes again after about ``seconds``.
+    def owns(self, incoming: IncomingMessage) -> bool:
+        """Check whether this source is still responsible for a message.
 
-        It comes to this consumer alone, with the same source, key, headers and body, and with these ``attempts``. The
-        caller acknowledges the original afterwards. Raises BrokerUnavailableError when it is not safely there.
+        Args:
+            incoming: A message returned by ``poll``.
+
+        Returns:
+            False if the broker will redeliver the message, because its partition was revoked or its channel was lost.
+        """
+        ...
+
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
+        """Acknowledge messages or commit their offsets. Called only after the database transaction has committed.
+
+        Args:
+            done: The messages that have been processed.
+        """
+        ...
+
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
+        """Copy a message and its headers to the dead-letter topic or queue, and wait for the broker's confirmation.
+
+        Args:
+            incoming: The failed message. The caller acknowledges it afterwards.
+            reason: The error to store with the copy.
+            attempts: The number of failed attempts to store with the copy.
+
+        Raises:
+            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
+        """
+        ...
+
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
+        """Copy a message to this consumer's retry topic or queue, and wait for the broker's confirmation.
+
+        Only this consumer receives the copy. It has the source, key, headers and body of the original.
+
+        Args:
+            incoming: The failed message. The caller acknowledges it afterwards.
+            seconds: The approximate delay before the copy is delivered.
+            reason: The error to store with the copy.
+            attempts: The number of failed attempts. It becomes the copy's ``attempts``.
+
+        Raises:
+            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
         """
         ...
 
     def close(self) -> None:
-        """Leave the group or cancel the subscription; unacknowledged messages come again elsewhere."""
+        """Leave the consumer group or cancel the subscription. The broker redelivers unacknowledged messages."""
+        ...
+
+
+class StoredRecord(NamedTuple):
+    """A record that a :class:`TopicReader` read.
+
+    Attributes:
+        event_id: The event's ID. Empty if the record has none.
+        partition: The partition number. 0 on brokers without partitions.
+        offset: The offset or sequence number.
+        at: The record's Unix timestamp. None if the broker does not store timestamps.
+    """
+
+    event_id: str
+    partition: int
+    offset: int
+    at: float | None
+
+
+class TopicReader(Protocol):
+    """Reads the records that a broker retains, without joining a consumer group or affecting any consumer.
+
+    It is used by a single thread. Every call has a timeout, and may raise ``BrokerUnavailableError`` (PB-005),
+    ``AccessDeniedError`` (PB-008) or ``SourceMissingError`` (PB-042). A broker without partitions uses partition 0.
+    """
+
+    def topic_of(self, destination: Destination) -> str:
+        """Find the topic that stores a destination's messages, without doing any I/O.
+
+        Args:
+            destination: The destination that events were published to.
+
+        Returns:
+            The topic name to pass to the other methods.
+        """
+        ...
+
+    def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
+        """Look up the offsets that a topic currently contains.
+
+        Args:
+            topic: The topic name.
+            since: Skip records that are older than this. Defaults to starting at the oldest record.
+
+        Returns:
+            The range of offsets in each partition.
+        """
+        ...
+
+    def is_compacted(self, topic: str) -> bool:
+        """Check whether the broker removes records from the middle of a topic.
+
+        Args:
+            topic: The topic name.
+
+        Returns:
+            True if it does. A missing record then does not prove that a message was lost.
+        """
+        ...
+
+    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
+        """Read records by offset.
+
+        Args:
+            topic: The topic name.
+            offsets: The range to read from each partition.
+
+        Returns:
+            An iterator over batches of records. Offsets increase within each partition.
+        """
+        ...
+
+    def close(self) -> None:
+        """Close the connections."""
         ...

@@ -1,6 +1,6 @@
-"""A consumer's dead letters: where they go, what they carry, and how they are looked at and sent to it again.
+"""Broker-independent handling of a consumer's dead letters: naming, headers, listing and replay.
 
-Each broker keeps them in its own way: see ``dead_letters.py`` in its folder.
+Each adapter implements :class:`DeadLetterQueue` for the way in which its broker stores them.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from pillarbox import faultpoints
 from pillarbox.brokers import retries
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.codec import format_utc
 from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import ID, RESERVED_HEADERS, TYPE
 from pillarbox.logs import get_logger
 
-_log = get_logger("pillarbox.consumer.deadletters")
+_log = get_logger("pillarbox.consumer")
 
 REASON: Final = "deadLetterReason"
 ATTEMPTS: Final = "deadLetterAttempts"
@@ -28,33 +28,36 @@ SOURCE: Final = "deadLetterSource"
 POSITION: Final = "deadLetterPosition"
 AT: Final = "deadLetterAt"
 LEFT_OUT: Final = "deadLetterLeftOut"
-"""Names of original headers for which there was no room beside the others."""
+"""Lists the original headers that were dropped because the copy exceeded the broker's size limit."""
 
 ADDED: Final = frozenset({REASON, ATTEMPTS, CONSUMER, SOURCE, POSITION, AT, LEFT_OUT})
 
 REPLAYED: Final = "deadLetterReplayed"
-"""In a topic of dead letters: this record says that the one at that position went back to its consumer."""
+"""Identifies a replay marker, and contains the location of the dead letter that was replayed.
+
+Records cannot be deleted from a log such as a Kafka topic, so a replay appends a marker record instead.
+"""
 REPLAYED_BY: Final = "deadLetterReplayedBy"
 REPLAYED_AT: Final = "deadLetterReplayedAt"
 REPLAY_REASON: Final = "deadLetterReplayReason"
 
-_MAX_NAMES: Final = 500
-"""Characters of the names in LEFT_OUT."""
-_SHORT_REASON: Final = 100
-"""Characters of the reason that are kept if all of it does not fit."""
-_MAX_OF_EVENT: Final = 1_000
-"""Characters. A longer header was not written by an outbox, whatever it is called."""
+_MAX_NAMES_LENGTH: Final = 500
+"""The maximum number of characters in the LEFT_OUT header."""
+_SHORT_REASON_LENGTH: Final = 100
+"""The number of characters that are kept of a reason that does not fit."""
+_MAX_EVENT_HEADER_LENGTH: Final = 1_000
+"""An outbox never writes a longer header. A header with a reserved name but more characters gets no priority."""
 
 
-def dead_name(source: str, consumer: str) -> str:
-    """The topic or queue that takes what ``consumer`` gave up on ``source``."""
+def dead_letter_name(source: str, consumer: str) -> str:
+    """Return the name of the topic or queue that holds one consumer's dead letters for ``source``."""
     return f"{source}.{consumer}.dead"
 
 
-def dead_headers(
-    incoming: Incoming, consumer: str, position: str, reason: str, attempts: int, at: datetime | None = None
+def dead_letter_headers(
+    incoming: IncomingMessage, consumer: str, position: str, reason: str, attempts: int, at: datetime | None = None
 ) -> list[tuple[str, str]]:
-    """Headers to add to the original ones. ``position`` is where the original stood, in the broker's own terms."""
+    """Return the headers to add to a dead letter. ``position`` is the broker's position of the original message."""
     return [
         (REASON, reason),
         (ATTEMPTS, str(attempts)),
@@ -65,62 +68,68 @@ def dead_headers(
     ]
 
 
-def without_dead_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """The headers that the message had before it was given up."""
+def without_dead_letter_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that the message had before it became a dead letter."""
     return {name: value for name, value in headers.items() if name not in ADDED}
 
 
-def fitting_headers(
+def fit_headers(
     headers: Mapping[str, Any], added: Mapping[str, str], fits: Callable[[dict[str, Any]], bool]
 ) -> dict[str, Any]:
-    """The headers of a copy, for brokers that bound their size: refused for it, a message would never leave.
+    """Merge the original and the added headers, and shrink the result until ``fits`` accepts it.
 
-    The original headers are kept if at all possible: the reason is shortened first, and then our own remarks are left
-    out. If that is not enough, the largest original headers are left out and named in ``deadLetterLeftOut``. The
-    headers that identify the event go last, because it could not be replayed without them.
+    Some brokers limit the size of headers. If they rejected the copy, the original could never be acknowledged.
+
+    The original headers have priority. First the reason is shortened, and then the added diagnostic headers are
+    dropped. If that is not enough, the largest original headers are dropped and listed in ``deadLetterLeftOut``. The
+    headers that identify the event are dropped last, because it cannot be replayed without them.
     """
     complete = {**headers, **added}
     if fits(complete):
         return complete
     shortened = {
         **complete,
-        **{name: added[name][:_SHORT_REASON] for name in (REASON, retries.REASON) if name in added},
+        **{name: added[name][:_SHORT_REASON_LENGTH] for name in (REASON, retries.REASON) if name in added},
     }
-    remarks = [retries.REASON, CONSUMER, SOURCE, POSITION, retries.POSITION, AT, ATTEMPTS, REASON]
-    for count in range(len(remarks) + 1):
-        if fits(candidate := {name: value for name, value in shortened.items() if name not in remarks[:count]}):
+    diagnostics = [retries.REASON, CONSUMER, SOURCE, POSITION, retries.POSITION, AT, ATTEMPTS, REASON]
+    for count in range(len(diagnostics) + 1):
+        if fits(candidate := {name: value for name, value in shortened.items() if name not in diagnostics[:count]}):
             return candidate
 
-    sizes = {name: len(_text(value)) for name, value in headers.items() if name not in added}
+    sizes = {name: len(_to_text(value)) for name, value in headers.items() if name not in added}
     by_size = sorted(sizes, key=lambda name: -sizes[name])
-    of_event = [name for name in by_size if name in RESERVED_HEADERS and sizes[name] <= _MAX_OF_EVENT]
-    others = [name for name in by_size if name not in of_event]
-    order = [*others, *remarks, LEFT_OUT, *sorted(of_event, key=lambda name: name in (ID, TYPE))]
+    event_headers = [name for name in by_size if name in RESERVED_HEADERS and sizes[name] <= _MAX_EVENT_HEADER_LENGTH]
+    others = [name for name in by_size if name not in event_headers]
+    order = [*others, *diagnostics, LEFT_OUT, *sorted(event_headers, key=lambda name: name in (ID, TYPE))]
 
     def leave_out(count: int) -> dict[str, Any]:
-        names, dropped = ", ".join(map(_text, others[:count]))[:_MAX_NAMES], {retries.REASON, *order[:count]}
+        names, dropped = ", ".join(map(_to_text, others[:count]))[:_MAX_NAMES_LENGTH], {retries.REASON, *order[:count]}
         return {name: value for name, value in {**shortened, LEFT_OUT: names}.items() if name not in dropped}
 
     # A binary search, because a message can have tens of thousands of headers and ``fits`` encodes all of them.
     return leave_out(bisect_left(range(len(order)), True, lo=1, key=lambda count: fits(leave_out(count))))
 
 
-def _text(value: object) -> str:
+def _to_text(value: object) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-# Looking at them ------------------------------------------------------------------------------------------------------
+# Listing dead letters
 
 
-class DeadMessage(NamedTuple):
-    """One message that the consumer gave up.
+class DeadLetterMessage(NamedTuple):
+    """A message in a consumer's dead-letter topic or queue.
 
-    ``place`` is where it stands among the dead letters: partition/offset, on NATS its sequence, or on RabbitMQ its
-    number from the head of the queue, which changes when others leave. ``headers`` are the original ones and those that
-    say why it is here. ``handle`` is the broker's own.
+    Attributes:
+        location: Identifies the message among the dead letters. It is ``partition/offset`` on Kafka and the sequence
+            number on NATS. On RabbitMQ it is the index in the queue, which changes when other messages are removed.
+        key: The ordering key, or None.
+        headers: The original headers, and the headers that describe the failure.
+        size: The size of the body, in bytes.
+        handle: An opaque value that the :class:`DeadLetterQueue` uses to replay and remove the message.
     """
 
-    place: str
+    location: str
     key: str | None
     headers: dict[str, str]
     size: int
@@ -128,37 +137,43 @@ class DeadMessage(NamedTuple):
 
     @property
     def event_id(self) -> str:
-        """The event's id; empty for a message that had none."""
+        """The event's ID, or an empty string if the message has none."""
         return read_event_id(self.headers)
 
     @property
     def event_type(self) -> str:
-        """The event's type; empty for a message that had none."""
+        """The event's type, or an empty string if the message has none."""
         return to_plain(self.headers).get(TYPE, "")
 
     @property
     def reason(self) -> str:
-        """Why it was given up."""
+        """The error that made the message a dead letter."""
         return self.headers.get(REASON, "")
 
     @property
     def attempts(self) -> str:
-        """How often it was tried, as it was noted."""
+        """The number of failed attempts, as recorded in the header."""
         return self.headers.get(ATTEMPTS, "")
 
     @property
-    def given_up_at(self) -> str:
-        """When, in RFC 3339."""
+    def dead_lettered_at(self) -> str:
+        """The time at which the message became a dead letter, in RFC 3339 format."""
         return self.headers.get(AT, "")
 
     @property
     def position(self) -> str:
-        """Where the original stood in its source."""
+        """The position of the original message in its source."""
         return self.headers.get(POSITION, "")
 
 
 class ReplayRequest(NamedTuple):
-    """Who wants a replay, and why: for the record."""
+    """The audit information for a replay.
+
+    Attributes:
+        by: The operator who requested the replay.
+        reason: The operator's explanation.
+        at: The time of the request.
+    """
 
     by: str
     reason: str
@@ -166,134 +181,167 @@ class ReplayRequest(NamedTuple):
 
 
 class DeadLetterQueue(Protocol):
-    """The dead letters of one consumer and one of its sources. One thread; every call has a deadline."""
+    """The dead letters of one consumer and one source. It is used by a single thread, and every call has a timeout."""
 
     def open(self) -> None:
-        """Connect. Raises BrokerUnavailableError (PB-005), AccessDeniedError (PB-008), SourceMissingError (PB-042: there is no such
-        topic or queue) or MissingDependencyError (PB-003)."""
+        """Connect to the broker.
+
+        Raises:
+            MissingDependencyError: The client library is not installed (PB-003).
+            BrokerUnavailableError: The broker cannot be reached (PB-005).
+            AccessDeniedError: The broker denied access (PB-008).
+            SourceMissingError: The dead-letter topic or queue does not exist (PB-042).
+        """
         ...
 
-    def messages(self) -> Iterator[DeadMessage]:
-        """Those that are there when it is called and were not replayed, the oldest first."""
+    def messages(self) -> Iterator[DeadLetterMessage]:
+        """List the dead letters without removing them.
+
+        Returns:
+            An iterator over the dead letters that exist at the time of the call and were not replayed, oldest first.
+        """
         ...
 
-    def send(self, message: DeadMessage, request: ReplayRequest) -> None:
-        """Put a copy where its consumer, and no other, gets it; BrokerUnavailableError when it is not safely there."""
+    def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
+        """Send a copy of a dead letter to its consumer only, and wait for the broker's confirmation.
+
+        Args:
+            message: A message returned by ``messages``.
+            request: The audit information.
+
+        Raises:
+            BrokerUnavailableError: The broker did not confirm the copy (PB-005).
+        """
         ...
 
-    def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
-        """It was sent: take it out of the dead letters, or note that it left. ``messages`` does not give it again.
+    def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
+        """Delete a dead letter or mark it as replayed, so that ``messages`` no longer returns it.
 
-        Called before ``messages`` is asked for the next one.
+        Called after ``send``, before the iterator from ``messages`` is advanced.
+
+        Args:
+            message: The message that was sent.
+            request: The audit information.
         """
         ...
 
     def close(self) -> None:
-        """Let go; what was looked at stays where it is."""
+        """Close the connection. Messages that were only listed remain dead letters."""
         ...
 
 
-# Sending them again ---------------------------------------------------------------------------------------------------
+# Replaying dead letters
 
 
-class Choice(NamedTuple):
-    """Which dead letters: those of these event ids (all without any) whose reason contains ``reason``, ``limit`` at
-    most. One without an event id is named by its place."""
+class DeadLetterFilter(NamedTuple):
+    """Selects dead letters. The defaults select all of them.
+
+    Attributes:
+        ids: Event IDs. A message without an event ID can be selected by its location.
+        event_type: The exact event type.
+        reason: Text that the reason must contain.
+        limit: The maximum number of messages.
+    """
 
     ids: frozenset[str] = frozenset()
     event_type: str | None = None
     reason: str | None = None
     limit: int | None = None
 
-    def takes(self, message: DeadMessage) -> bool:
-        """True when it is one of them, but for the limit."""
-        named = not self.ids or message.event_id in self.ids or message.place in self.ids
-        typed = self.event_type is None or message.event_type == self.event_type
-        return named and typed and (self.reason is None or self.reason in message.reason)
+    def matches(self, message: DeadLetterMessage) -> bool:
+        """Return whether the message meets all criteria, ignoring ``limit``."""
+        id_matches = not self.ids or message.event_id in self.ids or message.location in self.ids
+        type_matches = self.event_type is None or message.event_type == self.event_type
+        return id_matches and type_matches and (self.reason is None or self.reason in message.reason)
 
 
-class Replayed(NamedTuple):
-    """How many matched, how many were sent, and which ids of the choice are not among the dead letters."""
+class ReplayResult(NamedTuple):
+    """The numbers of matched and replayed dead letters, and the requested IDs that were not found."""
 
     matched: int
     replayed: int
     missing: list[str]
 
 
-def chosen(queue: DeadLetterQueue, choice: Choice) -> Iterator[DeadMessage]:
-    """The dead letters of the choice, the oldest first."""
-    left = choice.limit
+def select_dead_letters(queue: DeadLetterQueue, selection: DeadLetterFilter) -> Iterator[DeadLetterMessage]:
+    """Yield the dead letters that match the filter, oldest first."""
+    remaining = selection.limit
     for message in queue.messages():
-        if left is not None and left <= 0:
+        if remaining is not None and remaining <= 0:
             return
-        if choice.takes(message):
-            left = None if left is None else left - 1
+        if selection.matches(message):
+            remaining = None if remaining is None else remaining - 1
             yield message
 
 
 def replay(
     queue: DeadLetterQueue,
-    choice: Choice,
+    selection: DeadLetterFilter,
     request: ReplayRequest,
     *,
     dry_run: bool = False,
-    told: Callable[[DeadMessage], object] = lambda message: None,
-) -> Replayed:
-    """Send the dead letters of the choice again, one after the other, each noted in the log; ``told`` hears of each.
+    on_message: Callable[[DeadLetterMessage], object] = lambda message: None,
+) -> ReplayResult:
+    """Send the selected dead letters to their consumer again. Log each one and pass it to ``on_message``.
 
-    Each is sent first, confirmed, and removed afterwards: a crash between the two leaves both, so that its consumer may
-    get it twice, and its inbox knows it. An error ends it; what was not sent is still a dead letter.
+    A dead letter is removed only after the broker has confirmed its copy. After a crash between the two steps, the
+    consumer may receive the message twice, and its inbox discards the duplicate. An error stops the replay, and the
+    remaining messages stay dead letters.
     """
     seen: set[str] = set()
     matched = replayed = 0
-    for message in chosen(queue, choice):
+    for message in select_dead_letters(queue, selection):
         matched += 1
-        seen |= {message.event_id, message.place}
+        seen |= {message.event_id, message.location}
         if not dry_run:
             queue.send(message, request)
             faultpoints.reach("dead-letters.sent")
             queue.remove(message, request)
             replayed += 1
             _log.info(
-                "dead letter %s (event %s, %s) goes to its consumer again, by %s: %s; it was given up for: %s",
-                message.place,
+                "replayed dead letter %s (event %s, %s), requested by %s: %s; the original error was: %s",
+                message.location,
                 message.event_id or "without id",
                 message.event_type or "no type",
                 request.by,
                 request.reason,
                 message.reason,
             )
-        told(message)
-    return Replayed(matched, replayed, sorted(choice.ids - seen))
+        on_message(message)
+    return ReplayResult(matched, replayed, sorted(selection.ids - seen))
 
 
-def headers_again(message: DeadMessage, request: ReplayRequest) -> list[tuple[str, str]]:
-    """The headers to add in the retry topic or queue: due at once, with no failed attempt so far."""
+def replay_headers(message: DeadLetterMessage, request: ReplayRequest) -> list[tuple[str, str]]:
+    """Return the retry headers for a replayed message: it is due immediately and has no failed attempts."""
     reason = f"replayed by {request.by}: {request.reason}"
     return retries.retry_headers(message.position, 0.0, reason, attempts=0, now=request.at)
 
 
-def note_headers(message: DeadMessage, request: ReplayRequest) -> list[tuple[str, str]]:
-    """On a log, from which nothing is removed: the headers of a record without body that says it was sent again."""
-    found = [
-        (REPLAYED, message.place),
+def replay_marker_headers(message: DeadLetterMessage, request: ReplayRequest) -> list[tuple[str, str]]:
+    """Return the headers of the replay marker for a dead letter. See :data:`REPLAYED`."""
+    headers = [
+        (REPLAYED, message.location),
         (REPLAYED_BY, request.by),
         (REPLAYED_AT, format_utc(request.at)),
         (REPLAY_REASON, request.reason),
     ]
-    return [(ID, message.event_id), *found] if message.event_id else found
+    return [(ID, message.event_id), *headers] if message.event_id else headers
 
 
-def replayed_place(headers: Mapping[str, str]) -> str | None:
-    """If the record is a replay note, return the place of the dead letter that was replayed.
+def replayed_location(headers: Mapping[str, str]) -> str | None:
+    """If the record is a replay marker, return the location of the dead letter that was replayed.
 
     A dead letter keeps its producer's headers, so it may contain a forged ``deadLetterReplayed``. Every dead letter in
-    a log has a reason, which the consumer writes and a producer cannot remove. A note never has one.
+    a log has a reason, which the consumer writes and a producer cannot remove. A marker never has one.
     """
     return None if REASON in headers else headers.get(REPLAYED)
 
 
-def not_replayed(messages: Sequence[DeadMessage]) -> list[DeadMessage]:
-    """Of all records of such a log, the dead letters that no note speaks of."""
-    gone = {replayed_place(message.headers) for message in messages}
-    return [message for message in messages if replayed_place(message.headers) is None and message.place not in gone]
+def exclude_replayed(messages: Sequence[DeadLetterMessage]) -> list[DeadLetterMessage]:
+    """Given all records of a dead-letter topic, return the dead letters that have no replay marker."""
+    replayed = {replayed_location(message.headers) for message in messages}
+    return [
+        message
+        for message in messages
+        if replayed_location(message.headers) is None and message.location not in replayed
+    ]

@@ -1,21 +1,109 @@
-"""What a relay needs of a broker."""
+"""The publisher interface that a relay uses, and the outcomes that a publisher reports for each message."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from pillarbox.brokers.outcomes import Outcome
+from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.message import Message
 
 
+class Confirmed(NamedTuple):
+    """The broker acknowledged the message at the strongest durability level that was requested.
+
+    Attributes:
+        partition: The partition that stores the message. None on brokers without partitions, such as RabbitMQ and NATS.
+        offset: The message's offset or sequence number. None on brokers without offsets, such as RabbitMQ.
+    """
+
+    partition: int | None = None
+    offset: int | None = None
+
+
+class Rejected(NamedTuple):
+    """The broker or its client library rejected the message. The broker has not stored it.
+
+    Attributes:
+        reason: The error message to show to operators.
+        permanent: The message itself is the problem (too large or invalid), so a retry cannot succeed.
+        destination_wide: Every message for this destination would be rejected, for example because the topic is missing
+            or the user may not write to it. Publishing resumes automatically once the broker is fixed.
+        route_wide: Like ``destination_wide``, but only for this routing key, for example because no queue is bound.
+    """
+
+    reason: str
+    permanent: bool
+    destination_wide: bool = False
+    route_wide: bool = False
+
+
+class Unavailable(NamedTuple):
+    """The message was not sent because the broker or the destination is unavailable. It does not count as an attempt.
+
+    Attributes:
+        reason: The error message to show to operators.
+        broker_reachable: Only this destination is unavailable, so the relay continues to publish to others.
+    """
+
+    reason: str
+    broker_reachable: bool = False
+
+
+class Unknown(NamedTuple):
+    """The message was sent but not acknowledged. The broker may or may not have stored it.
+
+    Attributes:
+        reason: The error message to show to operators.
+        destination_healthy: False if the destination has an outage (no leader, too few replicas, lost connection). In
+            that case the failure does not count as an attempt.
+        broker_reachable: The outage affects only this destination.
+    """
+
+    reason: str
+    destination_healthy: bool
+    broker_reachable: bool = False
+
+
+class Withheld(NamedTuple):
+    """The publisher did not send the message. It does not count as an attempt.
+
+    Either an earlier message with the same ordering key was not confirmed, or the call ran out of time while the broker
+    was still confirming other messages.
+
+    Attributes:
+        reason: The explanation to show to operators.
+    """
+
+    reason: str
+
+
+Outcome = Confirmed | Rejected | Unavailable | Unknown | Withheld
+"""The result of trying to publish one message."""
+
+InFlightBatch = Callable[[float], list[Outcome] | None]
+"""Waits for a started batch for up to the given number of seconds. Returns its outcomes, or None if it is unfinished."""
+
+
 class PublisherCapabilities(NamedTuple):
-    """What a publisher declares about itself."""
+    """Describes the features of a publisher.
+
+    Attributes:
+        scheme: The kind of broker, such as ``kafka``.
+        positions: :class:`Confirmed` outcomes contain the message's position in the broker.
+        headers: The broker delivers message headers to consumers.
+        one_in_flight_per_key: The publisher sends a message only after the previous message with the same ordering key
+            is confirmed. Defaults to False.
+
+    Example:
+        >>> capabilities = PublisherCapabilities(scheme="https", positions=False, headers=True)
+    """
 
     scheme: str
-    positions: bool  # Confirmed carries partition and offset
+    positions: bool
     headers: bool
-    one_in_flight: bool = False  # it sends a message only when the one before it of its key is confirmed
+    one_in_flight_per_key: bool = False
 
 
 class BrokerIdentity(NamedTuple):
@@ -28,6 +116,10 @@ class BrokerIdentity(NamedTuple):
         cluster_id: The ID or name that the broker reported on the latest connection. Empty if unknown.
         version: The server's version, if ``cluster_id`` is only a name. Unrelated brokers often have the same default
             name, so a name at a new address is trusted only if the version also matches.
+
+    Example:
+        >>> print(BrokerIdentity("kafka", ("kafka-1:9092",), cluster_id="MkU3OEVB"))
+        kafka at kafka-1:9092 (cluster MkU3OEVB)
     """
 
     type: str
@@ -39,61 +131,88 @@ class BrokerIdentity(NamedTuple):
     def __str__(self) -> str:
         details = [self.namespace, self.cluster_id and f"cluster {self.cluster_id}"]
         details = [detail for detail in (*details, self.version and f"version {self.version}") if detail]
-        place = f" at {','.join(self.addresses)}" if self.addresses else ""
-        return f"{self.type}{place}" + (f" ({', '.join(details)})" if details else "")
-
-
-InFlightBatch = Callable[[float], list[Outcome] | None]
-"""Waits up to so many seconds for a batch that was begun: its outcomes, or None while some are missing."""
+        location = f" at {','.join(self.addresses)}" if self.addresses else ""
+        return f"{self.type}{location}" + (f" ({', '.join(details)})" if details else "")
 
 
 class Publisher(Protocol):
-    """A connection to one broker. ``publish`` never raises for a bad message: every message has its outcome."""
+    """Publishes messages to one broker. :func:`publish_one_by_one` is the simplest way to implement ``publish``.
+
+    Attributes:
+        capabilities: The features of this publisher.
+    """
 
     capabilities: PublisherCapabilities
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailableError (PB-005), AccessDeniedError (PB-008) or MissingDependencyError (PB-003)."""
+        """Connect to the broker.
+
+        Raises:
+            MissingDependencyError: The client library is not installed (PB-003).
+            BrokerUnavailableError: The broker cannot be reached (PB-005).
+            AccessDeniedError: The broker rejected the credentials (PB-008).
+        """
         ...
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Send all, pipelined, and wait for each one's own acknowledgement, at most the deadline given at construction.
+        """Send the messages and wait for each one's acknowledgement, at most until the publisher's deadline.
 
-        Returns one outcome per message in the same order. Reconnects by itself; while it cannot: Unavailable.
+        A bad message or an outage is reported as an outcome, never as an exception. The publisher reconnects
+        automatically and reports :class:`Unavailable` until it succeeds.
 
-        What keeps its order is the messages of one ordering key, which is a destination and a key. None of them reaches
-        the broker before all earlier ones are there: within the call, and over calls as long as the caller sends again,
-        first, what was not confirmed. What is not sent for that reason is Withheld.
+        Messages with the same destination and key (the ordering key) keep their order: a message must not reach the
+        broker until all earlier messages with its ordering key have. A message that is not sent for this reason is
+        :class:`Withheld`. The order also holds across calls, provided the caller resends unconfirmed messages first.
 
-        A message without a key, or whose index is in ``unordered``, waits for no other, and no other waits for it.
+        Args:
+            messages: The messages, in the order in which they must be published.
+            unordered: The indexes of messages that are exempt from ordering. They neither wait for other messages nor
+                delay them. Messages without a key are always exempt. Defaults to no indexes.
+
+        Returns:
+            One outcome per message, in the same order.
         """
         ...
 
     def close(self) -> None:
-        """Close within a few seconds, whatever the broker does."""
+        """Close the connection. Must return within a few seconds, even if the broker does not respond."""
         ...
 
 
 @runtime_checkable
-class PipelinesBatches(Protocol):
-    """A Publisher that can have the next batch while it waits for the one before."""
+class PipelinedPublisher(Protocol):
+    """A :class:`Publisher` that can start sending a batch while the previous batch is still in flight."""
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """As ``publish``, without waiting for the outcomes; batches end in the order in which they are begun.
+        """Start publishing a batch without waiting for its outcomes.
 
-        What a batch leaves unconfirmed holds back its ordering keys in the batches that were begun before it ended.
+        Batches finish in the order in which they were started. If a batch leaves a message unconfirmed, that message's
+        ordering key is withheld in every later batch that was started before this batch finished.
+
+        Args:
+            messages: See :meth:`Publisher.publish`.
+            unordered: See :meth:`Publisher.publish`.
+
+        Returns:
+            A function that waits for up to the given number of seconds. It returns the outcomes, or None if the batch
+            is still in flight.
         """
         ...
 
 
 @runtime_checkable
-class IdentifiesBroker(Protocol):
-    """A Publisher that can identify its broker. Other publishers are compared only by ``capabilities.scheme``."""
+class IdentifiablePublisher(Protocol):
+    """A :class:`Publisher` that can identify its broker, so that a relay can detect that it is using the wrong one.
+
+    Other publishers are compared only by ``capabilities.scheme``.
+    """
 
     def identity(self) -> BrokerIdentity:
-        """Return what is known about the broker, without any I/O. Called often, from any thread.
+        """Identify the broker without doing any I/O. Called often, from any thread.
 
-        The cluster ID must be available once ``open`` has succeeded. If ``open`` fails, the relay calls it again.
+        Returns:
+            The broker's identity. It must include the cluster ID once ``open`` has succeeded. If ``open`` fails, the
+            relay calls ``open`` again.
         """
         ...
 
@@ -105,8 +224,14 @@ class BrokerRegistry(Protocol):
         """Compare ``broker`` with the record. The first broker that a relay has ``connected`` to is recorded.
 
         Raises:
-            BrokerMismatchError: The relay must not publish (PB-155). Other relays stop leaving partitions to it until a later
-                check passes.
+            BrokerMismatchError: The relay must not publish (PB-155). Other relays stop leaving partitions to it until a
+                later check passes.
             DatabaseUnavailableError: The check did not finish and can be repeated (PB-004).
         """
         ...
+
+
+def check_not_forked(creator_pid: int, description: str) -> None:
+    """Raise UsedAfterForkError in a forked child, which cannot use its parent's connections and threads."""
+    if os.getpid() != creator_pid:
+        raise UsedAfterForkError(f"{description} was created in another process (before a fork).")

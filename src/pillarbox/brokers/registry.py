@@ -1,34 +1,229 @@
-"""From a broker URL to its publisher. Clients are imported only when their scheme is asked for."""
+"""Finds the adapter for a broker URL, and creates publishers, sources and dead-letter queues with it.
+
+Adapters are registered in the ``pillarbox.brokers`` entry point group, under the URL scheme that they handle.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from types import MappingProxyType
-from typing import Final, cast
+import operator
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast, runtime_checkable
 
-from pillarbox.brokers.clients import known_scheme, load
+from pillarbox.brokers.consuming import Source, TopicReader
+from pillarbox.brokers.dead_letters import DeadLetterQueue
 from pillarbox.brokers.publishing import Publisher
+from pillarbox.errors import InvalidConsumerError, InvalidUrlError, MissingDependencyError
 
-PUBLISHERS: Final[Mapping[str, str]] = MappingProxyType(
-    {
-        "kafka": "pillarbox.brokers.kafka.publisher:KafkaPublisher",
-        "amqp": "pillarbox.brokers.rabbitmq.publisher:RabbitPublisher",
-        "amqps": "pillarbox.brokers.rabbitmq.publisher:RabbitPublisher",
-        "nats": "pillarbox.brokers.nats.publisher:NatsPublisher",
-        "embedded": "pillarbox.brokers.embedded.publisher:EmbeddedPublisher",
-        "memory": "pillarbox.brokers.memory.publisher:MemoryPublisher",
-    }
-)
-"""Scheme -> module of this package : class with ``from_url(url, *, deadline, **options)``."""
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
+
+ENTRY_POINT_GROUP: Final = "pillarbox.brokers"
+
+Component = Literal["publisher", "source", "dead_letters", "topic_reader"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerAdapter:
+    """Describes how Pillarbox connects to one kind of broker.
+
+    Register the adapter in your package's ``pyproject.toml``. The name of the entry point is the URL scheme, in lower
+    case. The schemes of the built-in brokers cannot be overridden::
+
+        [project.entry-points."pillarbox.brokers"]
+        redis = "pillarbox_redis:ADAPTER"
+
+    Each of the first four arguments is a factory, or its import path in the form ``"module:name"``. An import path is
+    resolved on first use, so the client library is imported only when it is needed. A factory must not connect. Omit
+    the factories that the broker does not support.
+
+    Args:
+        publisher: Called as ``publisher(url, deadline=seconds, **options)``. Returns a :class:`Publisher`.
+        source: Called as ``source(url, consumer, sources, **options)``, with the consumer's name and the names of the
+            topics or queues to read. Returns a :class:`Source`.
+        dead_letters: Called as ``dead_letters(url, consumer, source, **options)``. Returns a :class:`DeadLetterQueue`.
+        topic_reader: Called as ``topic_reader(url, deadline=seconds)``. Returns a :class:`TopicReader`.
+        client_module: The top-level module of the client library. If it is missing, Pillarbox raises
+            ``MissingDependencyError`` instead of ``ModuleNotFoundError``. Defaults to no client library.
+        requirement: The pip requirement that this error suggests. Defaults to ``client_module``.
+        may_route: Called as ``may_route(destination, source)``. Returns False if a message published to the destination
+            can never arrive at the source. By default, the two names must be equal.
+
+    Example:
+        >>> ADAPTER = BrokerAdapter(
+        ...     publisher="pillarbox_redis.publisher:RedisPublisher",
+        ...     source="pillarbox_redis.source:RedisSource",
+        ...     client_module="redis",
+        ... )
+    """
+
+    publisher: str | Callable[..., Publisher] | None = None
+    source: str | Callable[..., Source] | None = None
+    dead_letters: str | Callable[..., DeadLetterQueue] | None = None
+    topic_reader: str | Callable[..., TopicReader] | None = None
+    client_module: str = ""
+    requirement: str = ""
+    may_route: Callable[[str, str], bool] = operator.eq
+
+
+class Broker(Protocol):
+    """An object that creates sources. Pass it as ``Consumer(broker=...)`` instead of a URL.
+
+    ``pillarbox.testing.MemoryBroker`` is an example.
+    """
+
+    def source(self, consumer: str, sources: Sequence[str]) -> Source:
+        """Create a source without opening it.
+
+        Args:
+            consumer: The consumer's name.
+            sources: The topics or queues to read.
+
+        Returns:
+            The new source.
+        """
+        ...
+
+
+@runtime_checkable
+class DeadLetterBroker(Protocol):
+    """A :class:`Broker` that also provides access to dead letters."""
+
+    def dead_letters(self, consumer: str, source: str) -> DeadLetterQueue:
+        """Create the dead-letter queue of one consumer and source, without opening it."""
+        ...
+
+
+# Finding adapters
+
+
+def registered_schemes() -> list[str]:
+    """Return the URL schemes of all installed adapters."""
+    from importlib.metadata import entry_points
+
+    return sorted(entry_points(group=ENTRY_POINT_GROUP).names)
+
+
+def is_registered(scheme: str) -> bool:
+    """Return whether an adapter is installed for the URL scheme."""
+    return _find_entry_point(scheme) is not None
+
+
+def scheme_of(url: object) -> str:
+    """Return the lower-case scheme of a broker URL. Raise InvalidUrlError if no adapter is installed for it."""
+    if not isinstance(url, str) or not re.match(r"[\w.+-]{1,40}:", url):
+        # Do not include the value in the message: it may be a password that was pasted into the wrong setting.
+        raise InvalidUrlError(
+            "The broker URL has no scheme.", fix=f"Begin it with one of: {', '.join(registered_schemes())}."
+        )
+    scheme = url.partition(":")[0].lower()
+    get_adapter(scheme)
+    return scheme
+
+
+@cache
+def get_adapter(scheme: str) -> BrokerAdapter:
+    """Return the adapter for a URL scheme. Raise InvalidUrlError if none is installed."""
+    entry_point = _find_entry_point(scheme)
+    if entry_point is None:
+        raise InvalidUrlError(
+            f"Unknown broker URL scheme {scheme!r}.", fix=f"Use one of: {', '.join(registered_schemes())}."
+        )
+    adapter = entry_point.load()
+    if not isinstance(adapter, BrokerAdapter):
+        raise InvalidUrlError(
+            f"The entry point for {scheme}:// refers to {entry_point.value}, which is not a BrokerAdapter.",
+            fix="Upgrade or uninstall the package that registers it.",
+        )
+    return adapter
+
+
+def _find_entry_point(scheme: str) -> EntryPoint | None:
+    from importlib.metadata import distributions, entry_points  # slow to import, and not needed to add events
+
+    # Check Pillarbox's own metadata first. That avoids reading the metadata of every installed package, and it prevents
+    # another package from replacing a built-in broker.
+    for distribution in distributions(name="pillarbox"):
+        for entry_point in distribution.entry_points.select(group=ENTRY_POINT_GROUP, name=scheme):
+            return entry_point
+    return next(iter(entry_points(group=ENTRY_POINT_GROUP, name=scheme)), None)
+
+
+def require_component(url: str, component: Component) -> str | Callable[..., Any]:
+    """Return a factory of the URL's adapter, or its import path. Raise InvalidUrlError if the adapter lacks it."""
+    scheme = scheme_of(url)
+    factory: str | Callable[..., Any] | None = getattr(get_adapter(scheme), component)
+    if factory is None:
+        supported = [name for name in registered_schemes() if getattr(get_adapter(name), component) is not None]
+        raise InvalidUrlError(
+            f"The {scheme!r} broker does not provide {component.replace('_', ' ')} support.",
+            fix=f"Use one of: {', '.join(supported)}.",
+        )
+    return factory
+
+
+def load_component(url: str, component: Component) -> Callable[..., Any]:
+    """Return a factory of the URL's adapter, importing it and its client library if necessary.
+
+    Raises:
+        InvalidUrlError: No adapter provides this component for the URL's scheme (PB-002).
+        MissingDependencyError: The client library is not installed (PB-003).
+    """
+    factory = require_component(url, component)
+    if not isinstance(factory, str):
+        return factory
+    scheme = scheme_of(url)
+    adapter = get_adapter(scheme)
+    with _explain_missing_module(adapter.client_module, f"{scheme}://", adapter.requirement or adapter.client_module):
+        return cast("Callable[..., Any]", resolve_name(factory))
+
+
+def importing(framework: str) -> AbstractContextManager[None]:
+    """Wrap the imports of a framework integration, to raise MissingDependencyError if the framework is missing."""
+    return _explain_missing_module(framework, f"pillarbox.{framework}", f"pillarbox[{framework}]")
+
+
+@contextmanager
+def _explain_missing_module(module: str, needed_by: str, requirement: str) -> Iterator[None]:
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if error.name is None or error.name.partition(".")[0] != module:
+            raise
+        raise MissingDependencyError(
+            f"{needed_by} needs the module {error.name!r}, which is not installed.", fix=f"pip install '{requirement}'"
+        ) from error
+
+
+# Publishing
 
 
 def open_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Publisher:
-    """The opened publisher for ``url``. ``deadline``: the longest that one ``publish`` may take, in seconds.
+    """Create a publisher for a broker URL and connect it.
 
-    Raises InvalidUrlError (PB-002), MissingDependencyError (PB-003), BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008).
+    Args:
+        url: The broker URL, such as ``kafka://localhost:9092``. Its scheme selects the adapter.
+        deadline: The maximum duration of one ``publish`` call, in seconds. Defaults to 20.
+        **options: Options for the adapter's publisher, such as ``config`` for Kafka.
 
-    >>> open_publisher("memory:").capabilities.scheme
-    'memory'
+    Returns:
+        The connected publisher. The caller must close it.
+
+    Raises:
+        InvalidUrlError: The URL is not valid, or its scheme is unknown (PB-002).
+        MissingDependencyError: The broker's client library is not installed (PB-003).
+        BrokerUnavailableError: The broker cannot be reached (PB-005).
+        AccessDeniedError: The broker rejected the credentials (PB-008).
+
+    Example:
+        >>> from contextlib import closing
+        >>> with closing(open_publisher("memory:", deadline=5)) as publisher:
+        ...     publisher.capabilities.scheme
+        'memory'
     """
     publisher = make_publisher(url, deadline=deadline, **options)
     try:
@@ -40,11 +235,77 @@ def open_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Pu
 
 
 def make_publisher(url: str, *, deadline: float = 20.0, **options: object) -> Publisher:
-    """As :func:`open_publisher`, but not opened: nothing was sent over the network yet."""
-    publisher = load(scheme_of(url), PUBLISHERS)
-    return cast("Publisher", publisher.from_url(url, deadline=deadline, **options))
+    """Create a publisher like :func:`open_publisher`, but do not connect it."""
+    return cast("Publisher", load_component(url, "publisher")(url, deadline=deadline, **options))
 
 
-def scheme_of(url: str) -> str:
-    """The scheme of a broker URL that this release can publish to; InvalidUrlError (PB-002) lists them otherwise."""
-    return known_scheme(url, PUBLISHERS)
+# Consuming
+
+
+def check_scheme(url: str) -> None:
+    """Raise InvalidUrlError unless a consumer can read from the URL. Does not import the client library."""
+    require_component(url, "source")
+
+
+def make_source(broker: str | Broker, consumer: str, sources: Sequence[str], options: Mapping[str, Any]) -> Source:
+    """Create a source for a broker URL or a broker object, without connecting it.
+
+    Raises:
+        InvalidUrlError: The URL is not valid (PB-002).
+        MissingDependencyError: The client library is not installed (PB-003).
+        InvalidConsumerError: The broker's source does not accept one of the options (PB-041).
+    """
+    if not isinstance(broker, str):
+        return broker.source(consumer, sources)
+    factory = load_component(broker, "source")
+    try:
+        return cast("Source", factory(broker, consumer, tuple(sources), **options))
+    except TypeError as error:
+        raise InvalidConsumerError(
+            f"Consumer {consumer!r} has options ({', '.join(options)}) that are not valid for {scheme_of(broker)}://:"
+            f" {error}.",
+            fix="docs/consumers.md, section 'Per broker', lists the options of each broker.",
+        ) from error
+
+
+@contextmanager
+def open_dead_letters(broker: str | Broker, consumer: str, source: str, **options: Any) -> Iterator[DeadLetterQueue]:
+    """Open the dead-letter queue of one consumer and source for the duration of a ``with`` block.
+
+    Raises:
+        InvalidUrlError: The URL is not valid (PB-002).
+        InvalidConsumerError: The broker object does not provide dead letters (PB-041).
+        PillarboxError: Any error from :meth:`DeadLetterQueue.open`.
+    """
+    queue: DeadLetterQueue
+    if isinstance(broker, str):
+        queue = load_component(broker, "dead_letters")(broker, consumer, source, **options)
+    elif isinstance(broker, DeadLetterBroker):
+        queue = broker.dead_letters(consumer, source)
+    else:
+        raise InvalidConsumerError(
+            f"{type(broker).__name__} has no method dead_letters(consumer, source).", fix="Use the broker's URL."
+        )
+    try:
+        queue.open()
+        yield queue
+    finally:
+        queue.close()
+
+
+def topic_reader_class(broker: str | Broker) -> Callable[..., TopicReader] | None:
+    """Return the broker's topic reader factory, or None if it has none. Raises like :func:`load_component`."""
+    if not isinstance(broker, str):
+        return None
+    check_scheme(broker)
+    return load_component(broker, "topic_reader") if get_adapter(scheme_of(broker)).topic_reader else None
+
+
+def may_reach(broker: str | Broker, destination: str, sources: Sequence[str]) -> bool:
+    """Return False if a message published to ``destination`` can never arrive at any of the sources.
+
+    >>> may_reach("nats://host", "orders.created", ["orders.*"]), may_reach("kafka://host", "orders", ["payments"])
+    (True, False)
+    """
+    may_route = get_adapter(scheme_of(broker)).may_route if isinstance(broker, str) else operator.eq
+    return any(may_route(destination, source) for source in sources)

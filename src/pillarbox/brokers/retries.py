@@ -1,6 +1,6 @@
-"""A consumer's own retry topics and queues: names, what a message carries while it waits, and those read too early.
+"""Names and headers of a consumer's retry topics and queues, and a buffer for retries that are not due yet.
 
-What comes from there is stripped of these headers again: a handler sees the message as it was at first.
+Sources remove the retry headers again, so a handler sees a retried message exactly as it first arrived.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from datetime import UTC, datetime
 from itertools import count
 from typing import Final, NamedTuple
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.events.codec import format_utc
 from pillarbox.retry import RetryPolicy
 
 OUTAGE_RETRY: Final = RetryPolicy(base=0.5, cap=10.0, max_attempts=2**31)
-"""Pauses while a database or broker is away; never exhausted, because no event is at fault."""
+"""The backoff during a database or broker outage. It has no practical limit, because no event is at fault."""
 
 ATTEMPTS: Final = "retryAttempts"
 DUE: Final = "retryDue"
 REASON: Final = "retryReason"
 POSITION: Final = "retryPosition"
-"""Where the original stood, for a dead letter that may follow."""
+"""The position of the original message. It is recorded in the dead letter if all retries fail."""
 
 HEADERS: Final = frozenset({ATTEMPTS, DUE, REASON, POSITION})
 
 
-class Waited(NamedTuple):
-    """What the retry headers say. ``due`` is seconds since 1970 by the clock of whoever put it there."""
+class RetryState(NamedTuple):
+    """The parsed retry headers. ``due`` is a Unix time, by the clock of the process that scheduled the retry."""
 
     attempts: int
     due: float
@@ -37,81 +37,81 @@ class Waited(NamedTuple):
 
 
 def retry_name(source: str, consumer: str) -> str:
-    """The topic or queue from which ``consumer``, and nobody else, gets messages of ``source`` again."""
+    """Return the name of the topic or queue that holds one consumer's retries for ``source``."""
     return f"{source}.{consumer}.retry"
 
 
 def retry_headers(
     position: str, seconds: float, reason: str, attempts: int, now: datetime | None = None
 ) -> list[tuple[str, str]]:
-    """Headers to add to a message that comes again in ``seconds``; ``position`` is where the original stood."""
+    """Return the headers for a retry that is due in ``seconds``. ``position`` is that of the original message."""
     due = datetime.fromtimestamp((now or datetime.now(UTC)).timestamp() + max(0.0, seconds), UTC)
     return [(ATTEMPTS, str(attempts)), (DUE, format_utc(due)), (REASON, reason), (POSITION, position)]
 
 
-def read_retry_headers(headers: Mapping[str, str]) -> Waited:
-    """Read them back. What is missing or no number (somebody else wrote to the topic) counts as 0: it goes at once.
+def read_retry_headers(headers: Mapping[str, str]) -> RetryState:
+    """Parse the retry headers. A missing or invalid value counts as 0, so such a message is delivered immediately.
 
     >>> read_retry_headers({"retryAttempts": "2", "retryDue": "1970-01-01T00:00:10Z"})
-    Waited(attempts=2, due=10.0, position='')
+    RetryState(attempts=2, due=10.0, position='')
     """
     attempts, due = headers.get(ATTEMPTS, ""), 0.0
     with suppress(ValueError, OverflowError):
         due = datetime.fromisoformat(headers.get(DUE, "")).timestamp()
-    known = attempts.isascii() and attempts.isdecimal() and len(attempts) < 10
-    return Waited(int(attempts) if known else 0, due, headers.get(POSITION, ""))
+    is_number = attempts.isascii() and attempts.isdecimal() and len(attempts) < 10
+    return RetryState(int(attempts) if is_number else 0, due, headers.get(POSITION, ""))
 
 
 def without_retry_headers(headers: Mapping[str, str]) -> dict[str, str]:
-    """The headers that the message had before it was put back."""
+    """Return the headers without those added by :func:`retry_headers`."""
     return {name: value for name, value in headers.items() if name not in HEADERS}
 
 
 class DelayedMessages:
-    """Messages that were read before they are due (seconds since 1970, like ``now``), handed out in that order.
+    """Buffers messages until they are due, and returns them in order of due time. All times are Unix times.
 
-    Bounded: who fills it stops reading when it is full. They are read ahead so that one that waits for long does not
-    hold up those behind it.
+    Reading retries ahead keeps one long delay from blocking shorter ones. The caller must stop reading while the buffer
+    is ``full``.
 
     >>> delayed = DelayedMessages()
-    >>> delayed.add(Incoming("orders", {}, b"later", None, 1, False), due=20.0)
-    >>> delayed.add(Incoming("orders", {}, b"sooner", None, 2, False), due=10.0)
-    >>> [one.body for one in delayed.take(now=12.0, limit=5)]
+    >>> delayed.add(IncomingMessage("orders", {}, b"later", None, 1, False), due=20.0)
+    >>> delayed.add(IncomingMessage("orders", {}, b"sooner", None, 2, False), due=10.0)
+    >>> [message.body for message in delayed.take(now=12.0, limit=5)]
     [b'sooner']
     """
 
-    def __init__(self, *, most: int = 1_000, most_bytes: int = 16 * 1024 * 1024) -> None:
-        self._most = most
-        self._most_bytes = most_bytes
-        self._heap: list[tuple[float, int, Incoming]] = []
+    def __init__(self, *, max_messages: int = 1_000, max_bytes: int = 16 * 1024 * 1024) -> None:
+        self._max_messages = max_messages
+        self._max_bytes = max_bytes
+        self._heap: list[tuple[float, int, IncomingMessage]] = []
         self._order = count()
         self.size = 0
 
     @property
     def full(self) -> bool:
-        """True when nothing more should be read ahead."""
-        return len(self._heap) >= self._most or self.size >= self._most_bytes
+        """Whether the buffer has reached its message limit or its byte limit."""
+        return len(self._heap) >= self._max_messages or self.size >= self._max_bytes
 
-    def add(self, incoming: Incoming, due: float = 0.0) -> None:
-        """Keep it until ``due``."""
+    def add(self, incoming: IncomingMessage, due: float = 0.0) -> None:
+        """Buffer a message until ``due``."""
         heapq.heappush(self._heap, (due, next(self._order), incoming))
         self.size += len(incoming.body)
 
-    def take(self, now: float, limit: int) -> list[Incoming]:
-        """Up to ``limit`` of those that are due."""
-        found: list[Incoming] = []
-        while self._heap and len(found) < limit and self._heap[0][0] <= now:
+    def take(self, now: float, limit: int) -> list[IncomingMessage]:
+        """Remove and return up to ``limit`` messages that are due."""
+        messages: list[IncomingMessage] = []
+        while self._heap and len(messages) < limit and self._heap[0][0] <= now:
             _, _, incoming = heapq.heappop(self._heap)
             self.size -= len(incoming.body)
-            found.append(incoming)
-        return found
+            messages.append(incoming)
+        return messages
 
-    def next_in(self, now: float, at_most: float) -> float:
-        """Seconds until the next one is due, from 0 to ``at_most``."""
-        return min(max(self._heap[0][0] - now, 0.0), at_most) if self._heap else at_most
+    def seconds_until_next(self, now: float, limit: float) -> float:
+        """Return the number of seconds until the next message is due, clamped between 0 and ``limit``."""
+        return min(max(self._heap[0][0] - now, 0.0), limit) if self._heap else limit
 
-    def forget_lost(self, holds: Callable[[Incoming], bool]) -> None:
-        """Drop those that the broker took back."""
-        self._heap = [entry for entry in self._heap if holds(entry[2])]
+    def drop_revoked(self, owns: Callable[[IncomingMessage], bool]) -> None:
+        """Drop the messages that the source no longer owns."""
+        self._heap = [entry for entry in self._heap if owns(entry[2])]
         heapq.heapify(self._heap)
         self.size = sum(len(incoming.body) for _, _, incoming in self._heap)

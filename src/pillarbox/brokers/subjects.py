@@ -57,3 +57,8 @@ def takes(pattern: str, subject: str) -> bool:
         if place >= len(found) or token not in ("*", found[place]):
             return False
     return len(wanted) == len(found)
+
+
+def may_route(destination: str, source: str) -> bool:
+    """Return whether a message for ``destination``, with any routing key appended, may match ``source``."""
+    return takes(source, destination) or source.startswith(f"{destination}.")

@@ -1,6 +1,6 @@
 """Celery: tasks that are sent exactly if their transaction commits, and applied once (docs/frameworks/celery.md)."""
 
-from pillarbox.brokers.clients import importing
+from pillarbox.brokers.registry import importing
 
 with importing("celery"):
     from pillarbox.celery.publisher import CeleryPublisher

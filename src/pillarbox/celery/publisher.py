@@ -9,9 +9,17 @@ from typing import Any
 
 from celery import Celery
 
-from pillarbox.brokers.one_by_one import one_by_one
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.publishing import BrokerIdentity, IdentifiesBroker, PublisherCapabilities
+from pillarbox.brokers.ordering import publish_one_by_one
+from pillarbox.brokers.publishing import (
+    BrokerIdentity,
+    Confirmed,
+    IdentifiablePublisher,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+)
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.celery.recording import QUEUE
 from pillarbox.errors import BrokerUnavailableError
@@ -28,7 +36,7 @@ class CeleryPublisher:
     'celery'
     """
 
-    capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight=True)
+    capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight_per_key=True)
 
     def __init__(self, app: Celery, *, events: str | None = None, timeout: float = 5.0) -> None:
         self._app = app
@@ -44,7 +52,7 @@ class CeleryPublisher:
             self._connect()
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiesBroker. Celery reports no cluster ID, so a new address needs a deliberate switch."""
+        """See ports.IdentifiablePublisher. Celery reports no cluster ID, so a new address needs a deliberate switch."""
         return self._identity
 
     @cached_property
@@ -54,7 +62,7 @@ class CeleryPublisher:
         # Failover URLs are alternatives for the same broker, and the first one identifies it.
         address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
         namespace = f"{info['transport']} virtual host {info['virtual_host']}"
-        if isinstance(self._other, IdentifiesBroker):
+        if isinstance(self._other, IdentifiablePublisher):
             namespace += f", events to {self._other.identity()._replace(cluster_id='', version='')}"
         return BrokerIdentity("celery", (address,), namespace)
 
@@ -76,12 +84,12 @@ class CeleryPublisher:
                 found.update(zip(places, send([messages[place] for place in places], free), strict=True))
         # The outage of one broker is that of its destinations only: the relay goes on with the other's.
         return [
-            one._replace(broker_answers=True) if isinstance(one, (Unavailable, Unknown)) else one
+            one._replace(broker_reachable=True) if isinstance(one, (Unavailable, Unknown)) else one
             for _, one in sorted(found.items())
         ]
 
     def _tasks(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
-        return one_by_one(messages, unordered, self._send, self._timeout)
+        return publish_one_by_one(messages, unordered, self._send, self._timeout)
 
     def _events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
         assert self._other is not None
@@ -118,7 +126,7 @@ class CeleryPublisher:
         try:
             declare = [self._app.amqp.queues[headers[QUEUE]]] if QUEUE in headers else []
         except KeyError as error:
-            return Rejected(f"task_queues has no queue {error}", permanent=False, of_route=True)
+            return Rejected(f"task_queues has no queue {error}", permanent=False, route_wide=True)
         self._connect()
         lost = (OSError, *self._connection.connection_errors)
         try:
@@ -140,7 +148,7 @@ class CeleryPublisher:
             self._disconnect()
             if isinstance(error, lost):
                 raise
-            return Rejected(f"{type(error).__name__}: {error}", permanent=False, of_route=True)  # full, or read-only
+            return Rejected(f"{type(error).__name__}: {error}", permanent=False, route_wide=True)  # full, or read-only
         return Confirmed()
 
 

@@ -1,6 +1,6 @@
 """Read events from a broker and apply each one exactly once. See ``loop.py`` for the life of a message."""
 
-from pillarbox.brokers.sources import Broker
+from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer
 from pillarbox.consumer.lifecycle import Running
 from pillarbox.consumer.received import Received

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from pillarbox import faultpoints
-from pillarbox.brokers.consuming import Incoming, Source
+from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.clock import Clock
 from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
@@ -33,7 +33,7 @@ class Acknowledger:
         self._stats = stats
         self._clock = clock
         self._many = many
-        self._finished: list[Incoming] = []
+        self._finished: list[IncomingMessage] = []
         self._since = 0.0
 
     def acknowledge_if_due(self, *, quiet: bool = False, idle: bool = False) -> None:

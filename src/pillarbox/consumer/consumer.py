@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers.sources import Broker, check_scheme
+from pillarbox.brokers.registry import Broker, check_scheme
 from pillarbox.consumer.handler_signature import HandlerKind
 from pillarbox.consumer.handlers import make_handler
 from pillarbox.consumer.lifecycle import Running, draining_signals

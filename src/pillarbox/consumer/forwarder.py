@@ -39,7 +39,7 @@ class Forwarder:
         due = self.queue.to_forward()
         until = time.monotonic() + TURN_SECONDS
         for number, forward in enumerate(due, start=1):
-            if self.source.holds(forward.job.incoming):
+            if self.source.owns(forward.job.incoming):
                 self._forward(forward)
             else:
                 self.queue.forwarded(forward, gone=True)
@@ -52,9 +52,9 @@ class Forwarder:
         again = isinstance(step, PutBack)
         try:
             if isinstance(step, PutBack):
-                self.source.put_back(incoming, step.seconds, step.reason, step.attempts)
+                self.source.retry_later(incoming, step.seconds, step.reason, step.attempts)
             else:
-                self.source.set_aside(incoming, step.reason, step.attempts)
+                self.source.dead_letter(incoming, step.reason, step.attempts)
         except PillarboxError as error:
             self.stats.broker_errors += 1
             where = "retry" if again else "dead-letter"

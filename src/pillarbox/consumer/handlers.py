@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.handler_signature import HandlerKind, Signature, read_signature
 from pillarbox.consumer.received import Received, receive
 from pillarbox.consumer.settings import MessageAction
@@ -211,7 +211,7 @@ class Unhandled(NamedTuple):
     event_type: str
 
 
-def prepare(incoming: Incoming, registry: HandlerRegistry) -> Prepared | Unhandled:
+def prepare(incoming: IncomingMessage, registry: HandlerRegistry) -> Prepared | Unhandled:
     """Identify and decode; raises DeserializationError (PB-016) for what no retry can mend, ForeignMessage for no event."""
     try:
         message = from_wire(incoming.headers, incoming.body, source=incoming.source, key=incoming.key)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.relay.health import Health
@@ -21,7 +21,7 @@ class Vitals(NamedTuple):
 
     moved_ago: float | None
     waits_for: Sequence[str]
-    in_hand: Sequence[Incoming] = ()
+    in_hand: Sequence[IncomingMessage] = ()
 
 
 def judge(vitals: Vitals, now: datetime, *, running: bool, paused: bool, handler_timeout: float | None) -> Health:
@@ -43,7 +43,7 @@ def judge(vitals: Vitals, now: datetime, *, running: bool, paused: bool, handler
     return Health(running and moved_ago <= max(DEAD, allowed), not problems, tuple(problems), details)
 
 
-def _age(incoming: Incoming, now: datetime) -> float:
+def _age(incoming: IncomingMessage, now: datetime) -> float:
     try:
         return (now - datetime.fromisoformat(to_plain(incoming.headers)[OCCURRED_AT])).total_seconds()
     except (KeyError, ValueError, TypeError):  # no event; the processor says so

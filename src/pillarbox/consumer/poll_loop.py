@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pillarbox.brokers.consuming import Incoming, Source
+from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox.consumer.acknowledger import Acknowledger
 from pillarbox.consumer.crash_loop import CrashGuard
 from pillarbox.consumer.forwarder import Forwarder
@@ -60,7 +60,7 @@ class PollLoop:
         many = max(settings.prefetch, 2 * settings.workers * settings.batch)
         scheduler = Scheduler(many, cap_to_memory_limit(settings.prefetch_bytes))
         queue = WorkQueue(scheduler, stats, clock, stop, pause, limit=settings.batch, many=many)
-        holds = source.holds if workers.one_thread else lambda _: True  # a source is used by one thread only
+        holds = source.owns if workers.one_thread else lambda _: True  # a source is used by one thread only
         self._name = name
         self._source = source
         self._queue = queue
@@ -85,7 +85,7 @@ class PollLoop:
         in_hand = self._queue.in_hand()
         database = self._processor.waiting.reason if in_hand else ""  # with nothing to apply, that is old news
         moved_ago = self._clock.monotonic() - max(self._served, self._began)
-        return Vitals(moved_ago, [database, getattr(self._source, "trouble", "")], in_hand)
+        return Vitals(moved_ago, [database, getattr(self._source, "outage_reason", "")], in_hand)
 
     def run(self) -> None:
         """Consume until told to stop; what is finished by then is acknowledged."""
@@ -115,12 +115,12 @@ class PollLoop:
             self._queue.wait(POLL_SECONDS)
             self._keep_alive()
 
-    def _poll(self, timeout: float, limit: int) -> list[Incoming]:
+    def _poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         found = self._source.poll(timeout, limit)
         self._served = self._clock.monotonic()
         if self._served - self._looked >= LOOK_FOR_LOST_SECONDS:
             self._looked = self._served
-            self._queue.forget_lost(self._source.holds)
+            self._queue.drop_revoked(self._source.owns)
         return found
 
     def _between(self) -> bool:

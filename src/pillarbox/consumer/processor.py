@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from pillarbox import faultpoints
 from pillarbox.brokers import retries
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.attempts import failed_attempts, note_set_aside
 from pillarbox.consumer.decisions import (
     MAX_BREAKS,
@@ -54,7 +54,7 @@ class Processor:
     handlers: HandlerRegistry
     settings: FailurePolicy
     chance: Callable[[], float]
-    holds: Callable[[Incoming], bool]
+    holds: Callable[[IncomingMessage], bool]
     count: Callable[[str, int], None]
     stopping: Callable[[], bool]
     instruments: Instruments

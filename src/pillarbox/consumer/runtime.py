@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Final
 from sqlalchemy.engine import URL, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.sources import Broker, make_source, may_reach
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.registry import Broker, make_source, may_reach
 from pillarbox.consumer.async_workers import AsyncWorkers
 from pillarbox.consumer.crash_loop import keeps_restarting
 from pillarbox.consumer.engine import consumer_async_engine, consumer_engine, is_async_url
@@ -211,7 +211,7 @@ class ConsumerRuntime:
 
     def _deliver_message(self, inbox: InboxConnection, message: Message, stats: ConsumerStats) -> None:
         headers = dict(to_headers(message))
-        incoming = Incoming(message.destination, headers, message.payload, message.key, None, redelivered=False)
+        incoming = IncomingMessage(message.destination, headers, message.payload, message.key, None, redelivered=False)
         stats.received += 1
         event = prepare(incoming, self.handlers)
         if isinstance(event, Unhandled):

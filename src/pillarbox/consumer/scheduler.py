@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 
 OVERHEAD = 500
 """Bytes that a message in hand takes besides its body, roughly."""
@@ -42,7 +42,7 @@ class Job:
     out, and not settled.
     """
 
-    incoming: Incoming
+    incoming: IncomingMessage
     number: int
     queue: KeyQueue
     failures: int = 0
@@ -63,7 +63,7 @@ class Scheduler:
 
     >>> scheduler = Scheduler(most=100, most_bytes=1 << 20)
     >>> for key in "aab":
-    ...     _ = scheduler.add(Incoming("orders", {}, b"", key, None, False))
+    ...     _ = scheduler.add(IncomingMessage("orders", {}, b"", key, None, False))
     >>> first = scheduler.take(now=0.0, limit=1)
     >>> more = scheduler.take(0.0, 1) + scheduler.take(0.0, 1)  # the second "a" has to wait
     >>> [job.incoming.key for job in first + more]
@@ -84,7 +84,7 @@ class Scheduler:
     def __len__(self) -> int:
         return len(self._in_hand)
 
-    def in_hand(self) -> list[Incoming]:
+    def in_hand(self) -> list[IncomingMessage]:
         """All that is not finished, in no order."""
         return [job.incoming for job in self._in_hand]
 
@@ -98,7 +98,7 @@ class Scheduler:
         """How many more may be fetched."""
         return 0 if self._bytes >= self._most_bytes else max(0, self._most - len(self._in_hand))
 
-    def add(self, incoming: Incoming) -> Job:
+    def add(self, incoming: IncomingMessage) -> Job:
         """Queue a message behind those of its source and key."""
         queue = self._queue_of(incoming)
         job = Job(incoming, self._numbers, queue, failures=incoming.attempts, alone=incoming.attempts > 0)
@@ -139,7 +139,7 @@ class Scheduler:
         job.due = due
         self._settled(job)
 
-    def forget_lost(self, holds: Callable[[Incoming], bool]) -> int:
+    def drop_revoked(self, holds: Callable[[IncomingMessage], bool]) -> int:
         """Drop what is queued and not held any more; returns how many. What is out is left alone."""
         resting = [*self._ready, *(queue for _, _, queue in sorted(self._waiting, key=_place))]
         busy = [queue for queue in self._keys.values() if queue.out]
@@ -164,7 +164,7 @@ class Scheduler:
 
     # ------------------------------------------------------------------------------------------------------------------
 
-    def _queue_of(self, incoming: Incoming) -> KeyQueue:
+    def _queue_of(self, incoming: IncomingMessage) -> KeyQueue:
         if incoming.key is None:
             return KeyQueue(None)
         name = (incoming.source, incoming.key)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, assert_never
 
 from pillarbox import faultpoints
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.clock import Clock
 from pillarbox.consumer.decisions import (
     Discard,
@@ -80,7 +80,7 @@ class WorkQueue:
         self._listener: Callable[[], object] | None = None
         self._listening = False
         self._forwards: list[Forward] = []
-        self._finished: list[Incoming] = []
+        self._finished: list[IncomingMessage] = []
         self._held_until = 0.0
         self._closed = False
         self._broken: BaseException | None = None
@@ -139,7 +139,7 @@ class WorkQueue:
 
     # For the polling thread ----------------------------------------------------------------------------------------
 
-    def put(self, messages: Sequence[Incoming]) -> None:
+    def put(self, messages: Sequence[IncomingMessage]) -> None:
         """What the broker delivered."""
         for _ in messages:
             faultpoints.reach("consumer.received")
@@ -149,10 +149,10 @@ class WorkQueue:
                 self._scheduler.add(incoming)
             self._tell(len(messages))
 
-    def forget_lost(self, holds: Callable[[Incoming], bool]) -> None:
+    def drop_revoked(self, holds: Callable[[IncomingMessage], bool]) -> None:
         """Drop what waits here and went back to the broker meanwhile."""
         with self._lock:
-            self._stats.revoked += self._scheduler.forget_lost(holds)
+            self._stats.revoked += self._scheduler.drop_revoked(holds)
 
     @property
     def room(self) -> int:
@@ -171,7 +171,7 @@ class WorkQueue:
         with self._lock:
             return self.working == 0 and self._until_work(self._clock.monotonic()) > 0.0
 
-    def in_hand(self) -> list[Incoming]:
+    def in_hand(self) -> list[IncomingMessage]:
         """What was fetched and is not finished; for any thread."""
         with self._lock:
             return self._scheduler.in_hand()
@@ -189,7 +189,7 @@ class WorkQueue:
             if self._broken is None and not self._forwards and len(self._finished) < self._many:
                 self._attention.wait(seconds)
 
-    def finished(self) -> list[Incoming]:
+    def finished(self) -> list[IncomingMessage]:
         """What is to be acknowledged, once."""
         with self._lock:
             found, self._finished = self._finished, []

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.brokers import dead_letters as of_consumers
-from pillarbox.brokers.sources import open_dead_letters
+from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.dashboard.messages import Fields, Refused
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import PillarboxError
@@ -186,13 +186,13 @@ def _given_up(sources: Sources, query: Fields) -> Proposal:
 
 def _redeliver(sources: Sources, order: Order) -> Outcome:
     inbox, consumer, source, ids = order.data
-    tables, sent = _inbox(sources, inbox).tables, list[of_consumers.DeadMessage]()
+    tables, sent = _inbox(sources, inbox).tables, list[of_consumers.DeadLetterMessage]()
     before = moment_of(tables, timedelta(0))
     most = len(ids) if "" in ids else None  # all messages without an id are counted as one
-    choice = of_consumers.Choice(frozenset(ids), limit=1 if order.form["first"] else most)
+    choice = of_consumers.DeadLetterFilter(frozenset(ids), limit=1 if order.form["first"] else most)
     with open_dead_letters(broker_to_read(broker_url(sources.config)), consumer, source) as queue:
         request = of_consumers.ReplayRequest(order.by, order.reason, datetime.now(UTC))
-        of_consumers.replay(queue, choice, request, told=sent.append)
+        of_consumers.replay(queue, choice, request, on_message=sent.append)
     if len(sent) != 1:
         return Outcome(len(sent))
     applied, error = consumers.fate(tables, consumer, sent[0].event_id, before, FIRST_SECONDS)

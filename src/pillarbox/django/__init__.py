@@ -3,7 +3,7 @@
 ``docs/frameworks/django.md`` is the guide. ``outbox`` and ``inbox`` are modules, as Django's ``transaction`` is.
 """
 
-from pillarbox.brokers.clients import importing
+from pillarbox.brokers.registry import importing
 
 with importing("django"):
     from pillarbox.django import inbox, outbox

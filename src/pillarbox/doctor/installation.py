@@ -6,8 +6,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Final, TypeVar
 
-from pillarbox.brokers.clients import known_scheme, load
-from pillarbox.brokers.registry import PUBLISHERS
+from pillarbox.brokers.registry import load_component, scheme_of
 from pillarbox.config import Config
 from pillarbox.db import modes
 from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, hidden
@@ -34,9 +33,9 @@ class Installation:
         self.inbox = inbox
         self.patience = patience
         self._url = broker_to_read(config.broker) if config.broker else None
-        self._scheme = known_scheme(self._url, PUBLISHERS) if isinstance(self._url, str) else ""
+        self._scheme = scheme_of(self._url) if isinstance(self._url, str) else ""
         if self._scheme:
-            load(self._scheme, PUBLISHERS)
+            load_component(str(self._url), "publisher")
 
     @property
     def broker(self) -> str:

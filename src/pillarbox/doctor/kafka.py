@@ -112,7 +112,7 @@ def _cluster(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[Ad
             there = client.admin().list_topics(timeout=ANSWER_SECONDS).topics  # all: to ask for one may create it
             yield client.admin(), {name: there[name] for name, _ in destinations if name in there}
         except (KafkaException, TimeoutError) as error:
-            raise BrokerUnavailableError(f"Kafka at {parsed.shown} does not answer: {error}.") from error
+            raise BrokerUnavailableError(f"Kafka at {parsed.redacted} does not answer: {error}.") from error
 
 
 def _config(answer: Any) -> dict[str, str] | None:

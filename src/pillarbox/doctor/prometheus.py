@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from pillarbox.brokers.https import open_url
+from pillarbox.brokers.url import open_url
 from pillarbox.doctor.check import NotVisible, Seen, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.patience import ANSWER_SECONDS

@@ -1,6 +1,6 @@
 """FastStream: publish in a transaction, and apply each event once (docs/frameworks/faststream.md)."""
 
-from pillarbox.brokers.clients import importing
+from pillarbox.brokers.registry import importing
 
 with importing("faststream"):
     from pillarbox.faststream.publishing import BrokerOutbox

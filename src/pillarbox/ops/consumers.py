@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.https import open_url
+from pillarbox.brokers.url import open_url
 from pillarbox.db import clock
 from pillarbox.db import incidents as notes
 from pillarbox.db.transactions import Transactions

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 
-from pillarbox.brokers.sources import browser_class, open_dead_letters
+from pillarbox.brokers.registry import open_dead_letters, topic_reader_class
 from pillarbox.config import Config
 from pillarbox.db.credentials import Database
 from pillarbox.db.engines import Timeouts
@@ -55,7 +55,7 @@ def _broker(config: Config, deadline: int) -> Broker | None:
     if config.broker is None:
         return None
     url = broker_to_read(config.broker)
-    browser = browser_class(url)
+    browser = topic_reader_class(url)
     opened = None if browser is None else lambda: closing(browser(url, deadline=deadline))
     return Broker(opened, partial(_set_aside, url, deadline))
 
@@ -65,7 +65,7 @@ def _set_aside(url: str, deadline: int, consumer: str, source: str, event_id: st
         until = time.monotonic() + deadline
         for seen, one in enumerate(queue.messages(), 1):
             if one.event_id == event_id:
-                return SetAside(one.place, _moment(one.given_up_at), one.reason)
+                return SetAside(one.location, _moment(one.dead_lettered_at), one.reason)
             if time.monotonic() > until:
                 raise BrokerUnavailableError(
                     f"It is not among the first {seen:,}; no more could be read in {deadline} s."

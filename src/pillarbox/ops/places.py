@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from pillarbox.brokers.browsing import Browser
+from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
 
@@ -28,7 +28,7 @@ class Broker:
     ``set_aside(consumer, source, event id)`` looks through that consumer's dead letters.
     """
 
-    browser: Callable[[], AbstractContextManager[Browser]] | None
+    browser: Callable[[], AbstractContextManager[TopicReader]] | None
     set_aside: Callable[[str, str, str], SetAside | None]
 
 

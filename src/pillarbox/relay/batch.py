@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypeVar
 
-from pillarbox.brokers.outcomes import Outcome
+from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.partitions import OrderingKeys, OwnedPartition

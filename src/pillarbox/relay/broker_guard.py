@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, IdentifiesBroker, Publisher
+from pillarbox.brokers.publishing import BrokerIdentity, BrokerRegistry, IdentifiablePublisher, Publisher
 from pillarbox.errors import BrokerMismatchError, BrokerUnavailableError
 from pillarbox.logs import get_logger
 
@@ -11,7 +11,7 @@ log = get_logger("pillarbox.relay")
 
 def identify_broker(publisher: Publisher) -> BrokerIdentity:
     """Return the publisher's broker. A publisher without an ``identity`` method is known only by its scheme."""
-    if isinstance(publisher, IdentifiesBroker):
+    if isinstance(publisher, IdentifiablePublisher):
         return publisher.identity()
     return BrokerIdentity(publisher.capabilities.scheme)
 
@@ -28,7 +28,7 @@ class BrokerGuard:
         self._publisher = publisher
         self._interval = interval
         # Decided once, because isinstance() with a protocol is too slow for every step of the relay.
-        self._identity = publisher.identity if isinstance(publisher, IdentifiesBroker) else None
+        self._identity = publisher.identity if isinstance(publisher, IdentifiablePublisher) else None
         self._checked: tuple[BrokerIdentity, bool, int] | None = None
         self._retry_at = 0.0
         self._may_publish = registry is None

@@ -13,8 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from pillarbox import faultpoints
-from pillarbox.brokers.outcomes import Confirmed, Outcome
-from pillarbox.brokers.publishing import BrokerRegistry, Publisher
+from pillarbox.brokers.publishing import BrokerRegistry, Confirmed, Outcome, Publisher
 from pillarbox.clock import Clock
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError
 from pillarbox.logs import get_logger
@@ -111,7 +110,7 @@ class RelayLoop(Relay):
             self._owned,
             self._ordering_keys,
             self._housekeeping.begin_anew,
-            one_in_flight=publisher.capabilities.one_in_flight,
+            one_in_flight_per_key=publisher.capabilities.one_in_flight_per_key,
         )
         patience = Patience(self.settings.lease, self._clock.monotonic, self._await_database, lambda: self._stopping)
         self._settling = Settler(store, self.stats, patience, self._rebalancing)
@@ -205,7 +204,7 @@ class RelayLoop(Relay):
         """Settle what has finished, then begin one more batch. Returns False when there was nothing to begin."""
         self._check_process()
         settled = self._settle(self._sender.take(0))
-        self._rebalancing.forget_lost()
+        self._rebalancing.drop_revoked()
         if not self._sure():
             return settled
         now = self._clock.monotonic()

@@ -49,7 +49,7 @@ def next_reads(
 
 
 class Reader:
-    """Reads for one relay. ``one_in_flight``: its publisher sends a key's next event only behind a confirmation.
+    """Reads for one relay. ``one_in_flight_per_key``: its publisher sends a key's next event only behind a confirmation.
 
     ``begin_anew`` is told of a partition with an event below its watermark, and drops all marks.
     """
@@ -61,13 +61,13 @@ class Reader:
         keys: OrderingKeys,
         begin_anew: Callable[[int], None],
         *,
-        one_in_flight: bool = False,
+        one_in_flight_per_key: bool = False,
     ) -> None:
         self._store = store
         self._owned = owned
         self._keys = keys
         self._begin_anew = begin_anew
-        self._one_in_flight = one_in_flight
+        self._one_in_flight = one_in_flight_per_key
         self._start = 0
         self.backlog = False  # the last reading left something behind
         self._drain_from = 0

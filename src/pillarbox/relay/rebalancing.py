@@ -136,7 +136,7 @@ class Rebalancing:
         self._store.release([one.progress(in_flight_max_id=None if one.busy else 0) for one in rest])
         self._stats.released += len(rest)
 
-    def forget_lost(self) -> None:
+    def drop_revoked(self) -> None:
         """What the heartbeat found to be another relay's."""
         self.lose(self._heartbeat.take_lost())
 

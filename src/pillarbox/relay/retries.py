@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, assert_never
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.events.partitions import is_ordered
 from pillarbox.relay.batch import AllSent, Batch, behind
 from pillarbox.relay.failures import Kind, judge
@@ -192,9 +192,9 @@ class _Judge:
         another event: if that gets through, the suspect was to blame after all.
         """
         destination = delivery.message.destination
-        of_route = isinstance(outcome, Rejected) and not outcome.of_destination and outcome.of_route
-        whole = not of_route and destination not in self._taken
-        place = destination if whole else route_of(delivery.message) if of_route else part_of(destination)
+        route_wide = isinstance(outcome, Rejected) and not outcome.destination_wide and outcome.route_wide
+        whole = not route_wide and destination not in self._taken
+        place = destination if whole else route_of(delivery.message) if route_wide else part_of(destination)
         reason = f"{'every event is refused' if suspect else 'destination-outage'}: {outcome.reason}"
         due_in = self._rules.pause(place)
         self._found.outages.setdefault(place, outcome.reason)
@@ -247,13 +247,13 @@ def classify(outcome: Outcome) -> Kind:
     match outcome:
         case Confirmed():
             return "confirmed"
-        case Rejected(of_destination=True) | Rejected(of_route=True):
+        case Rejected(destination_wide=True) | Rejected(route_wide=True):
             return "destination-outage"
         case Rejected(permanent=permanent):
             return "permanent" if permanent else "retryable"
         case Unknown(destination_healthy=True):
             return "unknown"
-        case Unavailable(broker_answers=True) | Unknown(broker_answers=True):
+        case Unavailable(broker_reachable=True) | Unknown(broker_reachable=True):
             return "destination-outage"
         case Unavailable() | Withheld():
             return "unavailable"

@@ -11,8 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox import tracing
-from pillarbox.brokers.outcomes import Outcome, Unavailable
-from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher
+from pillarbox.brokers.publishing import InFlightBatch, Outcome, PipelinedPublisher, Publisher, Unavailable
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.partitions import UNORDERED
 from pillarbox.relay.batch import Batch, key_hashes_of, messages_of
@@ -54,7 +53,7 @@ class Sender:
         self._news = threading.Condition()
         self._error: BaseException | None = None
         self._begun: deque[tuple[Batch, int, InFlightBatch]] = deque()
-        self._ahead = publisher if isinstance(publisher, PipelinesBatches) else None
+        self._ahead = publisher if isinstance(publisher, PipelinedPublisher) else None
         self._at_once = 1 if self._ahead is None else DEPTH
         self._ending = False
         self._thread = threading.Thread(target=self._run, name="pillarbox-sender", daemon=True)

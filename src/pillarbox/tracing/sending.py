@@ -16,7 +16,7 @@ from typing import Final
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, SpanKind
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Withheld
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
 from pillarbox.tracing.conventions import MOST_LINKS, Attributes, described, mark_failed, tracer

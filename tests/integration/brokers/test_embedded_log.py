@@ -16,7 +16,7 @@ from pillarbox.brokers.embedded.file import explain
 from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
 from pillarbox.brokers.embedded.records import NewRecord, Record
-from pillarbox.brokers.outcomes import Confirmed, Unavailable
+from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order, resend
 from pillarbox_lab.conformance.publisher_world import Arrived, messages

@@ -8,8 +8,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox.events.destination import Topic
@@ -161,7 +160,7 @@ def test_a_topic_that_may_not_be_written_is_told_and_its_neighbours_are_sent(bro
         outcomes = publisher.publish([message(mine), message(secret), message(mine)])
     assert confirmed([outcomes[0], outcomes[2]]) == 2
     assert isinstance(outcomes[1], Rejected)
-    assert outcomes[1].of_destination
+    assert outcomes[1].destination_wide
     assert "not authorised" in outcomes[1].reason
 
 

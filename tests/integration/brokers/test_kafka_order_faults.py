@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unknown, Withheld
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
@@ -132,7 +132,7 @@ def test_a_topic_that_finds_every_event_invalid_is_told_by_two_of_them(broker: K
     with closing(open_publisher(broker.url, deadline=60)) as publisher:
         outcomes = publisher.publish([one._replace(key=None) for one in messages(there, 500)])
     assert sum(isinstance(outcome, Rejected) and outcome.permanent for outcome in outcomes) == 2
-    assert sum(isinstance(outcome, Rejected) and outcome.of_destination for outcome in outcomes) == 498
+    assert sum(isinstance(outcome, Rejected) and outcome.destination_wide for outcome in outcomes) == 498
 
 
 def test_a_message_larger_than_the_clients_queue_goes_alone_and_in_its_place(broker: KafkaBroker) -> None:
@@ -158,7 +158,7 @@ def test_a_topic_deleted_in_between_stops_no_other(broker: KafkaBroker) -> None:
         outcomes = publisher.publish(sent[40:])
     assert set(map(type, outcomes[1::2])) == {Confirmed}
     assert isinstance(outcomes[0], Rejected)
-    assert outcomes[0].of_destination
+    assert outcomes[0].destination_wide
     assert {type(outcome) for outcome in outcomes[::2]} <= {Rejected, Withheld}
 
 

@@ -5,8 +5,8 @@ from contextlib import closing
 
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.brokers.embedded.murmur2 import partition_of_key
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.ordering import partition_of_key
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_world import message

@@ -12,7 +12,7 @@ import pytest
 from pillarbox import Consumer, Event, Outbox, Received, install, relay_for, sqlite_engine
 from pillarbox.brokers.kafka import source
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Topic
@@ -163,7 +163,7 @@ def test_a_topic_that_may_be_seen_but_not_written_is_told_apart_from_its_neighbo
         outcomes = publisher.publish(sent)
     assert kinds(outcomes[::2]) == [Confirmed] * 2
     assert isinstance(outcomes[1], Rejected)
-    assert outcomes[1].of_destination
+    assert outcomes[1].destination_wide
     assert "authoriz" in outcomes[1].reason.lower()
     assert isinstance(outcomes[3], (Rejected, Withheld))
 

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic

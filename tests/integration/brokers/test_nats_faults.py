@@ -14,8 +14,7 @@ import pytest
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import connect
 from pillarbox.brokers.nats.url import parse_nats_url
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Exchange, Topic
@@ -66,7 +65,7 @@ def test_a_full_stream_that_discards_nothing_is_an_outage_of_its_own_destination
     outcomes = publisher.publish([message(Topic(full)) for _ in range(3)] + [message(Topic(other))])
     assert [type(one) for one in outcomes] == [Confirmed, Confirmed, Unavailable, Confirmed]
     assert isinstance(outcomes[2], Unavailable)
-    assert outcomes[2].broker_answers
+    assert outcomes[2].broker_reachable
     assert "maximum messages exceeded" in outcomes[2].reason
     streams.api(f"STREAM.PURGE.{full}")
     assert isinstance(publisher.publish([message(Topic(full))])[0], Confirmed)
@@ -125,7 +124,7 @@ def test_a_stream_named_in_the_url_must_be_the_one_that_takes_it(shared: OwnNats
         right, wrong = publisher.publish([message(Topic(mine)), message(Topic(other))])
     assert isinstance(right, Confirmed)
     assert isinstance(wrong, Rejected)
-    assert (wrong.permanent, wrong.of_destination) == (False, True)
+    assert (wrong.permanent, wrong.destination_wide) == (False, True)
     assert streams.count(other) == 0
 
 
@@ -140,7 +139,7 @@ def test_a_subject_that_only_plain_subscribers_hear_is_one_without_a_stream(
         (outcome,) = hasty.publish([message(Topic("heard.by.all"))])
     loop.stop(listener.farewell())
     assert isinstance(outcome, Rejected)
-    assert (outcome.permanent, outcome.of_destination) == (False, True)
+    assert (outcome.permanent, outcome.destination_wide) == (False, True)
 
 
 def test_a_routing_key_is_the_rest_of_the_subject(streams: Streams, publisher: Publisher) -> None:
@@ -190,7 +189,7 @@ def test_users_tokens_and_permissions() -> None:
             allowed, refused = publisher.publish([message(Topic("Orders")), message(Topic("Forbidden"))])
         assert isinstance(allowed, Confirmed)
         assert isinstance(refused, Rejected)
-        assert refused.of_destination
+        assert refused.destination_wide
         assert "not authorised" in refused.reason
         streams.close()
 

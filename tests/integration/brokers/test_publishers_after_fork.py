@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Publisher
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.destination import Destination, Exchange, Topic

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed, Unavailable
+from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox_lab.conformance.publisher_world import message
 from tests.rabbitmq_broker import QUEUE, RabbitBroker, rabbit_broker

@@ -9,11 +9,10 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.rabbitmq.inspection import inspect
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.brokers.registry import open_publisher
-from pillarbox.brokers.sources import open_dead_letters
+from pillarbox.brokers.registry import open_dead_letters, open_publisher
 from pillarbox.errors import PillarboxError
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox_lab.conformance.publisher_world import message

@@ -9,8 +9,7 @@ from contextlib import closing
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher, Rejected, Unavailable, Unknown
 from pillarbox.brokers.rabbitmq.publisher import RabbitPublisher
 from pillarbox.brokers.registry import make_publisher, open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
@@ -191,7 +190,7 @@ def test_C056_an_unroutable_message_is_told_and_its_neighbours_are_sent(broker: 
             assert outcome == Confirmed()
         else:
             assert isinstance(outcome, Rejected)
-            assert (outcome.permanent, outcome.of_route) == (False, True)
+            assert (outcome.permanent, outcome.route_wide) == (False, True)
             assert "unroutable" in outcome.reason
             assert "'nobody.listens'" in outcome.reason
     assert broker.bodies() == [b"1", b"3", b"5"]
@@ -204,7 +203,7 @@ def test_C056_a_queue_deleted_while_publishing_makes_the_rest_unroutable(broker:
         broker.channel.queue_delete("events")
         (outcome,) = publisher.publish([message(QUEUE)])
     assert isinstance(outcome, Rejected)
-    assert (outcome.permanent, outcome.of_route) == (False, True)
+    assert (outcome.permanent, outcome.route_wide) == (False, True)
 
 
 def test_the_same_event_returned_for_one_routing_key_is_confirmed_for_the_other(broker: RabbitBroker) -> None:
@@ -270,7 +269,7 @@ def test_a_message_that_may_not_be_written_is_told_from_its_neighbours(
         with closing(open_publisher(url, deadline=5)) as publisher:
             outcomes = publisher.publish(sent)
     assert isinstance(outcomes[4], Rejected)
-    assert (outcomes[4].permanent, outcomes[4].of_route) == (False, True)
+    assert (outcomes[4].permanent, outcomes[4].route_wide) == (False, True)
     assert "ACCESS_REFUSED" in outcomes[4].reason
     assert [outcome for at, outcome in enumerate(outcomes) if at != 4] == [Confirmed()] * 9
 

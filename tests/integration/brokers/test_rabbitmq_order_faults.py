@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.destination import Exchange, Topic
 from pillarbox.events.message import Message
@@ -95,7 +95,7 @@ def test_an_exchange_deleted_in_between_stops_its_keys_and_no_other_exchange(bro
             assert stops_once(mixed[600::2], outcomes[::2], key) in (Rejected, Unknown)
         (head, *_rest) = publisher.publish(shop[300:])
         assert isinstance(head, Rejected)
-        assert head.of_destination
+        assert head.destination_wide
         broker.channel.exchange_declare("shop", "topic")
         broker.channel.queue_bind("events", "shop", "#")
         resend(publisher.publish, shop[300:])

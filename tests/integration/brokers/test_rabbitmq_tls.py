@@ -13,7 +13,7 @@ from pathlib import Path
 import pika
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox_lab.conformance.publisher_order import assert_delivered_in_order

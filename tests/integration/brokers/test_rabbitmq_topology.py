@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 from pillarbox.brokers.rabbitmq.inspection import DestinationFacts, inspect
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import open_publisher
@@ -37,7 +37,7 @@ def test_a_missing_exchange_is_told_before_anything_is_sent_to_it_and_is_not_mad
         (outcome,) = publisher.publish([message(Topic("shop"), payload=b"x" * 100_000)])
         assert broker.proxy.sent - before < 1_000
         assert isinstance(outcome, Rejected)
-        assert outcome.of_destination
+        assert outcome.destination_wide
         assert not outcome.permanent
         assert not exists(broker, "shop")
         broker.channel.exchange_declare("shop", "fanout")
@@ -104,7 +104,7 @@ def test_a_queue_in_the_way_is_told_and_stops_no_other_exchange(broker: RabbitBr
     with closing(open_publisher(f"{broker.url}?declare=quorum", deadline=10)) as publisher:
         bad, good = publisher.publish([message(Topic("shop")), message(QUEUE)])
     assert isinstance(bad, Rejected)
-    assert bad.of_destination
+    assert bad.destination_wide
     assert not bad.permanent
     assert "x-queue-type" in bad.reason
     assert good == Confirmed()

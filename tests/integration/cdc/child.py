@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pillarbox import RelaySettings, faultpoints, relay_for
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Confirmed, Outcome
+from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.events.message import Message
 from pillarbox.relay import crash_recovery as crash_loop
 

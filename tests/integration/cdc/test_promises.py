@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox import Event, relay_for
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.cdc import buffer, feed
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions

@@ -16,10 +16,10 @@ from aiokafka.record.default_records import _DefaultRecordBatchBuilderPy
 from confluent_kafka import Producer
 from sqlalchemy import Engine
 
-from pillarbox.brokers.dead_letters import Choice, DeadMessage
+from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterMessage
 from pillarbox.brokers.kafka.records import readable_headers
 from pillarbox.brokers.nats.headers import parse
-from pillarbox.brokers.sources import open_dead_letters
+from pillarbox.brokers.registry import open_dead_letters
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
 from pillarbox_lab.conformance.consumer_world import WAIT, ConsumerWorld
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch
@@ -69,7 +69,7 @@ class RawRabbit(Rabbit):
             fields = {name: sized(b"S", value) for name, value in headers.items()}
             self.channel.basic_publish("", source, body, RawProperties(fields))
 
-    def has_header(self, dead: DeadMessage, name: bytes, value: bytes) -> bool:
+    def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
         return amqp_table({name: sized(b"S", value)}) in b"".join(dead.handle[1].encode())
 
 
@@ -82,7 +82,7 @@ class RawKafka(Kafka):
             )
         assert producer.flush(WAIT) == 0
 
-    def has_header(self, dead: DeadMessage, name: bytes, value: bytes) -> bool:
+    def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
         return (name.decode(), value) in readable_headers(dead.handle)
 
 
@@ -98,7 +98,7 @@ class RawNats(Nats):
             client.sendall(b"PING\r\n")
             assert b"PONG\r\n" in lines
 
-    def has_header(self, dead: DeadMessage, name: bytes, value: bytes) -> bool:
+    def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
         return parse(b"\r\n%b: %b" % (name, value)).items() <= dead.handle[0].items()
 
 
@@ -178,7 +178,7 @@ def test_a_nats_dead_letter_keeps_every_value_of_a_repeated_header(broker: RawNa
     broker.send_raw(world.source, [({b"tag": first + b"\r\ntag: two"}, BODY)])
     with world.member() as member:
         (message,) = fetch(member, 1)
-        member.set_aside(message, "failed", 1)
+        member.dead_letter(message, "failed", 1)
     (dead,) = look(world)
     assert message.headers == {"tag": "two"}
     values = [value.encode(errors="surrogateescape") for name, value in dead.handle[0].items() if str(name) == "tag"]
@@ -205,7 +205,7 @@ def test_a_kafka_header_name_that_is_not_utf8_does_not_crash_the_consumer(
     broker.send_raw(world.source, [(event(b"0"), BODY)] * 50)  # CPython behaves differently after many calls
     asyncio.run(send())
     with world.member() as member:
-        member.set_aside(fetch(member, 51)[-1], "unreadable", 1)
+        member.dead_letter(fetch(member, 51)[-1], "unreadable", 1)
     (dead,) = look(world)
     assert readable_headers(dead.handle)[:4] == [("id", b"1"), ("\ufffd", b"x"), ("tenant", b"a"), ("\ufffd", b"y")]
 
@@ -247,13 +247,13 @@ def test_amqp_values_of_every_type_survive_retry_dead_letter_and_replay(broker: 
     with world.member() as member:
         first = fetch(member, len(tables))
         for message in first:
-            member.put_back(message, 0.1, "failed", 1)
+            member.retry_later(message, 0.1, "failed", 1)
         member.acknowledge(first)
         retried = fetch(member, len(tables))
         for message in retried:
-            member.set_aside(message, "failed again", 2)
+            member.dead_letter(message, "failed again", 2)
         member.acknowledge(retried)
-        send_again(world, Choice())
+        send_again(world, DeadLetterFilter())
         replayed = fetch(member, len(tables))
     assert first[2].headers == {"large": "1e+30", "fraction": "3.75"}
     assert sorted(int(message.body) for message in replayed) == [*range(len(tables))]

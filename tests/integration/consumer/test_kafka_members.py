@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka import topic_ids
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
@@ -60,9 +60,11 @@ def group(lone_kafka: KafkaBroker) -> Group:
     return Group(lone_kafka)
 
 
-def fetch(members: list[KafkaSource], until: Callable[[list[list[Incoming]]], bool]) -> list[list[Incoming]]:
+def fetch(
+    members: list[KafkaSource], until: Callable[[list[list[IncomingMessage]]], bool]
+) -> list[list[IncomingMessage]]:
     """Poll all of them in turn until what each has got is enough."""
-    got: list[list[Incoming]] = [[] for _ in members]
+    got: list[list[IncomingMessage]] = [[] for _ in members]
     deadline = time.monotonic() + 40
     while not until(got):
         assert time.monotonic() < deadline, [len(one) for one in got]
@@ -71,7 +73,7 @@ def fetch(members: list[KafkaSource], until: Callable[[list[list[Incoming]]], bo
     return got
 
 
-def places(messages: list[Incoming]) -> set[tuple[int, int]]:
+def places(messages: list[IncomingMessage]) -> set[tuple[int, int]]:
     found = set()
     for message in messages:
         partition, offset = message.position.original.split("/")  # type: ignore[attr-defined]
@@ -86,8 +88,8 @@ def test_what_was_handled_after_its_partition_was_revoked_is_not_committed_and_c
         (in_hand,) = fetch([old], lambda got: len(got[0]) == 24)
         with group.member() as new:
             moved = fetch([old, new], lambda got: bool(got[1]))[1]
-            kept = [one for one in in_hand if old.holds(one)]
-            gone = [one for one in in_hand if not old.holds(one)]
+            kept = [one for one in in_hand if old.owns(one)]
+            gone = [one for one in in_hand if not old.owns(one)]
             assert 0 < len(kept) < 24
             old.acknowledge(in_hand)  # all of them were handled, some too late
             moved += fetch([old, new], lambda got: places(moved + got[1]) >= places(gone))[1]
@@ -107,7 +109,7 @@ def test_members_that_come_and_go_lose_nothing_and_what_is_finished_is_not_given
             group.send(1)
             for member in members:
                 for one in member.poll(0.1, 50):
-                    if member.holds(one):
+                    if member.owns(one):
                         seen.extend(places([one]))
                         member.acknowledge([one])
 
@@ -171,7 +173,7 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
         fetch([first, second], lambda _: len(first._partitions.held) + len(second._partitions.held) == PARTITIONS + 1)
         first.poll(0.5, 0)
         mine = set(first._partitions.held)
-        first.acknowledge([one for one in got[0] if first.holds(one)])
+        first.acknowledge([one for one in got[0] if first.owns(one)])
         first.close()
         caplog.clear()
         with group.member(instance_id="a") as restarted:
@@ -232,7 +234,7 @@ def test_a_broker_that_was_away_is_waited_for_and_what_is_in_hand_is_committed_a
         while time.monotonic() - started < 7:  # longer than the session: the group forgets the member
             assert member.poll(0.2, 10) == []
         with pytest.raises(BrokerUnavailableError):
-            member.set_aside(got[0], "no way", 1)
+            member.dead_letter(got[0], "no way", 1)
         group.broker.proxy.heal()
         group.send(1)
         deadline = time.monotonic() + 40
@@ -296,8 +298,8 @@ def test_a_member_that_stops_during_a_rebalance_commits_its_offsets(group: Group
         (messages,) = fetch([stopping], lambda got: len(got[0]) == PARTITIONS)
         with group.member() as joining:
             # The second round of the cooperative rebalance cannot finish until the new member polls.
-            fetch([stopping], lambda _: not all(map(stopping.holds, messages)))
-            kept = [message for message in messages if stopping.holds(message)]
+            fetch([stopping], lambda _: not all(map(stopping.owns, messages)))
+            kept = [message for message in messages if stopping.owns(message)]
             stopping.poll(0.5, 0)  # it sends its request to join the second round
             stopping.acknowledge(kept)
             closing = threading.Thread(target=stopping.close)

@@ -21,7 +21,7 @@ def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
 
     def member() -> KafkaSource:
         source = KafkaSource(kafka_url, world.consumer, [world.source])
-        source._unasked = DelayedMessages(most=1)
+        source._unasked = DelayedMessages(max_messages=1)
         source.open()
         return source
 

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.brokers.retries import DelayedMessages
 from pillarbox.errors import BrokerUnavailableError
@@ -28,8 +28,8 @@ def opened(broker: KafkaBroker, consumer: str, messages: int, deadline: float = 
     return source
 
 
-def fetch(member: KafkaSource, number: int) -> list[Incoming]:
-    found: list[Incoming] = []
+def fetch(member: KafkaSource, number: int) -> list[IncomingMessage]:
+    found: list[IncomingMessage] = []
     deadline = time.monotonic() + 30
     while len(found) < number:
         assert time.monotonic() < deadline, len(found)
@@ -43,7 +43,7 @@ def test_what_is_done_with_is_deleted_from_the_retry_topic_and_what_waits_is_kep
     monkeypatch.setattr("pillarbox.brokers.kafka.own_topics.PURGE_EVERY_SECONDS", 0.2)
     member = opened(lone_kafka, "purging", 3)
     for number, incoming in enumerate(fetch(member, 3)):
-        member.put_back(incoming, 600.0 if number == 2 else 0.1, "again", 1)
+        member.retry_later(incoming, 600.0 if number == 2 else 0.1, "again", 1)
         member.acknowledge([incoming])
     done = fetch(member, 2)
     member.acknowledge(done)
@@ -59,9 +59,9 @@ def test_what_is_done_with_is_deleted_from_the_retry_topic_and_what_waits_is_kep
 
 def test_more_than_there_is_room_for_waits_in_the_topic_and_comes_all_the_same(lone_kafka: KafkaBroker) -> None:
     member = opened(lone_kafka, "bounded", 12)
-    member._delayed = DelayedMessages(most=3)
+    member._delayed = DelayedMessages(max_messages=3)
     for incoming in fetch(member, 12):
-        member.put_back(incoming, 3.0, "again", 1)
+        member.retry_later(incoming, 3.0, "again", 1)
         member.acknowledge([incoming])
     deadline = time.monotonic() + 20
     while not member._paused:
@@ -83,7 +83,7 @@ def test_a_topic_for_dead_letters_that_somebody_deleted_is_made_again(lone_kafka
 
         def is_set_aside() -> bool:
             with suppress(BrokerUnavailableError):
-                member.set_aside(incoming, "no", 1)
+                member.dead_letter(incoming, "no", 1)
                 return True
             return False
 

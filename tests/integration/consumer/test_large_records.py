@@ -6,7 +6,7 @@ from hashlib import sha256
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from pillarbox.brokers.dead_letters import Choice
+from pillarbox.brokers.dead_letters import DeadLetterFilter
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch
 from tests.conformance.test_consumer_kafka import Kafka
@@ -40,15 +40,15 @@ def test_ten_mebibytes_are_delivered_put_back_given_up_and_replayed_byte_for_byt
     with source_world.member() as member:
         got = {one.headers["id"]: one for one in fetch(member, 4)}
         assert set(got) == {event_id, *small}
-        member.put_back(got[event_id], 0.2, "once more", 1)
+        member.retry_later(got[event_id], 0.2, "once more", 1)
         member.acknowledge(list(got.values()))
         (again,) = fetch(member, 1)
         assert (sha256(again.body).digest(), again.attempts) == (sha256(LARGE).digest(), 1)
-        member.set_aside(again, "too much", 2)
+        member.dead_letter(again, "too much", 2)
         member.acknowledge([again])
         (dead,) = look(source_world)
         assert dead.size == len(LARGE)
-        assert send_again(source_world, Choice()).replayed == 1
+        assert send_again(source_world, DeadLetterFilter()).replayed == 1
         (last,) = fetch(member, 1)
         assert sha256(last.body).digest() == sha256(LARGE).digest()
         member.acknowledge([last])

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received
 from pillarbox.brokers.consuming import Source
-from pillarbox.brokers.dead_letters import Choice, chosen, replay
+from pillarbox.brokers.dead_letters import DeadLetterFilter, replay, select_dead_letters
 from pillarbox.brokers.nats.own_streams import durable_of
-from pillarbox.brokers.sources import make_source, open_dead_letters
+from pillarbox.brokers.registry import make_source, open_dead_letters
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install
@@ -130,7 +130,7 @@ def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_on
         new = world.send(*[world.message(n) for n in range(3)])
         with world.member() if prefetch == 3 else nullcontext(member) as reader:
             assert ids(fetch(reader, 3)) == new
-            assert all(member.holds(one) for one in old)  # nobody else will get them
+            assert all(member.owns(one) for one in old)  # nobody else will get them
             member.acknowledge(old)
     with world.member() as successor:
         assert sorted(ids(fetch(successor, 3, within=5))) == sorted(new)
@@ -161,7 +161,7 @@ def test_what_a_killed_process_held_comes_to_another_after_the_ack_wait(nats: Na
     sent = source_world.send(*[source_world.message(n) for n in range(3)])
     script = f"""
         import os, signal
-        from pillarbox.brokers.sources import make_source
+        from pillarbox.brokers.registry import make_source
         member = make_source({nats.broker!r}, {source_world.consumer!r}, [{source_world.source!r}], {{"ack_wait": 1.0}})
         member.open()
         found = []
@@ -187,7 +187,7 @@ def test_many_retries_that_wait_do_not_hold_up_others(nats: Nats) -> None:
     with source_world.member(prefetch=50) as member:
         for _ in range(6):
             for incoming in fetch(member, 50):
-                member.put_back(incoming, 60.0, "later", 1)
+                member.retry_later(incoming, 60.0, "later", 1)
                 member.acknowledge([incoming])
         (more,) = source_world.send(source_world.message(9))
         assert ids(fetch(member, 1)) == [more]
@@ -222,9 +222,9 @@ def test_patterns_and_several_sources_of_one_stream_come_by_one_consumer(nats: N
         running.wait_until(lambda: consumer.stats.acknowledged == 4, WAIT)
     assert set(seen) == {f"{pattern} 0", f"{pattern} 1", f"{pattern} 2", f"{plain} 3"}
     with open_dead_letters(nats.broker, consumer.name, pattern) as queue:
-        (dead,) = chosen(queue, Choice())
+        (dead,) = select_dead_letters(queue, DeadLetterFilter())
         assert (dead.reason, dead.key) == ("ValueError: never", "7")
-        assert replay(queue, Choice(), REQUEST).replayed == 1
+        assert replay(queue, DeadLetterFilter(), REQUEST).replayed == 1
         assert list(queue.messages()) == []
     with open_dead_letters(nats.broker, consumer.name, plain) as queue:
         assert list(queue.messages()) == []
@@ -238,7 +238,7 @@ def test_a_process_that_does_not_know_a_source_yet_gets_nothing_of_it(nats: Nats
     new.open()
     nats.send([a_message(f"{name}.b", n) for n in range(20)])
     got = fetch(new, 20)
-    new.put_back(got[0], 0.0, "again", 1)
+    new.retry_later(got[0], 0.0, "again", 1)
     new.acknowledge(got)
     assert nothing_comes(old, 0.3)
     assert fetch(new, 1)[0].source == f"{name}.b"
@@ -288,7 +288,7 @@ def test_a_dead_letter_near_the_limit_keeps_the_original_headers(nats: Nats) -> 
     source_world.send(source_world.message(payload=b"x" * (1024 * 1024 - 2_400), headers=headers))
     with source_world.member() as member:
         (incoming,) = fetch(member, 1)
-        member.set_aside(incoming, "ValueError: no", 1)
+        member.dead_letter(incoming, "ValueError: no", 1)
         member.acknowledge([incoming])
     with open_dead_letters(nats.broker, source_world.consumer, source_world.source) as queue:
         (dead,) = queue.messages()
@@ -301,10 +301,10 @@ def test_a_dead_letter_without_room_for_its_reason_stays_an_event(nats: Nats) ->
     sent = world.send(world.message(payload=b"x" * (1024 * 1024 - 350)))
     with world.member() as member:
         (incoming,) = fetch(member, 1)
-        member.set_aside(incoming, "ValueError: " + "no " * 300, 1)
+        member.dead_letter(incoming, "ValueError: " + "no " * 300, 1)
         member.acknowledge([incoming])
         with open_dead_letters(nats.broker, world.consumer, world.source) as queue:
-            assert replay(queue, Choice(), REQUEST).replayed == 1
+            assert replay(queue, DeadLetterFilter(), REQUEST).replayed == 1
         assert ids(fetch(member, 1)) == sent
 
 
@@ -316,8 +316,8 @@ def test_two_consumers_that_fail_at_one_event_have_a_retry_and_a_dead_letter_eac
         with world.member(consumer) as member:
             (incoming,) = fetch(member, 1)
             for _ in range(2):  # as after a crash before the acknowledgement
-                member.set_aside(incoming, "ValueError: no", 1)
-            member.put_back(incoming, 0.0, "again", 1)
+                member.dead_letter(incoming, "ValueError: no", 1)
+            member.retry_later(incoming, 0.0, "again", 1)
             assert ids(fetch(member, 1, within=5)) == sent
         with open_dead_letters(nats.broker, consumer, world.source) as queue:
             assert len(list(queue.messages())) == 1

@@ -27,7 +27,7 @@ def test_it_arrives_can_be_set_aside_and_lets_those_behind_it_pass(
     for headers in (odd, {"n": "2"}):
         rabbit.channel.basic_publish("", name, b"{}", BasicProperties(headers=headers))
     (first,) = fetch(source, 1)
-    source.set_aside(first, "odd", 1)
+    source.dead_letter(first, "odd", 1)
     source.acknowledge([first])
     (second,) = fetch(source, 1)
     assert second.headers == {"n": "2"}

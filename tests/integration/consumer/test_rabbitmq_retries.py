@@ -9,7 +9,7 @@ import pika
 import pytest
 from sqlalchemy import make_url
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.rabbitmq.source import RabbitSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from pillarbox.retry import RetryPolicy
@@ -55,11 +55,11 @@ def test_a_message_is_not_put_back_while_the_broker_is_away_and_comes_again_afte
     (incoming,) = fetch(member, 1)
     behind.proxy.refuse()
     with pytest.raises(BrokerUnavailableError):
-        member.put_back(incoming, 0.1, "later", 1)
+        member.retry_later(incoming, 0.1, "later", 1)
     behind.proxy.heal()
     (again,) = fetch(member, 1)
-    assert (ids([again]), again.redelivered, member.holds(incoming)) == ([event_id], True, False)
-    member.put_back(again, 0.1, "later", 1)
+    assert (ids([again]), again.redelivered, member.owns(incoming)) == ([event_id], True, False)
+    member.retry_later(again, 0.1, "later", 1)
     member.acknowledge([again])
     (third,) = fetch(member, 1)
     assert third.attempts == 1
@@ -70,16 +70,16 @@ def test_a_lost_answer_puts_a_message_back_twice_rather_than_not_at_all(behind: 
     member = behind.member(deadline=2.0)
     (event_id,) = behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
-    member.put_back(incoming, 0.0, "opens the connection", 1)
+    member.retry_later(incoming, 0.0, "opens the connection", 1)
     behind.proxy.drop_responses()
     with pytest.raises(BrokerUnavailableError):
-        member.put_back(incoming, 0.0, "nobody hears of it", 2)
+        member.retry_later(incoming, 0.0, "nobody hears of it", 2)
     behind.proxy.heal()
-    held: dict[int, Incoming] = {}
+    held: dict[int, IncomingMessage] = {}
     deadline = time.monotonic() + 20
     while set(held) != {0, 1, 2}:  # the original and both copies
         assert time.monotonic() < deadline, held
-        held = {number: one for number, one in held.items() if member.holds(one)}
+        held = {number: one for number, one in held.items() if member.owns(one)}
         held |= {one.attempts: one for one in member.poll(0.1, 10)}
     assert set(ids(list(held.values()))) == {event_id}
     member.acknowledge(list(held.values()))
@@ -90,7 +90,7 @@ def test_what_waits_is_in_the_brokers_hands_while_the_consumer_is_gone(behind: B
     member = behind.member()
     (event_id,) = behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
-    member.put_back(incoming, 0.4, "later", 3)
+    member.retry_later(incoming, 0.4, "later", 3)
     member.acknowledge([incoming])
     member.close()
     channel, deadline = behind.rabbit.channel, time.monotonic() + 20
@@ -112,9 +112,9 @@ def test_a_retry_queue_that_was_deleted_is_made_again(behind: Behind) -> None:
     while not is_there(behind, behind.retry_queue):  # the broker cancels the subscription, and another one is made
         assert time.monotonic() < deadline
         member.poll(0.1, 0)
-    if not member.holds(incoming):  # it came before the cancel
+    if not member.owns(incoming):  # it came before the cancel
         (incoming,) = fetch(member, 1)
-    member.put_back(incoming, 0.1, "later", 1)
+    member.retry_later(incoming, 0.1, "later", 1)
     member.acknowledge([incoming])
     assert ids(fetch(member, 1)) == [event_id]
     member.close()
@@ -134,11 +134,11 @@ def test_a_deleted_waiting_queue_is_made_again_at_the_second_try(behind: Behind)
     member = behind.member()
     behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
-    member.put_back(incoming, 60.0, "much later", 1)
+    member.retry_later(incoming, 60.0, "much later", 1)
     behind.rabbit.channel.queue_delete(f"{behind.retry_queue}.60000")
     with pytest.raises(BrokerUnavailableError, match="was it deleted"):
-        member.put_back(incoming, 60.0, "much later", 1)
-    member.put_back(incoming, 60.0, "much later", 1)
+        member.retry_later(incoming, 60.0, "much later", 1)
+    member.retry_later(incoming, 60.0, "much later", 1)
     member.acknowledge([incoming])
     assert nothing_comes(member, 0.3)
     member.close()
@@ -152,7 +152,7 @@ def test_the_queues_are_of_the_kind_that_was_asked_for_and_somebody_elses_are_us
     )
     behind.world.send(behind.world.message())
     (incoming,) = fetch(member, 1)
-    member.put_back(incoming, 0.2, "later", 1)
+    member.retry_later(incoming, 0.2, "later", 1)
     member.acknowledge([incoming])
     member.acknowledge(fetch(member, 1))
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="inequivalent"):

@@ -41,7 +41,7 @@ def test_an_attempt_that_its_caller_gave_up_ends_with_it(behind: Behind) -> None
     (incoming,) = fetch(member, 1)
     behind.proxy.freeze()
     with pytest.raises(BrokerUnavailableError):
-        member.put_back(incoming, 0.0, "nobody waits for it", 1)
+        member.retry_later(incoming, 0.0, "nobody waits for it", 1)
     behind.proxy.heal()
     until = time.monotonic() + 4
     while time.monotonic() < until:

@@ -15,7 +15,7 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.celery import CeleryPublisher, configure, delay, once
 from pillarbox.celery.recording import record
 from pillarbox.celery.sending import call_of

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown
 from pillarbox.events.message import Message
 from tests.crash.relay_lab import Lab
 from tests.integration.relay.working import relay

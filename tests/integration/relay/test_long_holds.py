@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy import event as sqlalchemy_event
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.partitions import hash_of, partition_of
 from pillarbox.outbox.sql import insert

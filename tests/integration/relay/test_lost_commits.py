@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 from sqlalchemy import make_url
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Outcome
+from pillarbox.brokers.publishing import Outcome
 from pillarbox.events.message import Message
 from pillarbox.testing.proxy import FaultProxy
 from tests.crash.relay_lab import Lab

@@ -32,8 +32,8 @@ from pillarbox import (
     relay_for,
     sqlite_engine,
 )
-from pillarbox.brokers.dead_letters import dead_name
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Withheld
+from pillarbox.brokers.dead_letters import dead_letter_name
+from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
 from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
@@ -82,7 +82,7 @@ def test_one_trace_goes_from_the_request_to_the_handler(
         source = destination = request.getfixturevalue("make_topic")(1)
         place = {"messaging.destination.partition.id": "0", "messaging.kafka.offset": 0}
         admin = request.getfixturevalue("kafka_admin")
-        own = [dead_name(source, source), retry_name(source, source)]
+        own = [dead_letter_name(source, source), retry_name(source, source)]
         request.addfinalizer(lambda: wait(admin.delete_topics(own).values(), 30))
     else:
         source, destination, place = "orders", "orders:order.created", {}

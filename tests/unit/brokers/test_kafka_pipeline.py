@@ -10,8 +10,7 @@ from confluent_kafka import KafkaError
 
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unknown, Withheld
-from pillarbox.brokers.publishing import InFlightBatch
+from pillarbox.brokers.publishing import Confirmed, InFlightBatch, Outcome, Rejected, Unknown, Withheld
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import messages
 from tests.unit.brokers.test_kafka_epochs import ByKind, Gapless, kinds

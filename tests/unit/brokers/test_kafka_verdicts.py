@@ -13,7 +13,7 @@ from pillarbox.brokers.kafka.client import Client, Kind
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.kafka.verdicts import outcome_of
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import message, messages
@@ -110,13 +110,13 @@ def test_C004_entries_3_and_7_of_10_fail_and_only_they_are_not_confirmed() -> No
         (KafkaError.MSG_SIZE_TOO_LARGE, Rejected("", permanent=True)),
         (KafkaError.INVALID_RECORD, Rejected("", permanent=True)),
         (KafkaError.TOPIC_EXCEPTION, Rejected("", permanent=True)),
-        (KafkaError.TOPIC_AUTHORIZATION_FAILED, Rejected("", permanent=False, of_destination=True)),
-        (KafkaError.INVALID_TIMESTAMP, Rejected("", permanent=False, of_destination=True)),
+        (KafkaError.TOPIC_AUTHORIZATION_FAILED, Rejected("", permanent=False, destination_wide=True)),
+        (KafkaError.INVALID_TIMESTAMP, Rejected("", permanent=False, destination_wide=True)),
         (KafkaError.CLUSTER_AUTHORIZATION_FAILED, Unavailable("")),
-        (KafkaError.UNKNOWN_TOPIC_OR_PART, Rejected("", permanent=False, of_destination=True)),
-        (KafkaError._UNKNOWN_TOPIC, Rejected("", permanent=False, of_destination=True)),
-        (KafkaError.NOT_ENOUGH_REPLICAS, Unavailable("", broker_answers=True)),
-        (KafkaError.LEADER_NOT_AVAILABLE, Unavailable("", broker_answers=True)),
+        (KafkaError.UNKNOWN_TOPIC_OR_PART, Rejected("", permanent=False, destination_wide=True)),
+        (KafkaError._UNKNOWN_TOPIC, Rejected("", permanent=False, destination_wide=True)),
+        (KafkaError.NOT_ENOUGH_REPLICAS, Unavailable("", broker_reachable=True)),
+        (KafkaError.LEADER_NOT_AVAILABLE, Unavailable("", broker_reachable=True)),
         (KafkaError._QUEUE_FULL, Unavailable("")),
         (KafkaError._MSG_TIMED_OUT, Unknown("", destination_healthy=True)),
         (KafkaError.REQUEST_TIMED_OUT, Unknown("", destination_healthy=True)),

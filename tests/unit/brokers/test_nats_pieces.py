@@ -13,8 +13,8 @@ from pillarbox.brokers.nats.queue import NatsBatch, QueuedMessage, SendQueue
 from pillarbox.brokers.nats.unfinished import NatsDelivery, Unfinished
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.nats.verdicts import verdict
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.sources import may_reach
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.registry import may_reach
 from pillarbox.brokers.subjects import takes, why_not
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
@@ -102,7 +102,7 @@ def test_a_url_names_servers_a_user_and_a_stream() -> None:
         "nats://[::1]:6222",
         "nats://a:4222",
     ]
-    assert "p/w" not in url.shown
+    assert "p/w" not in url.redacted
     assert parse_nats_url("nats://t0ken@a").token == "t0ken"
     assert parse_nats_url("nats://a").tls is None
     assert parse_nats_url("nats://a?verify=no").tls is not None
@@ -262,10 +262,10 @@ def test_what_the_server_did_not_hear_of_in_time_is_not_held_any_more() -> None:
     now[0] = 6.0
     unfinished.extend([one], since=5.0)
     now[0] = 11.0
-    assert (unfinished.holds(one), unfinished.holds(two)) == (True, False)
+    assert (unfinished.owns(one), unfinished.owns(two)) == (True, False)
     assert (unfinished.all(), len(unfinished)) == ([one], 1)
     unfinished.release(one)
-    assert not unfinished.holds(one)
+    assert not unfinished.owns(one)
 
 
 def test_headers_that_find_no_room_in_a_copy_are_left_out_and_named() -> None:

@@ -2,10 +2,10 @@
 
 from collections import Counter
 
-from pillarbox.brokers.batch import BlockedKeys, MessageBatch
 from pillarbox.brokers.kafka.priming import PRIMED_FOR, Primed
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.rabbitmq.batch import RabbitBatch
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message

@@ -15,7 +15,7 @@ from pika.adapters.utils.connection_workflow import (
 )
 from pika.exceptions import AMQPConnectionError, ShortStringTooLong
 
-from pillarbox.brokers.outcomes import Confirmed, Unknown
+from pillarbox.brokers.publishing import Confirmed, Unknown
 from pillarbox.brokers.rabbitmq.batch import DeliveryTags, RabbitBatch
 from pillarbox.brokers.rabbitmq.connection import CorkedConnection
 from pillarbox.brokers.rabbitmq.encoding import encoded, publish_frames

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pika import BasicProperties
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.offsets import Partitions
 from pillarbox.brokers.rabbitmq.messages import copy_properties, headers_before_retry
 from pillarbox.brokers.rabbitmq.own_queues import STEPS_MS, Queue, waiting_queue
@@ -38,7 +38,7 @@ def test_a_topic_made_again_counts_anew_and_what_was_in_hand_of_the_old_one_is_f
     new = [partitions.hand_out(place, offset) for offset in range(35)]
     assert partitions.finish(one for one in new if one) == {place: 35}
     assert old[299]
-    assert partitions.holds(old[299]), "nobody else will ever get it"
+    assert partitions.owns(old[299]), "nobody else will ever get it"
     assert partitions.finish([old[299]]) == {}
 
 
@@ -50,7 +50,7 @@ def test_what_was_handed_out_before_a_partition_left_and_came_back_moves_nothing
     assert partitions.revoked([PLACE]) == 1
     assert partitions.hand_out(PLACE, 6) is None
     partitions.assigned([PLACE])
-    assert not partitions.holds(before)
+    assert not partitions.owns(before)
     assert partitions.finish([before]) == {}
 
 
@@ -67,15 +67,15 @@ def test_a_delay_is_never_shorter_than_was_asked_for_up_to_a_day(seconds: float)
 
 
 def test_a_store_of_delayed_messages_says_when_it_is_full_and_forgets_what_was_taken_back() -> None:
-    delayed = DelayedMessages(most=3, most_bytes=100)
-    messages = [Incoming("orders", {}, b"x" * 10, None, number, False) for number in range(3)]
+    delayed = DelayedMessages(max_messages=3, max_bytes=100)
+    messages = [IncomingMessage("orders", {}, b"x" * 10, None, number, False) for number in range(3)]
     for number, message in enumerate(messages):
         assert not delayed.full
         delayed.add(message, due=10.0 - number)
     assert delayed.full
-    delayed.forget_lost(lambda incoming: incoming.position != 1)
+    delayed.drop_revoked(lambda incoming: incoming.position != 1)
     assert not delayed.full
-    assert delayed.next_in(now=5.0, at_most=60.0) == pytest.approx(3.0)
+    assert delayed.seconds_until_next(now=5.0, at_most=60.0) == pytest.approx(3.0)
     assert [one.position for one in delayed.take(now=20.0, limit=9)] == [2, 0]
     delayed.add(messages[0]._replace(body=b"x" * 100), due=0.0)
     assert delayed.full

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pillarbox.brokers.embedded.url import parse_embedded_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.brokers.registry import PUBLISHERS, make_publisher, open_publisher, scheme_of
+from pillarbox.brokers.registry import make_publisher, open_publisher, registered_schemes, scheme_of
 from pillarbox.errors import InvalidUrlError, MissingDependencyError
 from tests.certificates import Authority
 
@@ -20,7 +20,7 @@ from tests.certificates import Authority
 def test_PB_002_an_unknown_scheme_lists_the_known_ones() -> None:
     with pytest.raises(InvalidUrlError) as caught:
         open_publisher("redis://localhost")
-    for scheme in PUBLISHERS:
+    for scheme in registered_schemes():
         assert scheme in str(caught.value)
 
 
@@ -99,7 +99,7 @@ def test_every_scheme_makes_a_publisher_that_says_so() -> None:
         "embedded": "embedded:x",
         "memory": "memory:",
     }
-    assert urls.keys() == PUBLISHERS.keys()
+    assert urls.keys() == set(registered_schemes())
     for scheme, url in urls.items():
         publisher = make_publisher(url)
         assert scheme.startswith(publisher.capabilities.scheme)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.cdc import feed
 from pillarbox.cdc.buffer import Buffer, Mark
 from pillarbox.cdc.source import Logged, Piece

@@ -139,12 +139,12 @@ def test_the_log_names_the_event_that_was_given_up(
 
 def test_a_dead_letter_that_cannot_be_written_stays_with_the_broker(world: ConsumerWorld, under_test: InMemory) -> None:
     consumer = world.consumer_of_things()
-    under_test.broker.dead_letters_away = True
+    under_test.broker.dead_letters_unavailable = True
     world.send(world.message(payload=b"{"), world.message(2))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.broker_errors >= 3)
     assert (consumer.stats.dead, consumer.stats.acknowledged) == (0, 0)
-    under_test.broker.dead_letters_away = False
+    under_test.broker.dead_letters_unavailable = False
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 2)
     assert (consumer.stats.dead, world.notes()) == (1, ["2"])
@@ -158,19 +158,19 @@ def test_a_broker_that_goes_away_before_the_acknowledgement_delivers_again(
     @consumer.on("thing.happened")
     def handle(event: Received[Thing], session: Session) -> None:
         write_effect(session, event.id)
-        under_test.broker.away = event.payload.n == 1 and consumer.stats.received == 1
+        under_test.broker.unavailable = event.payload.n == 1 and consumer.stats.received == 1
 
     world.send(world.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.broker_errors == 1)
-        under_test.broker.away = False
+        under_test.broker.unavailable = False
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1)
     assert (consumer.stats.applied, consumer.stats.duplicates, len(world.effects())) == (1, 1, 1)
 
 
 def test_a_broker_that_is_away_at_the_start_is_a_clear_error(world: ConsumerWorld, under_test: InMemory) -> None:
-    under_test.broker.away = True
+    under_test.broker.unavailable = True
     with pytest.raises(BrokerUnavailableError, match="PB-005"):
         world.consumer_of_things().start()
 
@@ -178,10 +178,10 @@ def test_a_broker_that_is_away_at_the_start_is_a_clear_error(world: ConsumerWorl
 def test_a_consumer_that_need_not_be_there_at_once_waits_for_its_broker(
     world: ConsumerWorld, under_test: InMemory, caplog: pytest.LogCaptureFixture
 ) -> None:
-    under_test.broker.away = True
+    under_test.broker.unavailable = True
     with (consumer := world.consumer_of_things()).start(timeout=0) as running:
         running.wait_until(lambda: "PB-005" in caplog.text)
-        under_test.broker.away = False
+        under_test.broker.unavailable = False
         world.send(world.message())
         running.wait_until(lambda: consumer.stats.applied == 1)
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from pika import BasicProperties
 
 import pillarbox.testing
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.dead_letters import dead_headers, dead_name, fitting_headers
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name, fit_headers
 from pillarbox.brokers.kafka.offsets import Partitions
 from pillarbox.brokers.kafka.source import readable_headers
 from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
@@ -48,7 +48,7 @@ def test_a_reason_is_one_line_that_fits_a_header(text: str) -> None:
 
 def test_a_dead_letter_says_where_it_stood_and_why_it_is_there() -> None:
     moment = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
-    made = dead_headers(incoming({}), "stock", "0/17", reason="r", attempts=5, at=moment)
+    made = dead_letter_headers(incoming({}), "stock", "0/17", reason="r", attempts=5, at=moment)
     assert dict(made) == {
         "deadLetterReason": "r",
         "deadLetterAttempts": "5",
@@ -57,7 +57,7 @@ def test_a_dead_letter_says_where_it_stood_and_why_it_is_there() -> None:
         "deadLetterPosition": "0/17",
         "deadLetterAt": "2026-01-02T03:04:05.000000Z",
     }
-    assert dead_name("orders", "stock") == "orders.stock.dead"
+    assert dead_letter_name("orders", "stock") == "orders.stock.dead"
 
 
 # What came ------------------------------------------------------------------------------------------------------------
@@ -65,8 +65,8 @@ def test_a_dead_letter_says_where_it_stood_and_why_it_is_there() -> None:
 GOOD = {"id": "1", "eventType": "order.created", "occurredAt": "2026-01-02T03:04:05Z"}
 
 
-def incoming(headers: dict[str, str], body: bytes = b"{}") -> Incoming:
-    return Incoming("orders", headers, body, None, None, redelivered=False)
+def incoming(headers: dict[str, str], body: bytes = b"{}") -> IncomingMessage:
+    return IncomingMessage("orders", headers, body, None, None, redelivered=False)
 
 
 def test_an_event_of_a_type_without_handler_is_told_apart() -> None:
@@ -123,7 +123,7 @@ def test_fitting_thousands_of_headers_encodes_them_only_a_few_times() -> None:
         attempts.append(len(headers))
         return len(headers) <= 1_000
 
-    fitted = fitting_headers({str(n): "" for n in range(5_000)} | GOOD, {"deadLetterReason": "r"}, fits)
+    fitted = fit_headers({str(n): "" for n in range(5_000)} | GOOD, {"deadLetterReason": "r"}, fits)
     assert (len(fitted), fitted["id"]) == (1_000, "1")
     assert len(attempts) < 30
 
@@ -156,11 +156,11 @@ def test_nothing_that_was_handed_out_before_a_revocation_is_committed_after_it()
     partitions.assigned([PLACE])
     before = partitions.hand_out(PLACE, 5)
     assert before is not None
-    assert partitions.holds(before)
+    assert partitions.owns(before)
     assert partitions.revoked([PLACE]) == 1
-    assert not partitions.holds(before)
+    assert not partitions.owns(before)
     assert partitions.finish([before]) == {}
     assert partitions.hand_out(PLACE, 6) is None
     partitions.assigned([PLACE])  # back again: another holding
-    assert not partitions.holds(before)
+    assert not partitions.owns(before)
     assert partitions.finish([before]) == {}

@@ -8,7 +8,7 @@ from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers.sources import make_source
+from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Consumer, Received
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.errors import (

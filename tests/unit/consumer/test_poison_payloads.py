@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pillarbox import Received, event_type, upcaster
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
 from pillarbox.errors import DeserializationError
 from pillarbox.events import message as wire
@@ -32,8 +32,8 @@ def handle_lifted(event: Received[Lifted]) -> None: ...
 def handle_plain(event: Received[Any]) -> None: ...
 
 
-def incoming(body: bytes, **headers: str) -> Incoming:
-    return Incoming("orders", {**HEADERS, **headers}, body, None, None, False)
+def incoming(body: bytes, **headers: str) -> IncomingMessage:
+    return IncomingMessage("orders", {**HEADERS, **headers}, body, None, None, False)
 
 
 @pytest.fixture

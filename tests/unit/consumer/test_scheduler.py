@@ -8,14 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer.scheduler import OVERHEAD, Job, Scheduler
 
 MANY, MUCH = 1_000, 1 << 30
 
 
-def message(key: str | None, number: int = 0, *, source: str = "orders", body: bytes = b"") -> Incoming:
-    return Incoming(source, {}, body, key, number, redelivered=False)
+def message(key: str | None, number: int = 0, *, source: str = "orders", body: bytes = b"") -> IncomingMessage:
+    return IncomingMessage(source, {}, body, key, number, redelivered=False)
 
 
 def scheduler_of(*keys: str | None) -> tuple[Scheduler, list[Job]]:
@@ -115,7 +115,7 @@ def test_what_the_broker_took_back_leaves_the_queue_and_what_is_out_stays() -> N
     (running,) = scheduler.take(0, 1)
     (waiting,) = scheduler.take(0, 1)
     scheduler.back(waiting, 100.0)
-    assert scheduler.forget_lost(lambda incoming: incoming.position == 4) == 3
+    assert scheduler.drop_revoked(lambda incoming: incoming.position == 4) == 3
     assert scheduler.take(0, 1) == [jobs[4]]
     assert (scheduler.take(1_000, 1), scheduler.out, len(scheduler)) == ([], 2, 2)
     scheduler.done(running)
@@ -126,7 +126,7 @@ def test_what_the_broker_took_back_leaves_the_queue_and_what_is_out_stays() -> N
 def test_a_key_whose_waiting_head_went_back_does_not_wait_for_it() -> None:
     scheduler, (_, second) = scheduler_of("a", "a")
     scheduler.back(*scheduler.take(0, 1), 100.0)
-    assert scheduler.forget_lost(lambda incoming: incoming.position == 1) == 1
+    assert scheduler.drop_revoked(lambda incoming: incoming.position == 1) == 1
     assert scheduler.take(0, 1) == [second]
 
 
@@ -200,7 +200,7 @@ class AnySequence(RuleBasedStateMachine):
             for job in jobs
             if job.incoming.position in lost and not any(job in batch for batch in self.out)
         ]
-        assert self.scheduler.forget_lost(lambda incoming: incoming.position not in lost) == len(gone)
+        assert self.scheduler.drop_revoked(lambda incoming: incoming.position not in lost) == len(gone)
         for job in gone:
             self.queued[self._key_of(job)].remove(job)
 

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from pillarbox import Consumer, ConsumerSettings, Received
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.clock import SystemClock
 from pillarbox.consumer.decisions import Discard, Finish, Gone, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
@@ -27,7 +27,7 @@ class World:
         self.queue = WorkQueue(scheduler, self.stats, SystemClock(), self.stop, self.pause, limit=limit, many=most)
 
     def put(self, *keys: str | None) -> None:
-        self.queue.put([Incoming("orders", {}, b"", key, n, redelivered=False) for n, key in enumerate(keys)])
+        self.queue.put([IncomingMessage("orders", {}, b"", key, n, redelivered=False) for n, key in enumerate(keys)])
 
     def settle(self, step: Step) -> None:
         (job,) = self.queue.take()
@@ -49,7 +49,7 @@ def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() 
     world = World()
     world.put("a", "a", "b")
     world.settle(Gone())
-    world.queue.forget_lost(lambda incoming: incoming.key == "b")
+    world.queue.drop_revoked(lambda incoming: incoming.key == "b")
     assert (world.stats.revoked, world.finished()) == (2, [])
     assert world.queue.take()[0].incoming.key == "b"
 

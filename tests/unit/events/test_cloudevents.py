@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.brokers.dead_letters import DeadMessage
+from pillarbox.brokers.dead_letters import DeadLetterMessage
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.errors import DeserializationError, InvalidUrlError
 from pillarbox.events.cloudevents import NAMES, to_binary, to_plain
@@ -110,7 +110,7 @@ def test_PB_016_what_lacks_an_attribute_is_refused(headers: dict[str, str]) -> N
 
 def test_a_dead_letter_that_is_a_CloudEvent_is_listed_by_its_id_and_type() -> None:
     one = message(Topic("orders"))
-    dead = DeadMessage("0/1", one.key, dict(to_binary(to_headers(one), "/shop")), 1, None)
+    dead = DeadLetterMessage("0/1", one.key, dict(to_binary(to_headers(one), "/shop")), 1, None)
     assert (dead.event_id, dead.event_type) == (one.event_id, one.event_type)
 
 

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable
+from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable
 from pillarbox.errors import DatabaseUnavailableError, InvalidUrlError, SchemaMismatchError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
@@ -348,7 +348,7 @@ def test_attempts_keep_their_distance_while_a_destination_recovers_though_failed
 
     def answer(one: Message) -> Outcome | None:
         if not well.is_set():
-            return Unavailable("no leader", broker_answers=True)
+            return Unavailable("no leader", broker_reachable=True)
         if one.event_id == "e-1":
             tries.append(time.monotonic())
             return Rejected("busy", permanent=False)

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Outcome, Rejected
+from pillarbox.brokers.publishing import Outcome, Rejected
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.relay import crash_recovery as crash_loop

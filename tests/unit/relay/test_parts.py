@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.relay import crash_recovery as crash_loop
 from pillarbox.relay.assignment import assign, next_look, quota
 from pillarbox.relay.batch import Batch, NeedsPayload, fresh
@@ -183,7 +183,7 @@ def test_in_an_outage_nothing_is_written_and_the_lowest_stays_known() -> None:
 
 
 def test_a_destination_in_trouble_is_held_whole_unless_others_of_it_got_through() -> None:
-    sick = Unavailable("no leader", broker_answers=True)
+    sick = Unavailable("no leader", broker_reachable=True)
     found = decided([delivery(1), delivery(2, 2)], [sick, sick])
     assert [ordering_key.key_hash for ordering_key in found.holds] == [EVERY_KEY]
     assert [(a.key.id, a.state) for a in found.parked] == [(1, "RETRY"), (2, "HELD")]
@@ -192,7 +192,7 @@ def test_a_destination_in_trouble_is_held_whole_unless_others_of_it_got_through(
 
 
 def test_what_is_refused_for_its_routing_key_keeps_only_its_own_key_waiting() -> None:
-    unbound = Rejected("no queue", permanent=False, of_route=True)
+    unbound = Rejected("no queue", permanent=False, route_wide=True)
     rows = [delivery(1), delivery(2, 2), delivery(3)]
     found = decided(rows, [unbound, unbound, Withheld("behind 1")])
     assert [(ordering_key.key_hash, hold.mode) for ordering_key, hold in found.holds.items()] == [
@@ -212,7 +212,7 @@ def test_an_earlier_event_that_is_not_confirmed_makes_a_failed_one_wait(first: O
 
 
 def test_a_destination_in_trouble_parks_what_an_outage_stopped_together_with_what_follows_it() -> None:
-    sick = Unavailable("no leader", broker_answers=True)
+    sick = Unavailable("no leader", broker_reachable=True)
     found = decided([delivery(1), delivery(2, 2), delivery(3)], [Unavailable("down"), sick, Withheld("behind 1")])
     assert [(a.key.id, a.state) for a in found.parked] == [(2, "RETRY"), (1, "HELD"), (3, "HELD")]
     assert not found.staying

@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
@@ -98,9 +98,9 @@ def test_everything_is_sent_once_and_in_order_of_each_key() -> None:
 class CountsKeys(MemoryPublisher):
     """Notes how many keys each full batch has."""
 
-    def __init__(self, *, one_in_flight: bool) -> None:
+    def __init__(self, *, one_in_flight_per_key: bool) -> None:
         super().__init__()
-        self.capabilities = MemoryPublisher.capabilities._replace(one_in_flight=one_in_flight)
+        self.capabilities = MemoryPublisher.capabilities._replace(one_in_flight_per_key=one_in_flight_per_key)
         self.keys: list[int] = []
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
@@ -111,8 +111,8 @@ class CountsKeys(MemoryPublisher):
 def test_a_publisher_that_waits_for_each_key_gets_many_keys_in_a_batch() -> None:
     """And everything still arrives once, in the order of each key."""
     found = []
-    for one_in_flight in (True, False):
-        outbox, publisher = MemoryOutbox(), CountsKeys(one_in_flight=one_in_flight)
+    for one_in_flight_per_key in (True, False):
+        outbox, publisher = MemoryOutbox(), CountsKeys(one_in_flight_per_key=one_in_flight_per_key)
         outbox.add(messages(keys=200, each=40))
         relay(outbox, publisher).run(until_empty=True)
         assert len(publisher.arrived) == 8_000
@@ -123,7 +123,7 @@ def test_a_publisher_that_waits_for_each_key_gets_many_keys_in_a_batch() -> None
 
 
 def test_partitions_whose_events_are_large_take_turns_however_few_of_them_fill_a_batch() -> None:
-    outbox, publisher = MemoryOutbox(), CountsKeys(one_in_flight=True)
+    outbox, publisher = MemoryOutbox(), CountsKeys(one_in_flight_per_key=True)
     outbox.add([one._replace(payload=b"%6d" % n) for n, one in enumerate(messages(keys=100, each=6))])
     relay(outbox, publisher, max_bytes=36).run(until_empty=True)
     assert all_sent(outbox)
@@ -203,7 +203,7 @@ def test_a_dead_destination_does_not_stop_the_others() -> None:
     outbox = MemoryOutbox()
     down = True
     publisher = MemoryPublisher(
-        lambda one: Unavailable("no leader", broker_answers=True) if down and one.destination == "sick" else None
+        lambda one: Unavailable("no leader", broker_reachable=True) if down and one.destination == "sick" else None
     )
     outbox.add([message(f"k{n % 7}", n, "sick" if n % 2 else "well") for n in range(200)])
     with running(relay(outbox, publisher)):
@@ -217,7 +217,7 @@ def test_a_destination_that_refuses_everything_is_tried_again_and_again_and_char
     outbox = MemoryOutbox()
     missing = True
     publisher = MemoryPublisher(
-        lambda one: Rejected("no topic", permanent=False, of_destination=True) if missing else None
+        lambda one: Rejected("no topic", permanent=False, destination_wide=True) if missing else None
     )
     outbox.add([message("a", n) for n in range(20)])
     one = relay(outbox, publisher)

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import Relay
 from pillarbox.relay.log_limit import MOST, SECONDS, LogLimit

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from rocketmq import ClientConfiguration, Credentials, Message, Producer, TransactionResolution
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.errors import LabError
 from pillarbox.events.destination import Destination
 from pillarbox_lab.alarms import SECONDS
@@ -81,24 +81,26 @@ class TopicReader:
     def open(self) -> None:
         self._next = 0
 
-    def poll(self, timeout: float, limit: int) -> list[Incoming]:
+    def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         found = list(islice(read(endpoints(self.url).broker, self.topic, self._next), limit))
         self._next += len(found)
         if not found:
             time.sleep(timeout)
-        return [Incoming(self.topic, one.properties, one.body, None, one.offset, redelivered=False) for one in found]
+        return [
+            IncomingMessage(self.topic, one.properties, one.body, None, one.offset, redelivered=False) for one in found
+        ]
 
-    def holds(self, incoming: Incoming) -> bool:
+    def owns(self, incoming: IncomingMessage) -> bool:
         return True
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """There is no group to tell."""
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         raise LabError(f"The lab's consumer has failed on {incoming}: {reason}")
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
-        self.set_aside(incoming, reason, attempts)
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
+        self.dead_letter(incoming, reason, attempts)
 
     def close(self) -> None:
         """No connection is kept."""

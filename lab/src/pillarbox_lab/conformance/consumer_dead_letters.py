@@ -8,8 +8,15 @@ import pytest
 
 from pillarbox.brokers import dead_letters, retries
 from pillarbox.brokers.consuming import Source
-from pillarbox.brokers.dead_letters import Choice, DeadMessage, Replayed, ReplayRequest, chosen, replay
-from pillarbox.brokers.sources import open_dead_letters
+from pillarbox.brokers.dead_letters import (
+    DeadLetterFilter,
+    DeadLetterMessage,
+    ReplayRequest,
+    ReplayResult,
+    replay,
+    select_dead_letters,
+)
+from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.errors import SourceMissingError
 from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, Crash, crash_at
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
@@ -35,9 +42,9 @@ class DeadLetterConformance:
         assert (first.event_type, first.reason, first.attempts) == ("thing.happened", "ValueError: no. 0", "3")
         assert (first.key, first.size) == ("7", len(b'{"n":0}'))
         assert first.position
-        assert datetime.fromisoformat(first.given_up_at).utcoffset() is not None
-        assert [dead.event_id for dead in look(source_world, Choice(reason="no. 1"))] == sent[1:2]
-        assert [dead.event_id for dead in look(source_world, Choice(limit=2))] == sent[:2]
+        assert datetime.fromisoformat(first.dead_lettered_at).utcoffset() is not None
+        assert [dead.event_id for dead in look(source_world, DeadLetterFilter(reason="no. 1"))] == sent[1:2]
+        assert [dead.event_id for dead in look(source_world, DeadLetterFilter(limit=2))] == sent[:2]
 
     def test_a_replayed_dead_letter_comes_as_it_was_to_its_consumer_alone_and_leaves(
         self, source_world: SourceWorld
@@ -47,7 +54,7 @@ class DeadLetterConformance:
             with source_world.member("another") as other:
                 if source_world.under_test.capabilities.broadcast:
                     other.acknowledge(fetch(other, 3))
-                assert send_again(source_world, Choice(frozenset({sent[1]}))) == Replayed(1, 1, [])
+                assert send_again(source_world, DeadLetterFilter(frozenset({sent[1]}))) == ReplayResult(1, 1, [])
                 (again,) = fetch(member, 1)
                 assert (ids([again]), again.body, again.key, again.attempts) == ([sent[1]], b'{"n":1}', "7", 0)
                 assert again.source == source_world.source
@@ -55,15 +62,15 @@ class DeadLetterConformance:
                 assert nothing_comes(other, 1.0)
             member.acknowledge([again])
         assert [dead.event_id for dead in look(source_world)] == [sent[0], sent[2]]
-        assert send_again(source_world, Choice(frozenset({sent[1]}))) == Replayed(0, 0, [sent[1]])
+        assert send_again(source_world, DeadLetterFilter(frozenset({sent[1]}))) == ReplayResult(0, 0, [sent[1]])
 
     def test_all_of_them_or_a_few_can_be_replayed_and_a_dry_run_only_counts(self, source_world: SourceWorld) -> None:
         with source_world.member() as member:
             sent = give_up(source_world, member, 4)
-            assert send_again(source_world, Choice(), dry_run=True) == Replayed(4, 0, [])
-            assert send_again(source_world, Choice(limit=1)) == Replayed(1, 1, [])
+            assert send_again(source_world, DeadLetterFilter(), dry_run=True) == ReplayResult(4, 0, [])
+            assert send_again(source_world, DeadLetterFilter(limit=1)) == ReplayResult(1, 1, [])
             assert ids(fetch(member, 1)) == sent[:1]
-            assert send_again(source_world, Choice()) == Replayed(3, 3, [])
+            assert send_again(source_world, DeadLetterFilter()) == ReplayResult(3, 3, [])
             assert sorted(ids(fetch(member, 3))) == sorted(sent[1:])
         assert look(source_world) == []
 
@@ -71,19 +78,19 @@ class DeadLetterConformance:
         with source_world.member() as member:
             sent = give_up(source_world, member, 3)
             with crash_at("dead-letters.sent"), pytest.raises(Crash):
-                send_again(source_world, Choice())
+                send_again(source_world, DeadLetterFilter())
             assert ids(fetch(member, 1)) == sent[:1]
             assert [dead.event_id for dead in look(source_world)] == sent
-            send_again(source_world, Choice())
+            send_again(source_world, DeadLetterFilter())
             assert sorted(ids(fetch(member, 3))) == sorted(sent)
         assert look(source_world) == []
 
     def test_one_that_is_given_up_again_is_a_dead_letter_again(self, source_world: SourceWorld) -> None:
         with source_world.member() as member:
             (event_id,) = give_up(source_world, member, 1)
-            send_again(source_world, Choice())
+            send_again(source_world, DeadLetterFilter())
             (again,) = fetch(member, 1)
-            member.set_aside(again, "ValueError: still", 5)
+            member.dead_letter(again, "ValueError: still", 5)
             member.acknowledge([again])
         (dead,) = look(source_world)
         assert (dead.event_id, dead.reason, dead.attempts) == (event_id, "ValueError: still", "5")
@@ -92,11 +99,11 @@ class DeadLetterConformance:
         with source_world.member() as member:
             source_world.under_test.send_foreign(source_world.source, b"\x00\xffhello")
             (foreign,) = fetch(member, 1)
-            member.set_aside(foreign, "DeserializationError: no id", 1)
+            member.dead_letter(foreign, "DeserializationError: no id", 1)
             member.acknowledge([foreign])
             (dead,) = look(source_world)
             assert dead.event_id == ""
-            assert send_again(source_world, Choice(frozenset({dead.place}))) == Replayed(1, 1, [])
+            assert send_again(source_world, DeadLetterFilter(frozenset({dead.location}))) == ReplayResult(1, 1, [])
             (again,) = fetch(member, 1)
             assert (again.body, again.headers) == (b"\x00\xffhello", foreign.headers)
 
@@ -112,19 +119,19 @@ def give_up(source_world: SourceWorld, member: Source, number: int) -> list[str]
     """Send events and let the member set them aside; their ids."""
     sent = source_world.send(*[source_world.message(n) for n in range(number)])
     for n, incoming in enumerate(fetch(member, number)):
-        member.set_aside(incoming, f"ValueError: no. {n}", 3)
+        member.dead_letter(incoming, f"ValueError: no. {n}", 3)
         member.acknowledge([incoming])
     return sent
 
 
-def look(source_world: SourceWorld, choice: Choice = Choice()) -> list[DeadMessage]:
+def look(source_world: SourceWorld, choice: DeadLetterFilter = DeadLetterFilter()) -> list[DeadLetterMessage]:
     """The dead letters of the choice."""
     broker = source_world.under_test.broker
     with open_dead_letters(broker, source_world.consumer, source_world.source) as queue:
-        return list(chosen(queue, choice))
+        return list(select_dead_letters(queue, choice))
 
 
-def send_again(source_world: SourceWorld, choice: Choice, *, dry_run: bool = False) -> Replayed:
+def send_again(source_world: SourceWorld, choice: DeadLetterFilter, *, dry_run: bool = False) -> ReplayResult:
     """Replay the dead letters of the choice."""
     broker = source_world.under_test.broker
     with open_dead_letters(broker, source_world.consumer, source_world.source) as queue:

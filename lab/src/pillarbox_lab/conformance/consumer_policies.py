@@ -9,8 +9,8 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers import dead_letters
-from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
-from pillarbox.brokers.sources import open_dead_letters
+from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayRequest, replay
+from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.consumer import Consumer, Received
 from pillarbox.errors import DeserializationError, UnknownEventTypeError
 from pillarbox.retry import RetryPolicy
@@ -81,7 +81,7 @@ class PolicyConformance:
             with open_dead_letters(world.under_test.broker, "fails", world.source) as queue:
                 noted: list[str] = []
                 request = ReplayRequest("ann", "mended", datetime.now(UTC))
-                replay(queue, Choice(), request, told=lambda dead: noted.append(dead.attempts))
+                replay(queue, DeadLetterFilter(), request, on_message=lambda dead: noted.append(dead.attempts))
             assert noted == ["4"]
             running.wait_until(lambda: last.stats.applied == 1, WAIT)
         assert len(calls) == 8

@@ -43,7 +43,7 @@ class PositionConformance:
             got = fetch(member, 12)
             slow = got[3]
             member.acknowledge([one for one in got if one is not slow])
-            assert member.holds(slow)
+            assert member.owns(slow)
             more = source_world.send(*[source_world.message(n, key=f"k{n}") for n in range(3)])
             assert sorted(ids(fetch(member, 3))) == sorted(more)
         with source_world.member() as member:

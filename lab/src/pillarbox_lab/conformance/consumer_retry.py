@@ -7,7 +7,7 @@ import time
 import pytest
 
 from pillarbox.brokers import dead_letters, retries
-from pillarbox.brokers.consuming import Incoming, Source
+from pillarbox.brokers.consuming import IncomingMessage, Source
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest
 from pillarbox_lab.conformance.source_world import SourceWorld, fetch, ids, nothing_comes
 
@@ -26,7 +26,7 @@ class RetryConformance:
             (first,) = fetch(member, 1)
             assert first.attempts == 0
             put = time.monotonic()
-            member.put_back(first, 0.5, "ValueError: not yet ☃", 2)
+            member.retry_later(first, 0.5, "ValueError: not yet ☃", 2)
             member.acknowledge([first])
             (again,) = fetch(member, 1)
             assert time.monotonic() - put >= 0.45
@@ -38,7 +38,7 @@ class RetryConformance:
                 first.body,
             )
             assert not retries.HEADERS & again.headers.keys()
-            member.put_back(again, 0.0, "ValueError: still not", 3)
+            member.retry_later(again, 0.0, "ValueError: still not", 3)
             member.acknowledge([again])
             (third,) = fetch(member, 1)
             assert (third.attempts, third.headers, third.body) == (3, first.headers, first.body)
@@ -52,8 +52,8 @@ class RetryConformance:
         source_world.send(*[source_world.message(n) for n in range(3)])
         with source_world.member() as member:
             slow, quick, other = fetch(member, 3)
-            member.put_back(slow, 60.0, "later", 1)
-            member.put_back(quick, 0.2, "soon", 1)
+            member.retry_later(slow, 60.0, "later", 1)
+            member.retry_later(quick, 0.2, "soon", 1)
             member.acknowledge([slow, quick, other])
             (more,) = source_world.send(source_world.message(9))
             got = fetch(member, 2)
@@ -67,7 +67,7 @@ class RetryConformance:
             first, mine, others = whoever_gets_it(one, two)
             if source_world.under_test.capabilities.broadcast:
                 others.acknowledge(fetch(others, 1))
-            mine.put_back(first, 0.1, "again", 1)
+            mine.retry_later(first, 0.1, "again", 1)
             mine.acknowledge([first])
             again = fetch(mine, 1)
             assert ids(again) == ids([first])
@@ -78,7 +78,7 @@ class RetryConformance:
         source_world.send(source_world.message())
         with source_world.member() as member:
             (first,) = fetch(member, 1)
-            member.put_back(first, 0.3, "again", 4)
+            member.retry_later(first, 0.3, "again", 4)
             member.acknowledge([first])
         with source_world.member() as member:
             (again,) = fetch(member, 1)
@@ -94,12 +94,12 @@ class RetryConformance:
         source_world.send(source_world.message(headers='{"trace":"t-1"}'))
         with source_world.member() as member:
             (first,) = fetch(member, 1)
-            member.put_back(first, 0.1, "once", 1)
+            member.retry_later(first, 0.1, "once", 1)
             member.acknowledge([first])
             (again,) = fetch(member, 1)
-            member.set_aside(again, "ValueError: for good", 2)
+            member.dead_letter(again, "ValueError: for good", 2)
             member.acknowledge([again])
-            name = dead_letters.dead_name(source_world.source, source_world.consumer)
+            name = dead_letters.dead_letter_name(source_world.source, source_world.consumer)
             (dead,) = source_world.under_test.dead_letters(name, 1)
             assert dead.body == first.body
             assert {name: dead.headers[name] for name in first.headers} == first.headers
@@ -112,7 +112,7 @@ class RetryConformance:
             assert not retries.HEADERS & dead.headers.keys()
 
 
-def whoever_gets_it(one: Source, two: Source) -> tuple[Incoming, Source, Source]:
+def whoever_gets_it(one: Source, two: Source) -> tuple[IncomingMessage, Source, Source]:
     """The first message, the member that got it, and the other one: a queue gives it to one of them."""
     end = time.monotonic() + WAIT
     while time.monotonic() < end:

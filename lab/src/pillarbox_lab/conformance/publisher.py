@@ -13,8 +13,7 @@ import time
 
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected
-from pillarbox.brokers.publishing import PublisherCapabilities
+from pillarbox.brokers.publishing import Confirmed, Outcome, PublisherCapabilities, Rejected
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import to_headers
 from pillarbox_lab.conformance.publisher_order import PublisherOrderConformance
@@ -143,7 +142,7 @@ class PublisherConformance(PublisherOrderConformance):
             (refused,) = publisher.publish([message(missing)])
             assert isinstance(refused, Rejected)
             assert not refused.permanent
-            assert refused.of_destination
+            assert refused.destination_wide
             assert missing.name in refused.reason
             world.under_test.create(missing)
             deadline = time.monotonic() + 10  # a cluster may need a moment until all of it knows
@@ -177,7 +176,7 @@ class PublisherConformance(PublisherOrderConformance):
             )
         assert isinstance(outcomes[0], Confirmed)
         assert isinstance(outcomes[1], Rejected)
-        assert outcomes[1].permanent or outcomes[1].of_route  # RabbitMQ: a queue that somebody may make
+        assert outcomes[1].permanent or outcomes[1].route_wide  # RabbitMQ: a queue that somebody may make
 
     # Life -------------------------------------------------------------------------------------------------------------
 

@@ -12,8 +12,15 @@ from collections.abc import Callable, Collection, Sequence
 
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Withheld
-from pillarbox.brokers.publishing import InFlightBatch, PipelinesBatches, Publisher
+from pillarbox.brokers.publishing import (
+    Confirmed,
+    InFlightBatch,
+    Outcome,
+    PipelinedPublisher,
+    Publisher,
+    Rejected,
+    Withheld,
+)
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import (
@@ -234,7 +241,7 @@ def begun_ahead(
     publisher: Publisher, batches: Sequence[Sequence[Message]], unordered: Collection[int] = ()
 ) -> list[list[Outcome]]:
     """The outcomes of each, with one batch begun behind the one that is awaited, as a relay does."""
-    if not isinstance(publisher, PipelinesBatches):
+    if not isinstance(publisher, PipelinedPublisher):
         pytest.skip("needs a publisher that begins a batch while another is under way")
     found: list[list[Outcome]] = []
     under_way: deque[InFlightBatch] = deque()
@@ -284,7 +291,7 @@ def assert_stopped_at(sent: Sequence[Message], outcomes: Sequence[Outcome], bad:
     """The message at ``bad`` is refused, what follows of its key withheld in its name, all else confirmed."""
     refused = outcomes[bad]
     assert isinstance(refused, Rejected), refused
-    assert refused.permanent or refused.of_route
+    assert refused.permanent or refused.route_wide
     key = (sent[bad].destination, sent[bad].key)
     for at, (one, outcome) in enumerate(zip(sent, outcomes, strict=True)):
         if at > bad and (one.destination, one.key) == key:
@@ -306,7 +313,7 @@ def kinds_of_key(sent: Sequence[Message], outcomes: Sequence[Outcome], key: str)
 
 def is_missing(outcome: Outcome) -> bool:
     """Refused because there is no such destination."""
-    return isinstance(outcome, Rejected) and outcome.of_destination and not outcome.permanent
+    return isinstance(outcome, Rejected) and outcome.destination_wide and not outcome.permanent
 
 
 def resend(

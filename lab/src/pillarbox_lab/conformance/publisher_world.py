@@ -12,8 +12,7 @@ from uuid import uuid4
 
 import pytest
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Confirmed, Outcome, Publisher
 from pillarbox.events.codec import JSON
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message

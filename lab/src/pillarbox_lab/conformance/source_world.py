@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
-from pillarbox.brokers.consuming import Incoming, Source
-from pillarbox.brokers.sources import make_source
+from pillarbox.brokers.consuming import IncomingMessage, Source
+from pillarbox.brokers.registry import make_source
 from pillarbox.events.message import ID, Message
 from pillarbox_lab.conformance.consumer_world import WAIT, BrokerUnderTest, a_message
 
@@ -46,9 +46,9 @@ class SourceWorld:
         return a_message(self.source, n, **changes)
 
 
-def fetch(member: Source, number: int, *, within: float = WAIT, limit: int = 100) -> list[Incoming]:
+def fetch(member: Source, number: int, *, within: float = WAIT, limit: int = 100) -> list[IncomingMessage]:
     """Poll until ``number`` messages came; AssertionError with those that did after ``within`` seconds."""
-    found: list[Incoming] = []
+    found: list[IncomingMessage] = []
     until = time.monotonic() + within
     while len(found) < number:
         assert time.monotonic() < until, f"{len(found)} of {number} messages came: {ids(found)}"
@@ -65,6 +65,6 @@ def nothing_comes(member: Source, seconds: float) -> bool:
     return True
 
 
-def ids(messages: Sequence[Incoming]) -> list[str]:
+def ids(messages: Sequence[IncomingMessage]) -> list[str]:
     """The event ids of delivered messages."""
     return [message.headers.get(ID, "") for message in messages]

@@ -14,8 +14,8 @@ from typing import Final
 from sqlalchemy import Engine, exists, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.sources import make_source
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Received
 from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
@@ -52,7 +52,7 @@ def _consume(what: Consuming, lab: LabConnection, *, way: str, handle: Handle, a
     engine = plain_engine(what.database, connections=what.workers)
     source = None
 
-    def work(delivery: Incoming) -> None:
+    def work(delivery: IncomingMessage) -> None:
         with about(delivery.headers["id"]):
             if not automatic:
                 reach(f"{way}.received")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from pillarbox.brokers.sources import Broker
+from pillarbox.brokers.registry import Broker
 from pillarbox.consumer import Consumer, ConsumerSettings
 from pillarbox_lab.plans import Column
 from pillarbox_lab.processes.child import LabConnection

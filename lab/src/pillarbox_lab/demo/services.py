@@ -23,10 +23,8 @@ from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from pillarbox import faultpoints
-from pillarbox.brokers.outcomes import Confirmed
-from pillarbox.brokers.publishing import Publisher
-from pillarbox.brokers.registry import open_publisher
-from pillarbox.brokers.sources import make_source
+from pillarbox.brokers.publishing import Confirmed, Publisher
+from pillarbox.brokers.registry import make_source, open_publisher
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event, to_message

@@ -14,7 +14,7 @@ from typing import Final
 
 from sqlalchemy import Engine
 
-from pillarbox.brokers.sources import browser_class
+from pillarbox.brokers.registry import topic_reader_class
 from pillarbox.cdc.debezium import plugin
 from pillarbox.cdc.debezium.capture import Capture
 from pillarbox.cdc.debezium.connect import Connect, Connector
@@ -111,7 +111,7 @@ class _Workers:
     def settle(self, engine: Engine) -> None:
         """Write receipts for the events that are in Kafka, as `pillarbox cdc settle` does."""
         url, tables = self._cell.broker.url, Transactions(engine)
-        open_browser = browser_class(url)
+        open_browser = topic_reader_class(url)
         assert open_browser is not None
         with closing(open_browser(url)) as browser:
             write_receipts(tables, browser, tables.read(highest_id))

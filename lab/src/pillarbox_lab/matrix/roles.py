@@ -11,8 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from pillarbox import __version__
-from pillarbox.brokers.outcomes import Outcome, Unknown
-from pillarbox.brokers.publishing import Publisher
+from pillarbox.brokers.publishing import Outcome, Publisher, Unknown
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine, sqlite_engine

@@ -13,8 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
-from pillarbox.brokers.registry import PUBLISHERS
-from pillarbox.brokers.sources import SOURCES
+from pillarbox.brokers.registry import get_adapter, is_registered
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import LabError
 from pillarbox_lab.processes.child import Task
@@ -168,7 +167,7 @@ def modules_for(database: str | None, broker: str | None) -> list[str]:
     dialect = relay_engine(database or "sqlite:///unused.db").dialect
     scheme = "embedded" if broker is None else broker.partition(":")[0].lower()
     found = [type(dialect).__module__, dialect.import_dbapi().__name__]
-    for package, registry in (("publish", PUBLISHERS), ("consume", SOURCES)):
-        if scheme in registry:
-            found.append(f"pillarbox.{package}.{registry[scheme].partition(':')[0]}")
+    if is_registered(scheme):
+        adapter = get_adapter(scheme)
+        found += [path.partition(":")[0] for path in (adapter.publisher, adapter.source) if isinstance(path, str)]
     return found

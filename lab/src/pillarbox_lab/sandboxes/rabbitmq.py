@@ -11,10 +11,10 @@ from uuid import uuid4
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from pillarbox.brokers.broker_url import PARTS
-from pillarbox.brokers.dead_letters import dead_name
+from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.retries import retry_name
+from pillarbox.brokers.url import URL_PATTERN
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Exchange
 from pillarbox.testing.proxy import Address
@@ -65,7 +65,7 @@ class RabbitSandbox:
     def source(self, consumer: str) -> str:
         """A quorum queue of this consumer's own, which gets all that is sent from now on."""
         queue = consumer if consumer.startswith(f"{self.exchange}.") else f"{self.exchange}.{consumer}"
-        self._beside |= {dead_name(queue, consumer), retry_name(queue, consumer)}
+        self._beside |= {dead_letter_name(queue, consumer), retry_name(queue, consumer)}
         if queue not in self._queues:
             with open_channel(self._parsed) as channel:
                 self._make(channel, queue, _QUEUE)
@@ -82,7 +82,7 @@ class RabbitSandbox:
         """The URL through a proxy on 127.0.0.1; not with TLS, where the certificate would not fit."""
         if self.address is None:
             return NotVisible("the connection is encrypted, and a proxy at another address has no certificate for it")
-        parts = PARTS.fullmatch(self.url)
+        parts = URL_PATTERN.fullmatch(self.url)
         assert parts is not None  # it was understood before
         netloc, path, query = parts.group("netloc", "path", "query")
         login, at, _ = (netloc or "").rpartition("@")

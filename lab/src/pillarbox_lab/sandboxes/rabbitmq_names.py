@@ -99,11 +99,11 @@ def open_channel(parsed: RabbitUrl) -> Iterator[BlockingChannel]:
     try:
         connection = pika.BlockingConnection(list(parsed.nodes))
     except (AMQPError, OSError) as error:
-        raise BrokerUnavailableError(f"RabbitMQ at {parsed.shown} does not answer: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(f"RabbitMQ at {parsed.redacted} does not answer: {reason_of(error)}.") from error
     try:
         yield connection.channel()
     except (AMQPError, OSError) as error:
-        raise BrokerUnavailableError(f"RabbitMQ at {parsed.shown}: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(f"RabbitMQ at {parsed.redacted}: {reason_of(error)}.") from error
     finally:
         with suppress(AMQPError):  # it is lost already
             if connection.is_open:

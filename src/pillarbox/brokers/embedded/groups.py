@@ -110,7 +110,7 @@ class GroupMember:
             self._forget(lost)
             return len(lost)
 
-    def holds(self, record: Record) -> bool:
+    def owns(self, record: Record) -> bool:
         """True while the record's partition is this member's, as far as it knows, and the record is not committed."""
         with self._lock:
             for owned in self._owned.values():

@@ -14,8 +14,8 @@ from uuid import uuid4
 
 from pillarbox.brokers.embedded.file import LogFile
 from pillarbox.brokers.embedded.groups import GroupMember
-from pillarbox.brokers.embedded.murmur2 import partition_of_key
 from pillarbox.brokers.embedded.records import NewRecord, Position, Record
+from pillarbox.brokers.ordering import partition_of_key
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 
@@ -165,10 +165,10 @@ class EmbeddedLog:
         member = self._members.get(group)
         return member.commit(records) if member else 0
 
-    def holds(self, group: str, record: Record) -> bool:
+    def owns(self, group: str, record: Record) -> bool:
         """False once the record's partition was lost to another member: it is read again there."""
         member = self._members.get(group)
-        return member is not None and member.holds(record)
+        return member is not None and member.owns(record)
 
     def renew(self, group: str) -> None:
         """Extend the leases during long work; safe from another thread."""

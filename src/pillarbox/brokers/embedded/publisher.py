@@ -6,13 +6,20 @@ import socket
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from pillarbox.brokers.batch import BlockedKeys, MessageBatch
 from pillarbox.brokers.embedded.file import CommitUnknown
 from pillarbox.brokers.embedded.log import DEFAULT_PARTITIONS, EmbeddedLog
 from pillarbox.brokers.embedded.records import NewRecord
 from pillarbox.brokers.embedded.url import parse_embedded_url
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
+from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.publishing import (
+    BrokerIdentity,
+    Confirmed,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+)
 from pillarbox.errors import PillarboxError, UsedAfterForkError
 from pillarbox.events.message import Message, to_headers
 
@@ -48,7 +55,7 @@ class EmbeddedPublisher:
         self._identity = self._identity._replace(cluster_id=self._log.log_id())
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiesBroker."""
+        """See ports.IdentifiablePublisher."""
         return self._identity
 
     def close(self) -> None:

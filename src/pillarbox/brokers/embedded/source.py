@@ -7,17 +7,16 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 
-from pillarbox.brokers.browsing import Stored
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage, StoredRecord
 from pillarbox.brokers.dead_letters import (
-    DeadMessage,
+    DeadLetterMessage,
     ReplayRequest,
-    dead_headers,
-    dead_name,
-    headers_again,
-    not_replayed,
-    note_headers,
-    without_dead_headers,
+    dead_letter_headers,
+    dead_letter_name,
+    exclude_replayed,
+    replay_headers,
+    replay_marker_headers,
+    without_dead_letter_headers,
 )
 from pillarbox.brokers.embedded.log import DEFAULT_PARTITIONS, EmbeddedLog
 from pillarbox.brokers.embedded.records import NewRecord, Record
@@ -43,7 +42,7 @@ class EmbeddedDeadLetters:
     def __init__(self, url: str, consumer: str, source: str, *, deadline: float = 10.0) -> None:
         """``url`` is ``embedded:///absolute/path`` or ``embedded:relative``."""
         self._log = EmbeddedLog(parse_embedded_url(url).path, busy_timeout=deadline)
-        self._dead = dead_name(source, consumer)
+        self._dead = dead_letter_name(source, consumer)
         self._retry = retry_name(source, consumer)
 
     def open(self) -> None:
@@ -57,29 +56,29 @@ class EmbeddedDeadLetters:
                 fix="Check the names of consumer and source, and the log's path.",
             )
 
-    def messages(self) -> Iterator[DeadMessage]:
+    def messages(self) -> Iterator[DeadLetterMessage]:
         """Those that were not replayed, the oldest first."""
         records = self._log.records(self._dead)
-        found = [DeadMessage(f"{r.partition}/{r.offset}", r.key, r.headers, len(r.body), r) for r in records]
-        yield from sorted(not_replayed(found), key=lambda one: one.given_up_at)
+        found = [DeadLetterMessage(f"{r.partition}/{r.offset}", r.key, r.headers, len(r.body), r) for r in records]
+        yield from sorted(exclude_replayed(found), key=lambda one: one.dead_lettered_at)
 
-    def send(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Append a copy to the consumer's retry topic."""
-        headers = {**without_dead_headers(message.headers), **dict(headers_again(message, request))}
+        headers = {**without_dead_letter_headers(message.headers), **dict(replay_headers(message, request))}
         self._log.create_topic(self._retry, 1)
         self._log.append([NewRecord(self._retry, message.key, list(headers.items()), message.handle.body)])
 
-    def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Append the note."""
-        self._log.append([NewRecord(self._dead, message.key, note_headers(message, request), b"")])
+        self._log.append([NewRecord(self._dead, message.key, replay_marker_headers(message, request), b"")])
 
     def close(self) -> None:
         """Close the file."""
         self._log.close()
 
 
-class EmbeddedBrowser:
-    """A :class:`pillarbox.brokers.browsing.Browser`. The log keeps no times: a topic is read from its start."""
+class EmbeddedTopicReader:
+    """A :class:`pillarbox.brokers.consuming.Browser`. The log keeps no times: a topic is read from its start."""
 
     def __init__(self, url: str, *, deadline: float = 10.0) -> None:
         self._log = EmbeddedLog(parse_embedded_url(url).path, busy_timeout=deadline)
@@ -93,14 +92,14 @@ class EmbeddedBrowser:
             raise SourceMissingError(f"There is no topic {topic!r} in a log at {self._log.path}.")
         return {number: range(end) for number, end in ends.items()}
 
-    def compacts(self, topic: str) -> bool:
+    def is_compacted(self, topic: str) -> bool:
         return False
 
-    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[Stored]]:
+    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
         for number, wanted in offsets.items():
             for start in range(0, len(wanted), 1_000):
                 found = self._log.headers(topic, number, wanted[start : start + 1_000])
-                yield [Stored(headers.get(ID, ""), number, offset, None) for offset, headers in found.items()]
+                yield [StoredRecord(headers.get(ID, ""), number, offset, None) for offset, headers in found.items()]
 
     def close(self) -> None:
         self._log.close()
@@ -112,8 +111,6 @@ class EmbeddedSource:
     ``lease`` (seconds) is how long the partitions of a killed consumer stay blocked. A thread renews it, so that a
     handler may take longer.
     """
-
-    dead_letters = EmbeddedDeadLetters
 
     def __init__(
         self, url: str, consumer: str, sources: Sequence[str], *, lease: float = 10.0, busy_timeout: float = 5.0
@@ -141,7 +138,7 @@ class EmbeddedSource:
         self._renewer = threading.Thread(target=self._renew, name=f"pillarbox-embedded-{self._consumer}", daemon=True)
         self._renewer.start()
 
-    def poll(self, timeout: float, limit: int) -> list[Incoming]:
+    def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """The next records of the partitions that this member holds."""
         if limit == 0:
             time.sleep(timeout)
@@ -150,15 +147,15 @@ class EmbeddedSource:
             again = self._due_again(limit)
             if len(again) >= limit:
                 return again
-            wait = 0.0 if again else self._delayed.next_in(time.time(), timeout)
+            wait = 0.0 if again else self._delayed.seconds_until_next(time.time(), timeout)
             records = self._embedded.read(self._consumer, self._sources, limit - len(again), timeout=wait)
         except BrokerUnavailableError as error:
             _log.warning("consumer %s: the log cannot be read: %s", self._consumer, error)
             time.sleep(timeout)
             return []
-        return again + [Incoming(r.topic, r.headers, r.body, r.key, r, redelivered=False) for r in records]
+        return again + [IncomingMessage(r.topic, r.headers, r.body, r.key, r, redelivered=False) for r in records]
 
-    def _due_again(self, limit: int) -> list[Incoming]:
+    def _due_again(self, limit: int) -> list[IncomingMessage]:
         """Messages of the retry topics whose time has come; those read too early wait in memory."""
         now = time.time()
         if not self._delayed.full:
@@ -166,18 +163,18 @@ class EmbeddedSource:
                 waited = read_retry_headers(record.headers)
                 headers = without_retry_headers(record.headers)
                 source = self._retries[record.topic]
-                incoming = Incoming(
+                incoming = IncomingMessage(
                     source, headers, record.body, record.key, record, False, waited.attempts, waited.due
                 )
                 self._delayed.add(incoming, waited.due)
-        return [incoming for incoming in self._delayed.take(now, limit) if self.holds(incoming)]
+        return [incoming for incoming in self._delayed.take(now, limit) if self.owns(incoming)]
 
-    def holds(self, incoming: Incoming) -> bool:
+    def owns(self, incoming: IncomingMessage) -> bool:
         """False once the partition was leased to another member."""
         record = _record(incoming)
-        return self._embedded.holds(self._group_of(record), record)
+        return self._embedded.owns(self._group_of(record), record)
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Move the groups' positions; partitions that were lost meanwhile stay where they are."""
         records = [_record(incoming) for incoming in done]
         for group in (self._consumer, self._retry_group):
@@ -185,17 +182,17 @@ class EmbeddedSource:
             if own:
                 self._embedded.commit(group, own)
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         """Append the record, with the reason, to the dead-letter topic."""
-        added = dead_headers(incoming, self._consumer, self._where(incoming), reason, attempts)
-        self._append(dead_name(incoming.source, self._consumer), incoming, added, "dead letter")
+        added = dead_letter_headers(incoming, self._consumer, self._where(incoming), reason, attempts)
+        self._append(dead_letter_name(incoming.source, self._consumer), incoming, added, "dead letter")
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         """Append the record to the consumer's retry topic."""
         added = retry_headers(self._where(incoming), seconds, reason, attempts)
         self._append(retry_name(incoming.source, self._consumer), incoming, added, "copy for the retry")
 
-    def _append(self, topic: str, incoming: Incoming, added: list[tuple[str, str]], what: str) -> None:
+    def _append(self, topic: str, incoming: IncomingMessage, added: list[tuple[str, str]], what: str) -> None:
         headers = {**incoming.headers, **dict(added)}
         try:
             self._embedded.append([NewRecord(topic, incoming.key, list(headers.items()), incoming.body)])
@@ -204,7 +201,7 @@ class EmbeddedSource:
                 f"The {what} was not written: {error.message}", fix=error.how_to_fix
             ) from error
 
-    def _where(self, incoming: Incoming) -> str:
+    def _where(self, incoming: IncomingMessage) -> str:
         """Where the original stood, also for one that comes from the retry topic."""
         record = _record(incoming)
         before = read_retry_headers(record.headers).position if record.topic in self._retries else ""
@@ -229,6 +226,6 @@ class EmbeddedSource:
                 _log.warning("consumer %s: the leases could not be renewed: %s", self._consumer, error)
 
 
-def _record(incoming: Incoming) -> Record:
+def _record(incoming: IncomingMessage) -> Record:
     assert isinstance(incoming.position, Record)
     return incoming.position

@@ -1,1 +1,12 @@
-"""The Kafka adapter."""
+"""The Kafka adapter, built on confluent-kafka."""
+
+from pillarbox.brokers.registry import BrokerAdapter
+
+ADAPTER = BrokerAdapter(
+    publisher="pillarbox.brokers.kafka.publisher:KafkaPublisher.from_url",
+    source="pillarbox.brokers.kafka.source:KafkaSource",
+    dead_letters="pillarbox.brokers.kafka.dead_letters:KafkaDeadLetters",
+    topic_reader="pillarbox.brokers.kafka.browser:KafkaTopicReader",
+    client_module="confluent_kafka",
+    requirement="pillarbox[kafka]",
+)

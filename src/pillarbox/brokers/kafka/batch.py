@@ -9,9 +9,9 @@ from confluent_kafka import KafkaError
 from confluent_kafka import Message as Report
 from confluent_kafka.cimpl import Producer
 
-from pillarbox.brokers.batch import BlockedKeys, MessageBatch
 from pillarbox.brokers.kafka.topics import TopicState
-from pillarbox.brokers.outcomes import Confirmed, Outcome
+from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.events.message import Message, to_headers
 
 HeadersOf = Callable[[Message], list[tuple[str, str]]]

@@ -11,7 +11,7 @@ from typing import Final, cast
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
 
-from pillarbox.brokers.browsing import Stored
+from pillarbox.brokers.consuming import StoredRecord
 from pillarbox.brokers.kafka.client import Client as ProducerClient
 from pillarbox.brokers.kafka.consumer_client import Fetching, make_client, read_url, topics_there
 from pillarbox.brokers.kafka.records import text_headers
@@ -23,8 +23,8 @@ _BATCH: Final = 1_000
 _SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "fetch.queue.backoff.ms": 10}
 
 
-class KafkaBrowser:
-    """A :class:`pillarbox.brokers.browsing.Browser`; it connects when it is first asked."""
+class KafkaTopicReader:
+    """A :class:`pillarbox.brokers.consuming.Browser`; it connects when it is first asked."""
 
     def __init__(self, url: str, *, deadline: float = 10.0) -> None:
         self._url = read_url(url, {}, deadline=deadline)
@@ -52,13 +52,13 @@ class KafkaBrowser:
                     found[one.partition] = range(one.offset if one.offset >= 0 else end, end)
             return found
 
-    def compacts(self, topic: str) -> bool:
+    def is_compacted(self, topic: str) -> bool:
         with self._asking():
             admin, resource = self._producers.admin(), ConfigResource(ConfigResource.Type.TOPIC, topic)
             settings = admin.describe_configs([resource], request_timeout=self._deadline)[resource].result()
             return "compact" in settings["cleanup.policy"].value
 
-    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[Stored]]:
+    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
         left = {number: wanted for number, wanted in offsets.items() if wanted}
         with self._asking() as client:
             client.assign([TopicPartition(topic, number, wanted.start) for number, wanted in left.items()])
@@ -69,7 +69,7 @@ class KafkaBrowser:
                     yield batch
                     until = time.monotonic() + self._deadline
                 elif left and time.monotonic() > until:
-                    raise BrokerUnavailableError(f"Kafka at {self._url.shown} did not give {topic!r} in time.")
+                    raise BrokerUnavailableError(f"Kafka at {self._url.redacted} did not give {topic!r} in time.")
                 if ended := reading - left.keys():
                     client.incremental_unassign([TopicPartition(topic, number) for number in ended])
 
@@ -87,10 +87,10 @@ class KafkaBrowser:
                 self._client = make_client(self._url, "pillarbox.browser", Fetching(prefetch=20_000), _SETTINGS)
             yield self._client
         except KafkaException as error:
-            raise BrokerUnavailableError(f"Kafka at {self._url.shown}: {self._producers.reason(error)}.") from error
+            raise BrokerUnavailableError(f"Kafka at {self._url.redacted}: {self._producers.reason(error)}.") from error
 
 
-def _wanted(messages: Sequence[Message], left: dict[int, range]) -> Iterator[Stored]:
+def _wanted(messages: Sequence[Message], left: dict[int, range]) -> Iterator[StoredRecord]:
     """Those that are in ``left``, from which each partition is taken when it is read to its end."""
     for message in messages:
         number, offset, error = cast("int", message.partition()), cast("int", message.offset()), message.error()
@@ -99,6 +99,6 @@ def _wanted(messages: Sequence[Message], left: dict[int, range]) -> Iterator[Sto
         if number not in left:
             continue
         if error is None and offset in left[number]:
-            yield Stored(read_event_id(text_headers(message)), number, offset, message.timestamp()[1] / 1_000)
+            yield StoredRecord(read_event_id(text_headers(message)), number, offset, message.timestamp()[1] / 1_000)
         if error is not None or offset >= left[number][-1]:
             del left[number]

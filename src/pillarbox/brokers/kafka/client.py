@@ -72,7 +72,8 @@ class Client:
             except KafkaException as error:
                 text = error.args[0].str()
                 raise InvalidUrlError(
-                    f"{self._url.shown}: {text}.", fix="Correct the option in the URL; options are those of librdkafka."
+                    f"{self._url.redacted}: {text}.",
+                    fix="Correct the option in the URL; options are those of librdkafka.",
                 ) from error
         return self._producers[kind]
 
@@ -112,12 +113,12 @@ class Client:
         try:
             fresh = self._make("metadata")
         except KafkaException as error:  # a certificate is there, and its key not yet
-            log.warning("Kafka at %s: the renewed files are not used yet: %s", self._url.shown, error.args[0].str())
+            log.warning("Kafka at %s: the renewed files are not used yet: %s", self._url.redacted, error.args[0].str())
             return
         for kind in list(self._producers):
             self.discard(kind)
         self._producers["metadata"], self._admin, self._stamp = fresh, None, stamp
-        log.info("Kafka at %s: certificates or password were renewed", self._url.shown)
+        log.info("Kafka at %s: certificates or password were renewed", self._url.redacted)
 
     def make_batches_smaller(self) -> bool:
         """For the gapless producer, which must be discarded; False when a batch is one message already."""
@@ -196,12 +197,12 @@ class Client:
             try:
                 producer.poll(0)
             except KafkaException as error:  # a fatal one: the binding raises it instead of calling back
-                log.warning("Kafka at %s: %s", self._url.shown, error.args[0].str())
+                log.warning("Kafka at %s: %s", self._url.redacted, error.args[0].str())
                 self.discard(kind)
 
     def _on_error(self, error: KafkaError) -> None:
         if error.code() not in self._errors and error.code() not in self._told:
-            log.warning("Kafka at %s: %s", self._url.shown, error.str())
+            log.warning("Kafka at %s: %s", self._url.redacted, error.str())
         self._errors[error.code()] = error.str()
 
     def _on_throttle(self, event: ThrottleEvent) -> None:
@@ -210,20 +211,20 @@ class Client:
             return
         if not self.was_slowed(_QUIET):
             text = "Kafka at %s: a quota of the cluster holds client %r up, for %.0f s; raise its producer_byte_rate"
-            log.warning(text, self._url.shown, self._url.config["client.id"], event.throttle_time)
+            log.warning(text, self._url.redacted, self._url.config["client.id"], event.throttle_time)
         self._slowed_until = max(self._slowed_until, time.monotonic() + event.throttle_time)
 
     def _explain(self, error: KafkaException) -> PillarboxError:
         reason = self.reason(error)
         if self._errors.keys() & _AUTHENTICATION:
-            return AccessDeniedError(f"Kafka at {self._url.shown} refused the user name or password: {reason}.")
+            return AccessDeniedError(f"Kafka at {self._url.redacted} refused the user name or password: {reason}.")
         # A peer that hangs up, or refuses the client's certificate after the handshake (TLS 1.3), is no _SSL.
         if KafkaError._SSL in self._errors or "SSL" in reason:
             return BrokerUnavailableError(
-                f"Kafka at {self._url.shown}: the TLS handshake failed: {reason}.",
+                f"Kafka at {self._url.redacted}: the TLS handshake failed: {reason}.",
                 fix="Check security.protocol, ssl.ca.location and the certificates in the URL's options.",
             )
-        return BrokerUnavailableError(f"Kafka at {self._url.shown} does not answer: {reason}.")
+        return BrokerUnavailableError(f"Kafka at {self._url.redacted} does not answer: {reason}.")
 
 
 def _leave_to_the_parent(client: weakref.ref[Client]) -> None:

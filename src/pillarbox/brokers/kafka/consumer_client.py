@@ -50,8 +50,8 @@ def read_url(url: str, config: Mapping[str, Setting], *, deadline: float) -> Kaf
     parsed = parse_kafka_url(url, deadline=deadline, config=config)
     settings = parsed.settings
     for name in sorted(settings.keys() & _NOT_YOURS):
-        raise InvalidUrlError(f"{parsed.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
-    return KafkaUrl(settings, parsed.shown, password=parsed.password)
+        raise InvalidUrlError(f"{parsed.redacted} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
+    return KafkaUrl(settings, parsed.redacted, password=parsed.password)
 
 
 class Fetching(NamedTuple):
@@ -79,7 +79,7 @@ def make_client(url: KafkaUrl, group: str, fetching: Fetching, more: Mapping[str
         return Client({**_DEFAULTS, **own, **given, **fixed}, logger=_log)
     except KafkaException as error:
         raise InvalidUrlError(
-            f"{url.shown}: {error.args[0].str()}.", fix="Correct the option; options are those of librdkafka."
+            f"{url.redacted}: {error.args[0].str()}.", fix="Correct the option; options are those of librdkafka."
         ) from error
 
 
@@ -93,7 +93,7 @@ def topics_there(producers: ProducerClient, url: KafkaUrl, sources: Sequence[str
         if not missing:
             return there
         if time.monotonic() > until:
-            raise SourceMissingError(f"Kafka at {url.shown} has no topic {missing[0]!r}.")
+            raise SourceMissingError(f"Kafka at {url.redacted} has no topic {missing[0]!r}.")
         time.sleep(_PAUSE)
 
 
@@ -102,9 +102,9 @@ def _existing_topics(producers: ProducerClient, url: KafkaUrl, sources: Sequence
     try:
         topics = producers.admin().list_topics(timeout=deadline).topics
     except KafkaException as error:
-        raise BrokerUnavailableError(f"Kafka at {url.shown} does not answer: {error.args[0].str()}.") from error
+        raise BrokerUnavailableError(f"Kafka at {url.redacted} does not answer: {error.args[0].str()}.") from error
     for name in sources:
         refused = topics[name].error if name in topics else None
         if refused is not None and refused.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-            raise AccessDeniedError(f"Kafka at {url.shown} refused access to the topic {name!r}: {refused.str()}.")
+            raise AccessDeniedError(f"Kafka at {url.redacted} refused access to the topic {name!r}: {refused.str()}.")
     return {name for name, topic in topics.items() if topic.error is None or topic.error.code() not in MISSING}

@@ -11,12 +11,12 @@ from confluent_kafka.cimpl import Consumer
 
 from pillarbox.brokers.dead_letters import (
     ADDED,
-    DeadMessage,
+    DeadLetterMessage,
     ReplayRequest,
-    dead_name,
-    headers_again,
-    note_headers,
-    replayed_place,
+    dead_letter_name,
+    replay_headers,
+    replay_marker_headers,
+    replayed_location,
 )
 from pillarbox.brokers.kafka.client import Client as ProducerClient
 from pillarbox.brokers.kafka.consumer_client import Fetching, Setting, make_client, read_url
@@ -43,7 +43,7 @@ class KafkaDeadLetters:
         """``url`` is ``kafka://host:port``; ``config`` are further librdkafka settings."""
         self._url = read_url(url, config or {}, deadline=deadline)
         self._consumer = consumer
-        self._dead = dead_name(source, consumer)
+        self._dead = dead_letter_name(source, consumer)
         self._retry = retry_name(source, consumer)
         self._deadline = deadline
         self._producers = ProducerClient(self._url)
@@ -59,7 +59,7 @@ class KafkaDeadLetters:
             raise self._away(error) from error
         if self._dead not in there:
             raise SourceMissingError(
-                f"Kafka at {self._url.shown} has no topic {self._dead!r}.",
+                f"Kafka at {self._url.redacted} has no topic {self._dead!r}.",
                 fix="Check the names of consumer and source; the consumer makes the topic when it starts.",
             )
         self._topics.create([self._retry] if self._retry not in there else [])
@@ -67,26 +67,26 @@ class KafkaDeadLetters:
         own = {"enable.partition.eof": True, "fetch.wait.max.ms": 20}
         self._client = make_client(self._url, f"{self._consumer}.dead-letters", Fetching(), own)
 
-    def messages(self) -> Iterator[DeadMessage]:
+    def messages(self) -> Iterator[DeadLetterMessage]:
         """Those of which no note says that they went back, by partition and offset."""
         ends = self._ends()
-        gone = {replayed_place(text_headers(message)) for message in self._read(ends)}
+        gone = {replayed_location(text_headers(message)) for message in self._read(ends)}
         for message in self._read(ends):
             headers, place = text_headers(message), f"{message.partition()}/{message.offset()}"
-            if replayed_place(headers) is None and place not in gone:
-                yield DeadMessage(place, text_key(message), headers, len(message.value() or b""), message)
+            if replayed_location(headers) is None and place not in gone:
+                yield DeadLetterMessage(place, text_key(message), headers, len(message.value() or b""), message)
 
-    def send(self, dead: DeadMessage, request: ReplayRequest) -> None:
+    def send(self, dead: DeadLetterMessage, request: ReplayRequest) -> None:
         """Copy the record, byte for byte, to the consumer's retry topic."""
         record: Message = dead.handle
         kept: Headers = [(name, value) for name, value in readable_headers(record) if name not in ADDED]
-        self._topics.put(self._retry, record.key(), record.value(), [*kept, *headers_again(dead, request)])
+        self._topics.put(self._retry, record.key(), record.value(), [*kept, *replay_headers(dead, request)])
 
-    def remove(self, dead: DeadMessage, request: ReplayRequest) -> None:
+    def remove(self, dead: DeadLetterMessage, request: ReplayRequest) -> None:
         """Write the note behind it, in its own partition."""
         record: Message = dead.handle
         partition = cast("int", record.partition())
-        self._topics.put(self._dead, record.key(), None, [*note_headers(dead, request)], partition)
+        self._topics.put(self._dead, record.key(), None, [*replay_marker_headers(dead, request)], partition)
 
     def close(self) -> None:
         """Let go of the connections."""
@@ -124,7 +124,7 @@ class KafkaDeadLetters:
                     yield message
                     until = time.monotonic() + self._deadline
             if time.monotonic() > until:
-                raise BrokerUnavailableError(f"Kafka at {self._url.shown} did not give {self._dead!r} in time.")
+                raise BrokerUnavailableError(f"Kafka at {self._url.redacted} did not give {self._dead!r} in time.")
 
     @property
     def _open_client(self) -> Consumer:
@@ -133,4 +133,6 @@ class KafkaDeadLetters:
         return self._client
 
     def _away(self, error: KafkaException) -> BrokerUnavailableError:
-        return BrokerUnavailableError(f"Kafka at {self._url.shown} does not answer: {self._producers.reason(error)}.")
+        return BrokerUnavailableError(
+            f"Kafka at {self._url.redacted} does not answer: {self._producers.reason(error)}."
+        )

@@ -14,13 +14,13 @@ from collections.abc import Sequence
 from math import isqrt
 from typing import Final
 
-from pillarbox.brokers.batch import NO_TIME, BlockedKeys, DestinationKey
 from pillarbox.brokers.kafka.batch import KafkaBatch
 from pillarbox.brokers.kafka.client import Client
 from pillarbox.brokers.kafka.sending import Hopeless, await_reports, hand_over, send_alone
 from pillarbox.brokers.kafka.topics import Topics
 from pillarbox.brokers.kafka.verdicts import MISSING, OF_ITS_BATCH, PURGED_IN_FLIGHT, SPOILED, TOO_LARGE, outcome_of
-from pillarbox.brokers.outcomes import Confirmed, Rejected, Unavailable
+from pillarbox.brokers.ordering import OUT_OF_TIME, BlockedKeys, OrderingKey
+from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 
 _FEW: Final = 64
 """Messages that are cheap enough to be sent one by one."""
@@ -77,7 +77,7 @@ class Epochs:
         if None not in batch.outcomes:
             return
         answers = self._answered or any(isinstance(outcome, (Confirmed, Rejected)) for outcome in batch.outcomes)
-        late = NO_TIME if answers else Unavailable("not sent within the deadline")
+        late = OUT_OF_TIME if answers else Unavailable("not sent within the deadline")
         for index, message in enumerate(batch.messages):
             key, outcome = batch.ordering_key(index), batch.outcomes[index]
             if outcome is None:
@@ -103,8 +103,8 @@ class Epochs:
             return todo, ()
         bulk: list[int] = []
         suspects: list[int] = []
-        cut: set[DestinationKey] = set()
-        flowing: set[DestinationKey] = set()  # nothing but their own size can stop these
+        cut: set[OrderingKey] = set()
+        flowing: set[OrderingKey] = set()  # nothing but their own size can stop these
         for index in todo:
             key = batch.ordering_key(index)
             if key in cut or key in self._blocked:
@@ -224,13 +224,13 @@ class Epochs:
             self._too_large[topic] = min(smallest, len(message.payload))
             return
         assert isinstance(outcome, Rejected)
-        if outcome.of_destination:
+        if outcome.destination_wide:
             self._refusing[topic] = outcome
             return
         self._invalid[topic] += 1
         if self._invalid[topic] >= _ENOUGH and not self._takes(topic):
             reason = f"all that were tried are refused: {outcome.reason}"
-            self._refusing[topic] = Rejected(reason, permanent=False, of_destination=True)
+            self._refusing[topic] = Rejected(reason, permanent=False, destination_wide=True)
 
     def _takes(self, topic: str) -> bool:
         pairs = zip(self._batch.messages, self._batch.outcomes, strict=True)

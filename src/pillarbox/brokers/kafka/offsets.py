@@ -91,7 +91,7 @@ class Partitions:
         self._held[place] = HeldPartition(place)
         return self._held[place]
 
-    def holds(self, position: RecordPosition) -> bool:
+    def owns(self, position: RecordPosition) -> bool:
         """True while the message's partition has not been revoked since it was handed out."""
         partition = position.partition
         still_ours = partition.deleted or self._held.get(partition.place) is partition

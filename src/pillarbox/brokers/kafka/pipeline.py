@@ -12,11 +12,11 @@ import time
 from collections import deque
 from typing import Final
 
-from pillarbox.brokers.batch import BlockedKeys
 from pillarbox.brokers.kafka.batch import KafkaBatch
 from pillarbox.brokers.kafka.client import Client
 from pillarbox.brokers.kafka.sending import hand_over, serve
 from pillarbox.brokers.kafka.topics import Topics
+from pillarbox.brokers.ordering import BlockedKeys
 
 _SLICE: Final = 0.002
 """Seconds. A flush ends only when the batches behind are there, too, so the first one is looked at so often."""

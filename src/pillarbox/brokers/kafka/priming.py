@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
 
-from pillarbox.brokers.embedded.murmur2 import partition_of_key
+from pillarbox.brokers.ordering import partition_of_key
 
 PRIMED_FOR: Final = 300.0
 """Seconds. Brokers forget a producer after ``producer.id.expiration.ms`` of silence, a day unless configured."""

@@ -20,8 +20,15 @@ from pillarbox.brokers.kafka.sending import Ending, await_reports
 from pillarbox.brokers.kafka.topics import Topics, TopicState
 from pillarbox.brokers.kafka.url import KafkaUrl, gapless, parse_kafka_url
 from pillarbox.brokers.kafka.verdicts import MISSING, needs_metadata, outcome_of
-from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, PublisherCapabilities
+from pillarbox.brokers.publishing import (
+    BrokerIdentity,
+    InFlightBatch,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+)
 from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.cloudevents import to_binary
 from pillarbox.events.message import Message, to_headers
@@ -70,7 +77,7 @@ class KafkaPublisher:
             self._topics.notice = Watch(self._client.new_admin).notice
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiesBroker."""
+        """See ports.IdentifiablePublisher."""
         addresses = tuple(self._url.settings["bootstrap.servers"].lower().split(","))
         return BrokerIdentity("kafka", addresses, cluster_id=self._client.cluster_id)
 
@@ -82,7 +89,7 @@ class KafkaPublisher:
         return outcomes
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """See ports.PipelinesBatches, and :mod:`.pipeline` for what it takes to be handed over at once."""
+        """See ports.PipelinedPublisher, and :mod:`.pipeline` for what it takes to be handed over at once."""
         if not messages:
             return lambda seconds: []
         with self._lock:
@@ -152,11 +159,11 @@ class KafkaPublisher:
         try:
             state = self._look_up_twice(name, timeout)
         except KafkaException as error:
-            return Unavailable(f"Kafka at {self._url.shown} does not answer: {self._client.reason(error)}")
+            return Unavailable(f"Kafka at {self._url.redacted} does not answer: {self._client.reason(error)}")
         if state.refused is not None:
             return state.refused
         return (
-            Unavailable(state.trouble, broker_answers=True)
+            Unavailable(state.trouble, broker_reachable=True)
             if self._look_first and state.stuck and state.trouble
             else None
         )
@@ -224,7 +231,7 @@ class KafkaPublisher:
         trouble, answered = state.trouble, state.answered
         if trouble is None and self._client.was_slowed(self._deadline):
             trouble = "a quota of the cluster holds this client up"
-        outcome = outcome_of(failure.code, failure.text, trouble=trouble, broker_answers=answered)
+        outcome = outcome_of(failure.code, failure.text, trouble=trouble, broker_reachable=answered)
         if isinstance(outcome, Unknown) and self._client.broke:
             return outcome._replace(reason=f"{outcome.reason}: {self._client.broke}")
         return outcome

@@ -10,9 +10,9 @@ from typing import Final, Literal
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.cimpl import Producer
 
-from pillarbox.brokers.batch import BlockedKeys
 from pillarbox.brokers.kafka.batch import KafkaBatch
 from pillarbox.brokers.kafka.client import FrailProducer
+from pillarbox.brokers.ordering import BlockedKeys
 
 _SLICE: Final = 0.1
 """Seconds. In a longer flush the binding goes on serving reports after a fatal error, and loses them."""

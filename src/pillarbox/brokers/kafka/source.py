@@ -12,11 +12,10 @@ from typing import Any, Final, cast
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.cimpl import Consumer as Client
 
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.dead_letters import dead_headers, dead_name
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
 from pillarbox.brokers.kafka.client import Client as ProducerClient
 from pillarbox.brokers.kafka.consumer_client import MISSING, Fetching, Setting, make_client, read_url, topics_there
-from pillarbox.brokers.kafka.dead_letters import KafkaDeadLetters
 from pillarbox.brokers.kafka.offsets import OffsetCommits, Partitions, Place
 from pillarbox.brokers.kafka.own_topics import OwnTopics, RetryPurge
 from pillarbox.brokers.kafka.records import Headers, KafkaRecord, readable_headers, text_headers, text_key
@@ -54,8 +53,6 @@ class KafkaSource:
     member that does not poll for ``max.poll.interval.ms`` (5 minutes) loses its partitions, and the events come again.
     ``deadline`` (seconds) bounds each wait for the cluster.
     """
-
-    dead_letters = KafkaDeadLetters
 
     def __init__(
         self,
@@ -125,7 +122,7 @@ class KafkaSource:
             on_lost=self._on_lost,
         )
 
-    def poll(self, timeout: float, limit: int) -> list[Incoming]:
+    def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """The next messages; also where the group's rebalances are taken part in."""
         if self._broken is not None:
             raise BrokerUnavailableError(
@@ -144,7 +141,7 @@ class KafkaSource:
         found += self._unasked.take(now, limit - len(found))
         self._adjust_pauses()
         if not found:
-            message = self._open_client.poll(self._delayed.next_in(now, timeout))
+            message = self._open_client.poll(self._delayed.seconds_until_next(now, timeout))
             # Before the next call, which may take part in a rebalance.
             found = [] if message is None else self._incoming([message])
         if found and len(found) < limit:
@@ -152,15 +149,15 @@ class KafkaSource:
         return found
 
     @property
-    def trouble(self) -> str:
+    def outage_reason(self) -> str:
         """Why the last question about its topics failed; empty when it did not."""
-        return self._ids.failure and f"Kafka at {self._url.shown}: {self._ids.failure}"
+        return self._ids.failure and f"Kafka at {self._url.redacted}: {self._ids.failure}"
 
-    def holds(self, incoming: Incoming) -> bool:
+    def owns(self, incoming: IncomingMessage) -> bool:
         """False once the partition was revoked: the message comes again at its new owner."""
-        return self._partitions.holds(_record(incoming).position)
+        return self._partitions.owns(_record(incoming).position)
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Commit how far the partitions that are still held are finished; the group's answer comes with a later poll.
 
         What it refuses is sent again, and what is left when the source closes is waited for.
@@ -168,17 +165,17 @@ class KafkaSource:
         self._commits.note(self._partitions.finish(_record(incoming).position for incoming in done))
         self._commits.send(self._open_client)
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         """Copy the record, byte for byte and with its headers, to the dead-letter topic and wait for the report."""
-        added = dead_headers(incoming, self._consumer, _record(incoming).original, reason, attempts)
+        added = dead_letter_headers(incoming, self._consumer, _record(incoming).original, reason, attempts)
         self._copy(self._dead_name(incoming.source), incoming, added)
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         """Copy the record to the consumer's retry topic, likewise."""
         added = retry_headers(_record(incoming).original, seconds, reason, attempts)
         self._copy(retry_name(incoming.source, self._consumer), incoming, added)
 
-    def _copy(self, topic: str, incoming: Incoming, added: list[tuple[str, str]]) -> None:
+    def _copy(self, topic: str, incoming: IncomingMessage, added: list[tuple[str, str]]) -> None:
         record = _record(incoming)
         ours = {name for name, _ in added}
         if record.position.partition.place[0] in self._retries:
@@ -286,10 +283,10 @@ class KafkaSource:
 
     # What comes -----------------------------------------------------------------------------------------------------
 
-    def _incoming(self, messages: Iterable[Message]) -> list[Incoming]:
+    def _incoming(self, messages: Iterable[Message]) -> list[IncomingMessage]:
         return [incoming for incoming in map(self._one, messages) if incoming is not None]
 
-    def _one(self, message: Message) -> Incoming | None:
+    def _one(self, message: Message) -> IncomingMessage | None:
         error = message.error()
         if error is not None:
             if error.code() in MISSING:
@@ -305,14 +302,14 @@ class KafkaSource:
             return None
         self._told.clear()
         headers, here = text_headers(message), f"{number}/{offset}"
-        incoming = Incoming(topic, headers, message.value() or b"", text_key(message), None, redelivered=False)
+        incoming = IncomingMessage(topic, headers, message.value() or b"", text_key(message), None, redelivered=False)
         if offset == position.partition.first_offset:
             incoming = incoming._replace(resumed=True)
         if topic not in self._retries:
             return incoming._replace(position=KafkaRecord(position, message, here))
         return self._again(incoming, KafkaRecord(position, message, here))
 
-    def _again(self, incoming: Incoming, record: KafkaRecord) -> Incoming | None:
+    def _again(self, incoming: IncomingMessage, record: KafkaRecord) -> IncomingMessage | None:
         """From the retry topic: as it was at first, now or when it is due."""
         waited = read_retry_headers(incoming.headers)
         original = incoming._replace(
@@ -354,8 +351,8 @@ class KafkaSource:
         self._left_paused |= self._paused & gone
         self._paused -= gone
         self._unsure -= gone
-        self._unasked.forget_lost(self.holds)
-        self._delayed.forget_lost(self.holds)
+        self._unasked.drop_revoked(self.owns)
+        self._delayed.drop_revoked(self.owns)
         if partitions:
             text = "consumer %s: the group %s %s; %d messages in hand come again there"
             _log.info(text, self._consumer, what, _listed(partitions), lost)
@@ -371,7 +368,7 @@ class KafkaSource:
         if error.fatal() or error.code() in _FATAL:
             self._broken = error.str()  # raised by the next poll: this may be a callback
         if error.code() not in self._told:
-            _log.warning("consumer %s: Kafka at %s: %s", self._consumer, self._url.shown, error.str())
+            _log.warning("consumer %s: Kafka at %s: %s", self._consumer, self._url.redacted, error.str())
         self._told.add(error.code())
 
     # The clients ----------------------------------------------------------------------------------------------------
@@ -383,10 +380,10 @@ class KafkaSource:
         return self._client
 
     def _dead_name(self, source: str) -> str:
-        return dead_name(source, self._consumer)
+        return dead_letter_name(source, self._consumer)
 
 
-def _record(incoming: Incoming) -> KafkaRecord:
+def _record(incoming: IncomingMessage) -> KafkaRecord:
     assert isinstance(incoming.position, KafkaRecord)
     return incoming.position
 

@@ -11,7 +11,7 @@ from confluent_kafka.admin import TopicMetadata  # type: ignore[attr-defined]  #
 
 from pillarbox.brokers.kafka.client import Client
 from pillarbox.brokers.kafka.replication import min_in_sync
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 
 KNOWN_FOR: Final = 300.0
 """Seconds for which a topic that was found is not looked up again."""
@@ -57,7 +57,7 @@ class Topics:
         if code in _REFUSED:
             self.forget(name)
             text, permanent = _REFUSED[code]
-            refused = Rejected(text.format(name=name), permanent=permanent, of_destination=not permanent)
+            refused = Rejected(text.format(name=name), permanent=permanent, destination_wide=not permanent)
             return TopicState(refused, None, True)
         if metadata.partitions:
             self._found[name] = self._monotonic()

@@ -6,8 +6,14 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from pillarbox.brokers.broker_url import PASSWORD_FILE, parse_broker_url, password_of
-from pillarbox.brokers.renewed import Renewed, Stamp, stamp_of
+from pillarbox.brokers.url import (
+    PASSWORD_FILE,
+    Fingerprint,
+    Reloading,
+    fingerprint_files,
+    load_password,
+    parse_broker_url,
+)
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.cloudevents import is_source
 
@@ -31,23 +37,27 @@ class KafkaUrl(NamedTuple):
     """The client's settings, and the URL without password and options for messages."""
 
     settings: dict[str, Any]  # numbers, text, and functions (oauth_cb)
-    shown: str
+    redacted: str
     cloudevents: str | None = None  # the source of the CloudEvents to be sent; None: plain headers
-    password: Renewed[str | None] | None = None  # where it is in a file
+    password: Reloading[str | None] | None = None  # where it is in a file
 
     def __repr__(self) -> str:
-        return f"<KafkaUrl {self.shown}>"
+        return f"<KafkaUrl {self.redacted}>"
 
     @property
     def config(self) -> dict[str, Any]:
         """The settings for a client that is made now."""
-        return self.settings if self.password is None else {**self.settings, "sasl.password": self.password.now() or ""}
+        return (
+            self.settings
+            if self.password is None
+            else {**self.settings, "sasl.password": self.password.current() or ""}
+        )
 
     @property
-    def stamp(self) -> Stamp:
+    def stamp(self) -> Fingerprint:
         """Another one as soon as somebody has renewed a certificate or the password: clients read them only once."""
         files = [str(value) for name, value in self.settings.items() if name.endswith(".location")]
-        return (*stamp_of(files), *(self.password.stamp if self.password else ()))
+        return (*fingerprint_files(files), *(self.password.fingerprint if self.password else ()))
 
     @property
     def batch_size(self) -> int:
@@ -69,17 +79,17 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
     parts = parse_broker_url(url, example=EXAMPLE, default_port=9092)
     if parts.path:
         raise InvalidUrlError(
-            f"{parts.shown} has a path; a Kafka URL names brokers only.", fix=f"Write it as e.g. {EXAMPLE}."
+            f"{parts.redacted} has a path; a Kafka URL names brokers only.", fix=f"Write it as e.g. {EXAMPLE}."
         )
     for name in (*parts.options, *config):
         if name in _NOT_YOURS:
-            raise InvalidUrlError(f"{parts.shown} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
+            raise InvalidUrlError(f"{parts.redacted} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
     options = {name: value for name, value in parts.options.items() if name not in (CLOUDEVENTS, PASSWORD_FILE)}
-    password = password_of(parts)
+    password = load_password(parts)
     source = parts.options.get(CLOUDEVENTS)
     if source is not None and not is_source(source):
         raise InvalidUrlError(
-            f"{parts.shown} sets {CLOUDEVENTS}={source!r}, which is no URI reference.",
+            f"{parts.redacted} sets {CLOUDEVENTS}={source!r}, which is no URI reference.",
             fix=f"Name what the events come from, e.g. {CLOUDEVENTS}=/shop or {CLOUDEVENTS}=urn:example:shop.",
         )
     ours: dict[str, Any] = {
@@ -111,12 +121,12 @@ def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _N
             "security.protocol": "SASL_SSL",
             "sasl.mechanism": "PLAIN",
             "sasl.username": parts.user,
-            "sasl.password": password.now() or "",
+            "sasl.password": password.current() or "",
         }
     file = password if PASSWORD_FILE in parts.options else None
     settings = {**ours, **options, **config}
-    _refuse_unused_tls_options(settings, parts.shown)
-    return KafkaUrl(settings, parts.shown, source, file)
+    _refuse_unused_tls_options(settings, parts.redacted)
+    return KafkaUrl(settings, parts.redacted, source, file)
 
 
 def _refuse_unused_tls_options(settings: Mapping[str, Any], shown: str) -> None:
@@ -141,7 +151,7 @@ def gapless(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
     """
     if url.config["partitioner"] == "random":
         raise InvalidUrlError(
-            f"{url.shown} sets partitioner=random, which scatters a key over partitions: there is no order then.",
+            f"{url.redacted} sets partitioner=random, which scatters a key over partitions: there is no order then.",
             fix="Leave partitioner out, or choose one that goes by key.",
         )
     return {

@@ -6,7 +6,7 @@ from typing import Final
 
 from confluent_kafka import KafkaError
 
-from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
 
 TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
 
@@ -93,22 +93,22 @@ _OF_THE_PARTITION: Final = frozenset(
 """A broker answered, and its answer concerns one partition."""
 
 
-def outcome_of(code: int, text: str, *, trouble: str | None = None, broker_answers: bool = False) -> Outcome:
+def outcome_of(code: int, text: str, *, trouble: str | None = None, broker_reachable: bool = False) -> Outcome:
     """The outcome for a delivery report's or produce()'s error.
 
     ``trouble`` is what the cluster's metadata says is wrong with the topic, None when it is healthy; see
-    :mod:`.topics`. ``broker_answers`` says that it was the metadata indeed, and not silence. Codes that are not listed
+    :mod:`.topics`. ``broker_reachable`` says that it was the metadata indeed, and not silence. Codes that are not listed
     leave it open whether the broker has the message.
     """
     if code in _REFUSED_FOR_GOOD:
         return Rejected(f"{text} ({_CAUSE[code]})" if code in _CAUSE else text, permanent=True)
     if code in _ADVICE:
-        return Rejected(f"{text}: {_ADVICE[code]}", permanent=False, of_destination=True)
+        return Rejected(f"{text}: {_ADVICE[code]}", permanent=False, destination_wide=True)
     if code in MISSING:
-        return Rejected(text, permanent=False, of_destination=True)
+        return Rejected(text, permanent=False, destination_wide=True)
     if code in _NOT_WRITTEN:
-        return Unavailable(text, broker_answers=code in _OF_THE_PARTITION)
+        return Unavailable(text, broker_reachable=code in _OF_THE_PARTITION)
     reason = _PURGED.get(code, text)
     if trouble is not None:
-        return Unknown(f"{reason}: {trouble}", destination_healthy=False, broker_answers=broker_answers)
+        return Unknown(f"{reason}: {trouble}", destination_healthy=False, broker_reachable=broker_reachable)
     return Unknown(reason, destination_healthy=code not in _TROUBLE and code != KafkaError._PURGE_QUEUE)

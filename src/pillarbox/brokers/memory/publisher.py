@@ -6,9 +6,16 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
-from pillarbox.brokers.batch import BlockedKeys, MessageBatch
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.publishing import PublisherCapabilities
+from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.publishing import (
+    Confirmed,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+    Withheld,
+)
 from pillarbox.events.message import Message
 
 Answer = Callable[[Message], Outcome | None]

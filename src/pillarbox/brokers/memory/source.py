@@ -10,16 +10,16 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from pillarbox.brokers.consuming import Incoming
+from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.dead_letters import (
-    DeadMessage,
+    DeadLetterMessage,
     ReplayRequest,
-    dead_headers,
-    dead_name,
-    headers_again,
-    not_replayed,
-    note_headers,
-    without_dead_headers,
+    dead_letter_headers,
+    dead_letter_name,
+    exclude_replayed,
+    replay_headers,
+    replay_marker_headers,
+    without_dead_letter_headers,
 )
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, retry_name, without_retry_headers
 from pillarbox.errors import BrokerUnavailableError, SourceMissingError
@@ -48,7 +48,7 @@ class MemoryPosition(NamedTuple):
 class MemoryBroker:
     """Topics in this process. Each consumer name reads a topic from its beginning and shares it between its members.
 
-    ``away = True`` refuses everything until it is False again; ``dead_letters_away`` refuses only dead letters.
+    ``away = True`` refuses everything until it is False again; ``dead_letters_unavailable`` refuses only dead letters.
 
     >>> broker = MemoryBroker()
     >>> broker.publish("orders", b"{}", {"id": "1", "eventType": "order.created"})
@@ -57,8 +57,8 @@ class MemoryBroker:
     """
 
     def __init__(self) -> None:
-        self.away = False
-        self.dead_letters_away = False
+        self.unavailable = False
+        self.dead_letters_unavailable = False
         self.now: Callable[[], float] = time.time  # decides when a message that was put back comes again
         self.changed = threading.Condition(threading.RLock())
         self._topics: dict[str, list[MemoryRecord]] = {}
@@ -134,50 +134,50 @@ class MemorySource:
             if not self._broker.has(name):
                 raise SourceMissingError(f"The topic {name!r} does not exist.")
 
-    def poll(self, timeout: float, limit: int) -> list[Incoming]:
+    def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """The next messages that no member has."""
         until = time.monotonic() + timeout
         with self._broker.changed:
             while True:
-                found = [] if self._broker.away else self._take(limit)
+                found = [] if self._broker.unavailable else self._take(limit)
                 left = until - time.monotonic()
                 if found or left <= 0:
                     return found
                 self._broker.changed.wait(min(left, self._until_due) if limit else left)
 
-    def holds(self, incoming: Incoming) -> bool:
+    def owns(self, incoming: IncomingMessage) -> bool:
         """True until it is acknowledged or the source was closed."""
         position = _position(incoming)
         with self._broker.changed:
             return self._broker.group(self._consumer, position.topic).out.get(position.number) is self
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Finished: never delivered to this consumer again."""
         self._check_there()
         with self._broker.changed:
             for incoming in done:
-                if self.holds(incoming):
+                if self.owns(incoming):
                     position = _position(incoming)
                     group = self._broker.group(self._consumer, position.topic)
                     del group.out[position.number]
                     group.acknowledged.add(position.number)
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         """Append it to the dead-letter topic."""
         self._check_there()
-        if self._broker.dead_letters_away:
+        if self._broker.dead_letters_unavailable:
             raise BrokerUnavailableError("The dead-letter topic cannot be written.")
-        added = dead_headers(incoming, self._consumer, str(incoming.position), reason, attempts)
-        self._copy(dead_name(incoming.source, self._consumer), incoming, added)
+        added = dead_letter_headers(incoming, self._consumer, str(incoming.position), reason, attempts)
+        self._copy(dead_letter_name(incoming.source, self._consumer), incoming, added)
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         """Append it to the consumer's retry topic."""
         self._check_there()
         now = datetime.fromtimestamp(self._broker.now(), UTC)
         added = retry_headers(str(incoming.position), seconds, reason, attempts, now)
         self._copy(retry_name(incoming.source, self._consumer), incoming, added)
 
-    def _copy(self, topic: str, incoming: Incoming, added: Sequence[tuple[str, str]]) -> None:
+    def _copy(self, topic: str, incoming: IncomingMessage, added: Sequence[tuple[str, str]]) -> None:
         self._broker.publish(topic, incoming.body, {**incoming.headers, **dict(added)}, incoming.key)
 
     def close(self) -> None:
@@ -189,8 +189,8 @@ class MemorySource:
                     del group.out[number]
             self._broker.changed.notify_all()
 
-    def _take(self, limit: int) -> list[Incoming]:
-        found: list[Incoming] = []
+    def _take(self, limit: int) -> list[IncomingMessage]:
+        found: list[IncomingMessage] = []
         self._until_due = math.inf
         for name, source in self._topics.items():
             group = self._broker.group(self._consumer, name)
@@ -213,20 +213,20 @@ class MemorySource:
         return left <= 0
 
     def _check_there(self) -> None:
-        if self._broker.away:
+        if self._broker.unavailable:
             raise BrokerUnavailableError("The broker in memory is switched off.")
 
 
-def _incoming(record: MemoryRecord, name: str, source: str, number: int, *, again: bool) -> Incoming:
+def _incoming(record: MemoryRecord, name: str, source: str, number: int, *, again: bool) -> IncomingMessage:
     if name == source:
-        return Incoming(source, record.headers, record.body, record.key, MemoryPosition(name, number, ""), again)
+        return IncomingMessage(source, record.headers, record.body, record.key, MemoryPosition(name, number, ""), again)
     waited = read_retry_headers(record.headers)
     position = MemoryPosition(name, number, waited.position)
     headers = without_retry_headers(record.headers)
-    return Incoming(source, headers, record.body, record.key, position, again, waited.attempts, waited.due)
+    return IncomingMessage(source, headers, record.body, record.key, position, again, waited.attempts, waited.due)
 
 
-def _position(incoming: Incoming) -> MemoryPosition:
+def _position(incoming: IncomingMessage) -> MemoryPosition:
     assert isinstance(incoming.position, MemoryPosition)
     return incoming.position
 
@@ -236,7 +236,7 @@ class MemoryDeadLetters:
 
     def __init__(self, broker: MemoryBroker, consumer: str, source: str) -> None:
         self._broker = broker
-        self._dead = dead_name(source, consumer)
+        self._dead = dead_letter_name(source, consumer)
         self._retry = retry_name(source, consumer)
 
     def open(self) -> None:
@@ -244,19 +244,21 @@ class MemoryDeadLetters:
         if not self._broker.has(self._dead):
             raise SourceMissingError(f"There is no topic {self._dead!r}.")
 
-    def messages(self) -> Iterator[DeadMessage]:
+    def messages(self) -> Iterator[DeadLetterMessage]:
         """Those that were not replayed."""
         records = enumerate(self._broker.records(self._dead))
-        yield from not_replayed([DeadMessage(str(n), one.key, one.headers, len(one.body), one) for n, one in records])
+        yield from exclude_replayed(
+            [DeadLetterMessage(str(n), one.key, one.headers, len(one.body), one) for n, one in records]
+        )
 
-    def send(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Append a copy to the consumer's retry topic."""
-        headers = {**without_dead_headers(message.headers), **dict(headers_again(message, request))}
+        headers = {**without_dead_letter_headers(message.headers), **dict(replay_headers(message, request))}
         self._broker.publish(self._retry, message.handle.body, headers, message.key)
 
-    def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Append the note."""
-        self._broker.publish(self._dead, b"", dict(note_headers(message, request)), message.key)
+        self._broker.publish(self._dead, b"", dict(replay_marker_headers(message, request)), message.key)
 
     def close(self) -> None:
         """Nothing to let go of."""

@@ -83,14 +83,14 @@ class Connection(Client):
             answer = await self.request(f"$JS.API.{subject}", body, timeout=seconds)
         except nats.errors.NoRespondersError as error:
             raise BrokerUnavailableError(
-                f"NATS at {self._url.shown} has no JetStream, or none that answers now.",
+                f"NATS at {self._url.redacted} has no JetStream, or none that answers now.",
                 fix="Start the server with JetStream (nats-server -js), and enable it for this account.",
             ) from error
         except FAILURES as error:
             if len(self.violations) > seen:
-                raise AccessDeniedError(f"NATS at {self._url.shown}: {self.violations[-1]}.") from error
+                raise AccessDeniedError(f"NATS at {self._url.redacted}: {self.violations[-1]}.") from error
             raise BrokerUnavailableError(
-                f"NATS at {self._url.shown} did not answer {subject}: {reason_of(error)}."
+                f"NATS at {self._url.redacted} did not answer {subject}: {reason_of(error)}."
             ) from error
         found: dict[str, Any] = json.loads(answer.data)
         return found
@@ -116,7 +116,7 @@ class Connection(Client):
             self._on_violation(self.violations[-1])
         elif self.failure is None or not isinstance(error, nats.errors.NoServersError):
             self.failure = error
-        log.debug("NATS at %s: %r", self._url.shown, error)
+        log.debug("NATS at %s: %r", self._url.redacted, error)
 
     # Overrides of the client's private methods, which have no public counterpart --------------------------------------
 
@@ -144,7 +144,7 @@ class Connection(Client):
         try:
             await super()._close(status, do_cbs)
         except OSError as error:
-            log.debug("NATS at %s: closing: %r", self._url.shown, error)
+            log.debug("NATS at %s: closing: %r", self._url.redacted, error)
 
 
 async def connect(
@@ -169,18 +169,18 @@ def explain(error: BaseException, url: NatsUrl) -> PillarboxError:
     """Why no connection could be opened."""
     text = reason_of(error)
     if "authorization" in text.lower() or "authentication" in text.lower():
-        return AccessDeniedError(f"NATS at {url.shown} refused user and password, or the token: {text}.")
+        return AccessDeniedError(f"NATS at {url.redacted} refused user and password, or the token: {text}.")
     if isinstance(error, nats.errors.SecureConnWantedError):
         return BrokerUnavailableError(
-            f"NATS at {url.shown} offers no TLS, and the URL asks for it; no password was sent.",
+            f"NATS at {url.redacted} offers no TLS, and the URL asks for it; no password was sent.",
             fix="Turn on TLS at the server, or leave tls, ca, cert and key out of the URL.",
         )
     if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
         return BrokerUnavailableError(
-            f"NATS at {url.shown}: the TLS handshake failed: {text}.",
+            f"NATS at {url.redacted}: the TLS handshake failed: {text}.",
             fix="Name the authority that signed the server's certificate (ca=FILE), and write the host as it does.",
         )
-    return BrokerUnavailableError(f"NATS at {url.shown} does not answer: {text}.")
+    return BrokerUnavailableError(f"NATS at {url.redacted} does not answer: {text}.")
 
 
 def reason_of(error: BaseException) -> str:

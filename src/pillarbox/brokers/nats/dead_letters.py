@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator
 
-from pillarbox.brokers.dead_letters import DeadMessage, ReplayRequest, headers_again, without_dead_headers
+from pillarbox.brokers.dead_letters import DeadLetterMessage, ReplayRequest, replay_headers, without_dead_letter_headers
 from pillarbox.brokers.nats.headers import parse, read, read_losslessly
 from pillarbox.brokers.nats.own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
 from pillarbox.brokers.nats.requests import Requests
@@ -32,12 +32,12 @@ class NatsDeadLetters:
         found = self._server.api(f"CONSUMER.INFO.{RETRY_STREAM}.{durable}", None, missing=True)
         if "error" in found:
             raise SourceMissingError(
-                f"NATS at {self._server.url.shown} has no dead letters"
+                f"NATS at {self._server.url.redacted} has no dead letters"
                 f" of a consumer {self._consumer!r} of {self._source!r}.",
                 fix="Check the names of consumer and source; the consumer makes their places when it starts.",
             )
 
-    def messages(self) -> Iterator[DeadMessage]:
+    def messages(self) -> Iterator[DeadLetterMessage]:
         """Those that are in the stream now, the oldest first."""
         last = int(self._server.api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
         after = 0
@@ -50,18 +50,18 @@ class NatsDeadLetters:
             stored = parse(base64.b64decode(found.get("hdrs") or ""))
             headers = read(stored)
             body = base64.b64decode(found.get("data") or "")
-            yield DeadMessage(str(after), headers.get(KEY), headers, len(body), (read_losslessly(stored), body))
+            yield DeadLetterMessage(str(after), headers.get(KEY), headers, len(body), (read_losslessly(stored), body))
 
-    def send(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Publish a copy to the consumer's retry subject and wait for the stream."""
         headers, body = message.handle
-        kept, again = without_dead_headers(headers), dict(headers_again(message, request))
+        kept, again = without_dead_letter_headers(headers), dict(replay_headers(message, request))
         seconds = self._deadline / 2
         self._server.wait(put(self._server.connection(), self._retry, body, kept, again, msg_id=None, seconds=seconds))
 
-    def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Delete it. Who wanted it, and why, is in the log and in the copy's ``retryReason``."""
-        self._server.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.place), "no_erase": True})
+        self._server.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.location), "no_erase": True})
 
     def close(self) -> None:
         """Close the connection."""

@@ -14,13 +14,13 @@ from urllib.parse import quote
 
 import nats.errors
 
-from pillarbox.brokers.dead_letters import fitting_headers
+from pillarbox.brokers.dead_letters import fit_headers
 from pillarbox.brokers.nats.connection import FAILURES, Connection, reason_of
 from pillarbox.brokers.nats.headers import size_of, written
 from pillarbox.brokers.nats.unfinished import NatsDelivery
 from pillarbox.brokers.nats.verdicts import verdict
 from pillarbox.brokers.nats.writing import MSG_ID
-from pillarbox.brokers.outcomes import Confirmed
+from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 
 DEAD_STREAM: Final = "pillarbox-dead"
@@ -105,5 +105,5 @@ async def put(
 
 
 def fitting(headers: Mapping[str, str], added: Mapping[str, str], most: int) -> dict[str, str]:
-    """The headers as they travel, in ``most`` bytes; see :func:`.dead_letters.fitting_headers`."""
-    return written([*fitting_headers(headers, added, lambda all_: size_of(written([*all_.items()])) <= most).items()])
+    """The headers as they travel, in ``most`` bytes; see :func:`.dead_letters.fit_headers`."""
+    return written([*fit_headers(headers, added, lambda all_: size_of(written([*all_.items()])) <= most).items()])

@@ -7,14 +7,13 @@ import threading
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from pillarbox.brokers.broker_url import format_addresses
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import Connection
 from pillarbox.brokers.nats.queue import NatsBatch
 from pillarbox.brokers.nats.session import Session
 from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url
-from pillarbox.brokers.outcomes import Outcome
-from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, PublisherCapabilities
+from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, Outcome, PublisherCapabilities
+from pillarbox.brokers.url import format_addresses
 from pillarbox.errors import BrokerUnavailableError, UsedAfterForkError
 from pillarbox.events.message import Message
 
@@ -30,7 +29,7 @@ class NatsPublisher:
     (seconds) bounds each publish. Safe between threads; not across a fork (PB-028).
     """
 
-    capabilities = PublisherCapabilities(scheme="nats", positions=True, headers=True, one_in_flight=True)
+    capabilities = PublisherCapabilities(scheme="nats", positions=True, headers=True, one_in_flight_per_key=True)
 
     def __init__(self, url: NatsUrl, *, deadline: float) -> None:
         self._url = url
@@ -53,11 +52,11 @@ class NatsPublisher:
             loop.ask(session.open(), self._deadline)
         except TimeoutError as error:
             raise BrokerUnavailableError(
-                f"NATS at {self._url.shown} does not answer within {self._deadline:g} s."
+                f"NATS at {self._url.redacted} does not answer within {self._deadline:g} s."
             ) from error
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiesBroker. The cluster ID is the configured name of the cluster or of the single server."""
+        """See ports.IdentifiablePublisher. The cluster ID is the configured name of the cluster or of the single server."""
         return self._identity
 
     def _on_connected(self, connection: Connection) -> None:

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from pillarbox.brokers.batch import NO_TIME, AwaitedBatch, BlockedKeys, DestinationKey, withheld
-from pillarbox.brokers.outcomes import Confirmed, Outcome
+from pillarbox.brokers.ordering import OUT_OF_TIME, AwaitedBatch, BlockedKeys, OrderingKey, withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.events.message import Message
 
 
@@ -47,7 +47,7 @@ class QueuedMessage(NamedTuple):
         return self.batch.messages[self.at]
 
     @property
-    def key(self) -> DestinationKey | None:
+    def key(self) -> OrderingKey | None:
         """Its ordering key."""
         return self.batch.ordering_key(self.at)
 
@@ -59,7 +59,7 @@ class SendQueue:
         self.batches: deque[NatsBatch] = deque()
         self.ready: deque[QueuedMessage] = deque()
         self._behind: dict[
-            DestinationKey, deque[QueuedMessage]
+            OrderingKey, deque[QueuedMessage]
         ] = {}  # a key is here while one of its messages is on its way
 
     def begin(self, batch: NatsBatch) -> None:
@@ -121,7 +121,7 @@ class SendQueue:
         """What was not sent goes with the next call; what is under way is still waited for."""
         for index in batch.unanswered():
             if index not in batch.under_way and batch.outcomes[index] is None:
-                self._drop(QueuedMessage(batch, index), NO_TIME)
+                self._drop(QueuedMessage(batch, index), OUT_OF_TIME)
         self._end()
 
     def _drop(self, one: QueuedMessage, outcome: Outcome) -> None:
@@ -140,7 +140,7 @@ class SendQueue:
             self._settle(one, outcome)
             one.batch.blocked.block(one.key, because_of)
 
-    def _blocked(self, key: DestinationKey) -> Outcome | None:
+    def _blocked(self, key: OrderingKey) -> Outcome | None:
         """Batches that have not ended hold back what they left unconfirmed: their caller does not know of it yet."""
         return next((batch.blocked[key] for batch in self.batches if key in batch.blocked), None)
 

@@ -35,7 +35,7 @@ class Requests:
         found = self.wait(self.connection().ask(subject, question, self._deadline / 2))
         error = found.get("error")
         if error is not None and not (missing and error["code"] == 404):
-            raise BrokerUnavailableError(f"NATS at {self.url.shown} refused {subject}: {error.get('description')}.")
+            raise BrokerUnavailableError(f"NATS at {self.url.redacted} refused {subject}: {error.get('description')}.")
         return found
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
@@ -43,7 +43,7 @@ class Requests:
         try:
             return self._loop.ask(work, self._deadline)
         except TimeoutError as error:
-            raise BrokerUnavailableError(f"NATS at {self.url.shown} did not answer in time.") from error
+            raise BrokerUnavailableError(f"NATS at {self.url.redacted} did not answer in time.") from error
 
     def close(self) -> None:
         """Close the connection."""

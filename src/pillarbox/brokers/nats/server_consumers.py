@@ -118,7 +118,7 @@ class Server:
 
     def _missing(self, what: str) -> SourceMissingError:
         return SourceMissingError(
-            f"NATS at {self._url.shown} has {what}.", fix="Make the stream, or correct `sources`."
+            f"NATS at {self._url.redacted} has {what}.", fix="Make the stream, or correct `sources`."
         )
 
     def _check(self, answer: Mapping[str, Any], what: str) -> None:

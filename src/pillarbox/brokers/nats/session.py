@@ -17,7 +17,7 @@ from pillarbox.brokers.nats.queue import NatsBatch, QueuedMessage, SendQueue
 from pillarbox.brokers.nats.url import NatsUrl
 from pillarbox.brokers.nats.verdicts import forbidden, no_leader, no_stream, too_large, verdict
 from pillarbox.brokers.nats.writing import headers_of
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.brokers.subjects import subject_of, why_not
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
@@ -166,8 +166,8 @@ class Session:
     def _give(self, sent: InFlight, outcome: Outcome) -> None:
         if isinstance(outcome, Confirmed):
             self._queue.confirm(sent.queued, outcome)
-        elif isinstance(outcome, Rejected) and outcome.of_route and not sent.queued.message.routing_key:
-            self._queue.fail(sent.queued, outcome._replace(of_destination=True))  # its subject is the destination
+        elif isinstance(outcome, Rejected) and outcome.route_wide and not sent.queued.message.routing_key:
+            self._queue.fail(sent.queued, outcome._replace(destination_wide=True))  # its subject is the destination
         else:
             self._queue.fail(sent.queued, outcome)
         self._wake.set()
@@ -206,7 +206,7 @@ class Session:
         try:
             found = await connection.ask("STREAM.NAMES", {"subject": subject}, min(2.0, self._deadline / 4))
         except PillarboxError as error:
-            return Unavailable(error.message, broker_answers=not connection.ended.is_set())
+            return Unavailable(error.message, broker_reachable=not connection.ended.is_set())
         return no_leader(subject) if found.get("streams") else no_stream(subject)
 
     # Time -------------------------------------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ class Session:
             return
         late = f"no acknowledgement within {self._deadline:g} s"
         answers = self._connection is not None  # else the doubt has cut it
-        self._fail_under_way(batch, Unknown(late, destination_healthy=False, broker_answers=answers))
+        self._fail_under_way(batch, Unknown(late, destination_healthy=False, broker_reachable=answers))
         self._queue.fail_rest(batch, Unavailable(f"not sent within {self._deadline:g} s"))
         self._wake.set()
 
@@ -285,7 +285,7 @@ class Session:
         self._connection = None
         self._first += 1  # another server of the cluster may be there
         connection.abort()
-        log.warning("NATS at %s: the connection was lost: %s", self._url.shown, why)
+        log.warning("NATS at %s: the connection was lost: %s", self._url.redacted, why)
         self._give_up(f"the connection was lost: {why}")
         if self._sender is not None and self._sender is not asyncio.current_task():
             # The client waits without an end for a line that takes no more to take something.
@@ -309,4 +309,4 @@ class Session:
         self._tasks.discard(task)
         with suppress(asyncio.CancelledError):
             if (error := task.exception()) is not None:
-                log.error("NATS at %s: %r", self._url.shown, error, exc_info=error)
+                log.error("NATS at %s: %r", self._url.redacted, error, exc_info=error)

@@ -11,10 +11,10 @@ from typing import Final, Literal, get_args
 
 from nats.aio.msg import Msg
 
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.dead_letters import dead_headers
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.dead_letters import dead_letter_headers
+from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.nats.connection import FAILURES, Connection, connect, reason_of
-from pillarbox.brokers.nats.dead_letters import NatsDeadLetters
 from pillarbox.brokers.nats.headers import read, read_losslessly
 from pillarbox.brokers.nats.own_streams import RETRY_STREAM, copy_id, dead_subject, put, retry_subject
 from pillarbox.brokers.nats.pulling import PREFETCH_BYTES, Puller
@@ -23,7 +23,6 @@ from pillarbox.brokers.nats.unfinished import NatsDelivery, Unfinished
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, without_retry_headers
 from pillarbox.brokers.subjects import flaw
-from pillarbox.brokers.threaded_source import ThreadedSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
@@ -55,7 +54,6 @@ class NatsSource(ThreadedSource):
     reads what is there, ``new`` only what comes. ``deadline`` (seconds) bounds each wait for the server.
     """
 
-    dead_letters = NatsDeadLetters
     failures = FAILURES
 
     def __init__(
@@ -79,7 +77,7 @@ class NatsSource(ThreadedSource):
             if (wrong := flaw(source)) is not None:
                 raise InvalidConsumerError(f"Nothing can be read from {source!r}: {wrong}.", fix="Correct `sources`.")
         self._url = parse_nats_url(url)
-        super().__init__(f"NATS at {self._url.shown}", consumer, deadline)
+        super().__init__(f"NATS at {self._url.redacted}", consumer, deadline)
         self._sources = tuple(sources)
         self._prefetch = prefetch
         self._unfinished = Unfinished()
@@ -100,34 +98,34 @@ class NatsSource(ThreadedSource):
         self._attempt = 0
         self._closing = False
 
-    def poll(self, timeout: float, limit: int) -> list[Incoming]:
+    def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
         """What has arrived; deliveries go on in the other thread, which also keeps them ours."""
-        return [incoming for incoming in super().poll(timeout, limit) if self.holds(incoming)]
+        return [incoming for incoming in super().poll(timeout, limit) if self.owns(incoming)]
 
-    def holds(self, incoming: Incoming) -> bool:
+    def owns(self, incoming: IncomingMessage) -> bool:
         """False once the server has not heard of it for its ack_wait: it comes again, perhaps elsewhere."""
-        return self._unfinished.holds(_delivery(incoming))
+        return self._unfinished.owns(_delivery(incoming))
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Tell the server that they are finished."""
         self.ask(self._acknowledge([_delivery(incoming) for incoming in done]))
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         """Publish a copy to the stream of dead letters, acknowledged."""
-        added = dead_headers(incoming, self.consumer, _delivery(incoming).original, reason, attempts)
+        added = dead_letter_headers(incoming, self.consumer, _delivery(incoming).original, reason, attempts)
         self._copy(dead_subject(incoming.source, self.consumer), incoming, added)
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         """Publish a copy to the retry stream, likewise. The server gives it out, and is told how long to wait."""
         added = retry_headers(_delivery(incoming).original, seconds, reason, attempts)
         self._copy(retry_subject(incoming.source, self.consumer), incoming, added)
 
-    def _copy(self, subject: str, incoming: Incoming, added: Sequence[tuple[str, str]]) -> None:
+    def _copy(self, subject: str, incoming: IncomingMessage, added: Sequence[tuple[str, str]]) -> None:
         self.ask(self._put(subject, incoming, dict(added)))
 
     # In the loop ------------------------------------------------------------------------------------------------------
 
-    async def _put(self, subject: str, incoming: Incoming, added: dict[str, str]) -> None:
+    async def _put(self, subject: str, incoming: IncomingMessage, added: dict[str, str]) -> None:
         if self._connection is None:
             raise BrokerUnavailableError("The connection to NATS is lost.")
         delivery = _delivery(incoming)
@@ -248,7 +246,7 @@ class NatsSource(ThreadedSource):
         self._unfinished.take(delivery, durable.ack_wait, len(message.data))
         redelivered = facts.num_delivered > 1 and not durable.retries
         key = headers.get(KEY)
-        self.deliver(Incoming(durable.source, headers, message.data, key, delivery, redelivered, attempts, due))
+        self.deliver(IncomingMessage(durable.source, headers, message.data, key, delivery, redelivered, attempts, due))
 
     async def _keep(self, connection: Connection) -> None:
         """Tell the server of all that is held, three times within the time that it waits."""
@@ -301,9 +299,9 @@ class NatsSource(ThreadedSource):
             await connection.farewell()
 
     def explain(self, error: Exception) -> PillarboxError:
-        return BrokerUnavailableError(f"NATS at {self._url.shown}: {reason_of(error)}.")
+        return BrokerUnavailableError(f"NATS at {self._url.redacted}: {reason_of(error)}.")
 
 
-def _delivery(incoming: Incoming) -> NatsDelivery:
+def _delivery(incoming: IncomingMessage) -> NatsDelivery:
     assert isinstance(incoming.position, NatsDelivery)
     return incoming.position

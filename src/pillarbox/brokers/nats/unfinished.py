@@ -72,7 +72,7 @@ class Unfinished:
         with self._lock:
             self._held[delivery.reply] = _Held(delivery, seconds, self._clock() + seconds, size)
 
-    def holds(self, delivery: NatsDelivery) -> bool:
+    def owns(self, delivery: NatsDelivery) -> bool:
         """False once the server may have given it to somebody else, and after its release."""
         held = self._held.get(delivery.reply)
         return held is not None and self._clock() < held.until

@@ -5,16 +5,16 @@ from __future__ import annotations
 import ssl
 from typing import Final, NamedTuple
 
-from pillarbox.brokers.broker_url import (
+from pillarbox.brokers.url import (
     PASSWORD_FILE,
     TLS_OPTIONS,
+    Reloading,
+    load_password,
+    load_tls_context,
+    parse_bool_option,
     parse_broker_url,
-    password_of,
     refuse_tls_options,
-    tls_of,
-    yes_or_no,
 )
-from pillarbox.brokers.renewed import Renewed
 from pillarbox.errors import InvalidUrlError
 
 EXAMPLE: Final = "nats://user:password@host:4222"
@@ -31,25 +31,25 @@ class NatsUrl(NamedTuple):
 
     hosts: tuple[tuple[str, int], ...]
     user: str | None
-    secret: Renewed[str | None]
+    secret: Reloading[str | None]
     token: str | None
-    context: Renewed[ssl.SSLContext] | None
+    context: Reloading[ssl.SSLContext] | None
     stream: str | None
     deduplicate: bool
-    shown: str
+    redacted: str
 
     def __repr__(self) -> str:
-        return f"<NatsUrl {self.shown}>"
+        return f"<NatsUrl {self.redacted}>"
 
     @property
     def password(self) -> str | None:
         """As it is now."""
-        return self.secret.now()
+        return self.secret.current()
 
     @property
     def tls(self) -> ssl.SSLContext | None:
         """With the certificates as they are now."""
-        return None if self.context is None else self.context.now()
+        return None if self.context is None else self.context.current()
 
     def address(self, number: int) -> str:
         """The server with this number, counted round and round, as the client wants it."""
@@ -63,29 +63,29 @@ def parse_nats_url(url: str) -> NatsUrl:
     parts = parse_broker_url(url, example=EXAMPLE, default_port=4222)
     if unknown := sorted(set(parts.options) - set(OPTIONS)):
         raise InvalidUrlError(
-            f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
+            f"{parts.redacted} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
         )
     if parts.path:
         raise InvalidUrlError(
-            f"{parts.shown} has a path.", fix=f"Write it as e.g. {EXAMPLE}; a stream is ?stream=NAME."
+            f"{parts.redacted} has a path.", fix=f"Write it as e.g. {EXAMPLE}; a stream is ?stream=NAME."
         )
     stream = parts.options.get("stream")
     if stream is not None and (not stream or not _NO_NAME.isdisjoint(stream)):
         raise InvalidUrlError(
-            f"{parts.shown}: {stream!r} cannot be a stream's name.", fix="Name it as `nats stream ls` does."
+            f"{parts.redacted}: {stream!r} cannot be a stream's name.", fix="Name it as `nats stream ls` does."
         )
-    secure = yes_or_no(parts, "tls", default=any(name in parts.options for name in TLS_OPTIONS))
+    secure = parse_bool_option(parts, "tls", default=any(name in parts.options for name in TLS_OPTIONS))
     if not secure:
         refuse_tls_options(parts, fix="Remove tls=no, or remove the option.")
-    secret = password_of(parts)
-    has_password = secret.now() is not None
+    secret = load_password(parts)
+    has_password = secret.current() is not None
     return NatsUrl(
         parts.hosts,
         parts.user if has_password else None,
         secret,
         None if has_password else parts.user,
-        tls_of(parts) if secure else None,
+        load_tls_context(parts) if secure else None,
         stream,
-        yes_or_no(parts, "deduplicate", default=True),
-        parts.shown,
+        parse_bool_option(parts, "deduplicate", default=True),
+        parts.redacted,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 
 # Numbers from the server's own list, server/errors.json.
 _TOO_LARGE: Final = frozenset({10054, 10097})  # message or header over the stream's limit
@@ -34,12 +34,12 @@ def verdict(answer: Mapping[str, Any], subject: str) -> Outcome:
 
 def no_stream(subject: str) -> Rejected:
     """Somebody may make one."""
-    return Rejected(f"no stream has the subject {subject!r}", permanent=False, of_route=True)
+    return Rejected(f"no stream has the subject {subject!r}", permanent=False, route_wide=True)
 
 
 def no_leader(subject: str) -> Unavailable:
     """A stream has the subject, and nobody answers for it: its leader is away, or its replicas."""
-    return Unavailable(f"the stream of {subject!r} has no leader now", broker_answers=True)
+    return Unavailable(f"the stream of {subject!r} has no leader now", broker_reachable=True)
 
 
 def too_large(size: int, most: int) -> Rejected:
@@ -49,7 +49,9 @@ def too_large(size: int, most: int) -> Rejected:
 
 def forbidden(text: str) -> Rejected:
     """The user has no right to publish to the subject."""
-    return Rejected(f"not authorised: {text}: allow the relay's user to publish there", permanent=False, of_route=True)
+    return Rejected(
+        f"not authorised: {text}: allow the relay's user to publish there", permanent=False, route_wide=True
+    )
 
 
 def _refusal(error: Mapping[str, Any], subject: str) -> Outcome:
@@ -58,11 +60,11 @@ def _refusal(error: Mapping[str, Any], subject: str) -> Outcome:
     if number in _TOO_LARGE:
         return Rejected(f"too large: {reason}", permanent=True)
     if number == _OTHER_STREAM:
-        return Rejected(f"{subject!r} is not of the stream in the URL: {reason}", permanent=False, of_route=True)
+        return Rejected(f"{subject!r} is not of the stream in the URL: {reason}", permanent=False, route_wide=True)
     if number == _SEALED:
-        return Rejected(reason, permanent=False, of_route=True)
+        return Rejected(reason, permanent=False, route_wide=True)
     if number == _SAME_ID_UNDER_WAY:
-        return Unknown(reason, destination_healthy=False, broker_answers=True)
+        return Unknown(reason, destination_healthy=False, broker_reachable=True)
     if number in _FULL or code >= 500:
-        return Unavailable(f"the stream of {subject!r} takes nothing now: {reason}", broker_answers=True)
+        return Unavailable(f"the stream of {subject!r} takes nothing now: {reason}", broker_reachable=True)
     return Rejected(reason, permanent=False)

@@ -1,1 +1,12 @@
-"""The RabbitMQ adapter."""
+"""The RabbitMQ adapter, built on pika."""
+
+from pillarbox.brokers.registry import BrokerAdapter
+
+ADAPTER = BrokerAdapter(
+    publisher="pillarbox.brokers.rabbitmq.publisher:RabbitPublisher.from_url",
+    source="pillarbox.brokers.rabbitmq.source:RabbitSource",
+    dead_letters="pillarbox.brokers.rabbitmq.dead_letters:RabbitDeadLetters",
+    client_module="pika",
+    requirement="pillarbox[rabbitmq]",
+    may_route=lambda destination, source: True,  # routing depends on bindings, which are stored on the broker
+)

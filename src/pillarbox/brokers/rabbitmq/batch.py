@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from pillarbox.brokers.batch import AwaitedBatch, DestinationKey, withheld
-from pillarbox.brokers.outcomes import Confirmed, Outcome
+from pillarbox.brokers.ordering import AwaitedBatch, OrderingKey, withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome
 from pillarbox.events.message import Message
 
 
@@ -24,7 +24,7 @@ class RabbitBatch(AwaitedBatch):
     def ready(self) -> dict[str, list[int]]:
         """The indexes of the messages that may go at once, for each exchange, in order."""
         found: dict[str, list[int]] = {}
-        last: dict[DestinationKey, int] = {}
+        last: dict[OrderingKey, int] = {}
         for index, message in enumerate(self.messages):
             key = self.ordering_key(index)
             if key is not None:

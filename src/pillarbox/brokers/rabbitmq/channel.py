@@ -14,7 +14,7 @@ from typing import Any, Final
 from pika import spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.brokers.rabbitmq.batch import DeliveryTags, RabbitBatch
 from pillarbox.brokers.rabbitmq.connection import CorkedConnection
 from pillarbox.brokers.rabbitmq.encoding import encoded, publish_frames, routing_key_of
@@ -220,7 +220,7 @@ class ExchangeChannel:
         elif in_flight:
             verdict = verdict_on_close(reason, self._batch.messages[in_flight[0]])
             self._batch.fail(in_flight, verdict)
-            if verdict.of_destination:
+            if verdict.destination_wide:
                 self._fail_waiting(verdict)
         else:  # closed while nothing was in flight: opening it again for ever would help nobody
             self._fail_waiting(Unavailable(f"the channel was closed: {reason}"))

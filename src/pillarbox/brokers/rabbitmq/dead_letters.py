@@ -8,7 +8,13 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, UnroutableError
 
-from pillarbox.brokers.dead_letters import DeadMessage, ReplayRequest, dead_name, headers_again, without_dead_headers
+from pillarbox.brokers.dead_letters import (
+    DeadLetterMessage,
+    ReplayRequest,
+    dead_letter_name,
+    replay_headers,
+    without_dead_letter_headers,
+)
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.rabbitmq.consumer_connection import connect
 from pillarbox.brokers.rabbitmq.delivery_limits import refuse_delivery_limits
@@ -41,7 +47,7 @@ class RabbitDeadLetters:
         for node in self._url.nodes:
             node.blocked_connection_timeout = deadline
             node.client_properties = {"connection_name": f"pillarbox dead-letters {consumer}", "product": "Pillarbox"}
-        self._dead = dead_name(source, consumer)
+        self._dead = dead_letter_name(source, consumer)
         self._retry = retry_name(source, consumer)
         self._deadline = deadline
         self._connection: pika.BlockingConnection | None = None
@@ -61,10 +67,10 @@ class RabbitDeadLetters:
         except (AMQPError, OSError) as error:
             if isinstance(error, ChannelClosedByBroker) and error.reply_code == NOT_FOUND:
                 raise SourceMissingError(
-                    f"RabbitMQ at {self._url.shown} has no queue {queue!r}.",
+                    f"RabbitMQ at {self._url.redacted} has no queue {queue!r}.",
                     fix="Check the names of consumer and source; the consumer makes the queue when it starts.",
                 ) from error
-            raise explain(error, self._url.shown) from error
+            raise explain(error, self._url.redacted) from error
 
     def _check_delivery_limit(self) -> None:
         async def check() -> None:
@@ -80,7 +86,7 @@ class RabbitDeadLetters:
         finally:
             loop.stop()
 
-    def messages(self) -> Iterator[DeadMessage]:
+    def messages(self) -> Iterator[DeadLetterMessage]:
         """Those that are in the queue now, from its head."""
         try:
             waiting = self._looking.queue_declare(self._dead, passive=True).method.message_count
@@ -90,16 +96,16 @@ class RabbitDeadLetters:
                     return
                 headers = text_headers(properties.headers)
                 handle = (method.delivery_tag, properties, body)
-                yield DeadMessage(str(number), headers.get(KEY), headers, len(body), handle)
+                yield DeadLetterMessage(str(number), headers.get(KEY), headers, len(body), handle)
         except (AMQPError, OSError) as error:
             raise self._away(error) from error
 
-    def send(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Publish a copy to the consumer's retry queue and wait for the confirm."""
         _, properties, body = message.handle
-        properties.headers = without_dead_headers(properties.headers or {})
+        properties.headers = without_dead_letter_headers(properties.headers or {})
         room = self._sending.connection._impl.params.frame_max - FRAME_OVERHEAD
-        again = copy_properties(properties, headers_again(message, request), retry=True, most=room)
+        again = copy_properties(properties, replay_headers(message, request), retry=True, most=room)
         try:
             self._sending.basic_publish("", self._retry, body, again, mandatory=True)
         except (UnroutableError, NackError) as error:
@@ -107,7 +113,7 @@ class RabbitDeadLetters:
         except (AMQPError, OSError) as error:
             raise self._away(error) from error
 
-    def remove(self, message: DeadMessage, request: ReplayRequest) -> None:
+    def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Acknowledge it. Who wanted it, and why, is in the log and in the copy's ``retryReason``."""
         tag, _, _ = message.handle
         try:
@@ -124,4 +130,4 @@ class RabbitDeadLetters:
                 return  # it is closed all the same, and they are back
 
     def _away(self, error: Exception) -> BrokerUnavailableError:
-        return BrokerUnavailableError(f"RabbitMQ at {self._url.shown}: {reason_of(error)}.")
+        return BrokerUnavailableError(f"RabbitMQ at {self._url.redacted}: {reason_of(error)}.")

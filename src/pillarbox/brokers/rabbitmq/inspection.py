@@ -15,9 +15,9 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from pillarbox.brokers.https import open_url
 from pillarbox.brokers.rabbitmq.delivery_limit import delivery_limit
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
+from pillarbox.brokers.url import open_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.events.destination import Destination
 

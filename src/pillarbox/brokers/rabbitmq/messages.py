@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from pika import BasicProperties
 
-from pillarbox.brokers.dead_letters import fitting_headers
+from pillarbox.brokers.dead_letters import fit_headers
 from pillarbox.brokers.rabbitmq.wire import Encoded, LosslessProperties
 from pillarbox.brokers.retries import HEADERS
 from pillarbox.events.ids import decode_header
@@ -105,5 +105,5 @@ def copy_properties(
         properties.headers = headers
         return sum(map(len, properties.encode())) <= most
 
-    properties.headers = fitting_headers(kept, dict(added), fits)
+    properties.headers = fit_headers(kept, dict(added), fits)
     return properties

@@ -7,8 +7,7 @@ import threading
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from pillarbox.brokers.outcomes import Outcome
-from pillarbox.brokers.publishing import BrokerIdentity, PublisherCapabilities
+from pillarbox.brokers.publishing import BrokerIdentity, Outcome, PublisherCapabilities
 from pillarbox.brokers.rabbitmq.batch import RabbitBatch
 from pillarbox.brokers.rabbitmq.refusals import explain
 from pillarbox.brokers.rabbitmq.session import Session
@@ -27,7 +26,7 @@ class RabbitPublisher:
     a fork (PB-028).
     """
 
-    capabilities = PublisherCapabilities(scheme="amqp", positions=False, headers=True, one_in_flight=True)
+    capabilities = PublisherCapabilities(scheme="amqp", positions=False, headers=True, one_in_flight_per_key=True)
 
     def __init__(self, url: RabbitUrl, *, deadline: float) -> None:
         self._url = url
@@ -56,13 +55,13 @@ class RabbitPublisher:
             self._living_session().connect(opened)
             if not done.wait(self._deadline):
                 raise BrokerUnavailableError(
-                    f"RabbitMQ at {self._url.shown} does not answer within {self._deadline:g} s."
+                    f"RabbitMQ at {self._url.redacted} does not answer within {self._deadline:g} s."
                 )
         if errors[0] is not None:
-            raise explain(errors[0], self._url.shown) from errors[0]
+            raise explain(errors[0], self._url.redacted) from errors[0]
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiesBroker. The cluster ID is RabbitMQ's ``cluster_name``."""
+        """See ports.IdentifiablePublisher. The cluster ID is RabbitMQ's ``cluster_name``."""
         return self._identity
 
     def _on_connected(self, server_properties: Mapping[str, object]) -> None:

@@ -13,7 +13,7 @@ from pika.exceptions import (
     StreamLostError,
 )
 
-from pillarbox.brokers.outcomes import Rejected
+from pillarbox.brokers.publishing import Rejected
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
 
@@ -26,7 +26,7 @@ The others (such as 541 internal error, 506 resource error) may pass when tried 
 """
 
 NACKED: Final = Rejected(
-    "the broker took no responsibility for it (nack): the queue is full or failed", permanent=False, of_route=True
+    "the broker took no responsibility for it (nack): the queue is full or failed", permanent=False, route_wide=True
 )
 
 
@@ -36,13 +36,13 @@ def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
     return Rejected(
         f"unroutable ({reply_text}): {where} leads to no queue for routing key {routing_key!r}: bind one",
         permanent=False,
-        of_route=True,
+        route_wide=True,
     )
 
 
 def no_such_exchange(exchange: str) -> Rejected:
     """Retryable: an exchange that is declared a minute later needs no replay."""
-    return Rejected(f"no exchange {exchange!r}", permanent=False, of_destination=True)
+    return Rejected(f"no exchange {exchange!r}", permanent=False, destination_wide=True)
 
 
 def unencodable(error: Exception) -> Rejected:
@@ -53,9 +53,9 @@ def unencodable(error: Exception) -> Rejected:
 def verdict_on_close(error: ChannelClosedByBroker, message: Message) -> Rejected:
     """The broker closed the channel because of this very message, or because the user may not send it."""
     if error.reply_code == _ACCESS_REFUSED:
-        of_route = "access to topic" in error.reply_text  # set_topic_permissions: a right on routing keys
+        route_wide = "access to topic" in error.reply_text  # set_topic_permissions: a right on routing keys
         text = f"{error.reply_text} ({error.reply_code}): give the relay's user the right to write there"
-        return Rejected(text, permanent=False, of_destination=not of_route, of_route=of_route)
+        return Rejected(text, permanent=False, destination_wide=not route_wide, route_wide=route_wide)
     text = f"{error.reply_text} ({error.reply_code}; the payload has {len(message.payload):,} bytes)"
     return Rejected(text, permanent=error.reply_code in _PERMANENT)
 

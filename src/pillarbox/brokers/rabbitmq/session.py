@@ -10,8 +10,8 @@ from typing import Any, Final
 from pika.adapters.select_connection import IOLoop
 from pika.exceptions import AMQPError
 
-from pillarbox.brokers.batch import NO_TIME
-from pillarbox.brokers.outcomes import Outcome, Unavailable, Unknown
+from pillarbox.brokers.ordering import OUT_OF_TIME
+from pillarbox.brokers.publishing import Outcome, Unavailable, Unknown
 from pillarbox.brokers.rabbitmq.batch import RabbitBatch
 from pillarbox.brokers.rabbitmq.channel import ExchangeChannel
 from pillarbox.brokers.rabbitmq.connection import CorkedConnection
@@ -97,7 +97,7 @@ class Session:
         if not batch.left:
             return
         if error is not None:
-            batch.fail_rest(Unavailable(f"RabbitMQ at {self._url.shown}: {reason_of(error)}"))
+            batch.fail_rest(Unavailable(f"RabbitMQ at {self._url.redacted}: {reason_of(error)}"))
             return
         while len(self._channels) > max(MAX_CHANNELS, len(batch.messages)):
             self._channels.pop(next(iter(self._channels))).close()
@@ -120,9 +120,9 @@ class Session:
         """A long queue of one key may need more than the deadline, though each message is confirmed at once."""
         batch = self._batch
         if batch.answers:
-            batch.send_no_more(NO_TIME)
+            batch.send_no_more(OUT_OF_TIME)
             for channel in self._channels.values():
-                channel.send_no_more(NO_TIME)
+                channel.send_no_more(OUT_OF_TIME)
 
     def _expire(self) -> None:
         """The deadline is over: nothing may be taken for this batch's confirm any more."""
@@ -229,7 +229,7 @@ class Session:
         self._connection = None
         self._node += 1
         text = f"the connection was lost: {reason_of(reason)}"
-        log.warning("RabbitMQ at %s: %s", self._url.shown, text)
+        log.warning("RabbitMQ at %s: %s", self._url.redacted, text)
         self._abandon(Unknown(text, destination_healthy=False), Unavailable(text))
         self._channels.clear()
         self._blocked = None
@@ -241,7 +241,7 @@ class Session:
         self._blocked = None
         self._node += 1
         if connection is not None and connection.is_open:
-            log.warning("RabbitMQ at %s: connection given up: %s", self._url.shown, why)
+            log.warning("RabbitMQ at %s: connection given up: %s", self._url.redacted, why)
             # pika has no public way to close without waiting for the peer.
             connection._terminate_stream(AMQPError(why))
 
@@ -263,7 +263,9 @@ class Session:
         try:
             self._ioloop.start()
         except Exception as error:  # noqa: BLE001 - pika raises here when a reset follows a connect at once
-            log.warning("RabbitMQ at %s: the connection's thread ends, another one follows: %r", self._url.shown, error)
+            log.warning(
+                "RabbitMQ at %s: the connection's thread ends, another one follows: %r", self._url.redacted, error
+            )
         finally:
             self._batch.fail_rest(Unknown("the connection's thread has ended", destination_healthy=False))
             self._tell_waiters(ConnectionError("the connection's thread has ended"))

@@ -10,10 +10,10 @@ from typing import Any
 from pika import spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from pillarbox.brokers.consuming import Incoming
-from pillarbox.brokers.dead_letters import dead_headers, dead_name
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
+from pillarbox.brokers.loop_thread import ThreadedSource
 from pillarbox.brokers.rabbitmq.consumer_connection import Channel, Connection, connect, settling
-from pillarbox.brokers.rabbitmq.dead_letters import RabbitDeadLetters
 from pillarbox.brokers.rabbitmq.delivery_limits import refuse_delivery_limits
 from pillarbox.brokers.rabbitmq.messages import (
     FRAME_OVERHEAD,
@@ -27,7 +27,6 @@ from pillarbox.brokers.rabbitmq.own_queues import DELAY_ARGUMENTS, SAFE_ARGUMENT
 from pillarbox.brokers.rabbitmq.refusals import NOT_FOUND, explain, reason_of
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, retry_name
-from pillarbox.brokers.threaded_source import ThreadedSource
 from pillarbox.errors import (
     AccessDeniedError,
     BrokerUnavailableError,
@@ -54,7 +53,6 @@ class RabbitSource(ThreadedSource):
     at least once (RabbitMQ 3.10). ``deadline`` (seconds) bounds each wait for the broker.
     """
 
-    dead_letters = RabbitDeadLetters
     failures = (AMQPError, OSError)
 
     def __init__(
@@ -77,7 +75,7 @@ class RabbitSource(ThreadedSource):
         self._url = parse_rabbitmq_url(url, connect_timeout=connect_timeout)
         self._prefetch = prefetch
         self._prefetch_bytes = cap_to_memory_limit(prefetch_bytes)
-        self._dead = {name: _queue(dead_name(name, consumer), dead_queue_arguments) for name in sources}
+        self._dead = {name: _queue(dead_letter_name(name, consumer), dead_queue_arguments) for name in sources}
         self._retries = {name: _queue(retry_name(name, consumer), retry_queue_arguments) for name in sources}
         self._delay_arguments = dict(delay_queue_arguments)
         # Each queue, and the source that it stands for: itself, or for a retry queue the original one.
@@ -92,20 +90,20 @@ class RabbitSource(ThreadedSource):
         self._answered: asyncio.Future[object] | None = None
         self._brake: asyncio.Future[None] | None = None
 
-    def holds(self, incoming: Incoming) -> bool:
+    def owns(self, incoming: IncomingMessage) -> bool:
         """False once the channel that delivered it is gone: the broker delivers it again."""
         return _delivery(incoming).epoch == self._epoch
 
-    def acknowledge(self, done: Sequence[Incoming]) -> None:
+    def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
         """Acknowledge on the channel that delivered; those of a lost channel come again."""
         self.ask(self._acknowledge([_delivery(incoming) for incoming in done]))
 
-    def set_aside(self, incoming: Incoming, reason: str, attempts: int) -> None:
+    def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         """Publish a copy to the dead-letter queue and wait for the broker's confirm."""
-        added = dead_headers(incoming, self.consumer, _delivery(incoming).original, reason, attempts)
+        added = dead_letter_headers(incoming, self.consumer, _delivery(incoming).original, reason, attempts)
         self._copy(self._dead[incoming.source], incoming, added, retry=False)
 
-    def put_back(self, incoming: Incoming, seconds: float, reason: str, attempts: int) -> None:
+    def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
         """Publish a copy to a queue in which it waits, likewise; the broker moves it to the consumer's retry queue.
 
         Times are rounded up to the next step of :data:`.own_queues.STEPS_MS`, a day at most.
@@ -113,7 +111,7 @@ class RabbitSource(ThreadedSource):
         queue = waiting_queue(self._retries[incoming.source], seconds, self._delay_arguments)
         self._copy(queue, incoming, retry_headers(_delivery(incoming).original, seconds, reason, attempts), retry=True)
 
-    def _copy(self, queue: Queue, incoming: Incoming, added: list[tuple[str, str]], *, retry: bool) -> None:
+    def _copy(self, queue: Queue, incoming: IncomingMessage, added: list[tuple[str, str]], *, retry: bool) -> None:
         properties = copy_properties(_delivery(incoming).properties, added, retry=retry, most=self._max_properties)
         self.ask(self._own_queues.put(queue, incoming.body, properties, self.deadline))
 
@@ -173,7 +171,7 @@ class RabbitSource(ThreadedSource):
             queue = next((name for name in self._queues if f"'{name}'" in error.reply_text), queue)
             if error.reply_code == NOT_FOUND:
                 raise SourceMissingError(
-                    f"RabbitMQ at {self._url.shown} has no queue {queue!r}: {error.reply_text}."
+                    f"RabbitMQ at {self._url.redacted} has no queue {queue!r}: {error.reply_text}."
                 ) from error
             if error.reply_code == _ACCESS_REFUSED:
                 raise AccessDeniedError(
@@ -210,14 +208,14 @@ class RabbitSource(ThreadedSource):
             headers = text_headers(properties.headers)
             delivery = delivery._replace(before=waited.position)
         redelivered = bool(method.redelivered)
-        self.deliver(Incoming(source, headers, body, headers.get(KEY), delivery, redelivered, attempts, due))
+        self.deliver(IncomingMessage(source, headers, body, headers.get(KEY), delivery, redelivered, attempts, due))
 
     def _on_cancel(self, _frame: object) -> None:
         # The broker ends a subscription when its queue is deleted, or its node goes away.
         if self._cancelled is not None and not self._cancelled.done():
             self._cancelled.set_result("the broker cancelled it; was the queue deleted?")
 
-    def deliver(self, incoming: Incoming) -> None:
+    def deliver(self, incoming: IncomingMessage) -> None:
         """RabbitMQ counts messages and not bytes: what is too much is not read from the connection."""
         super().deliver(incoming)
         if self._connection is None or self._answered is None or not self._full():
@@ -233,10 +231,10 @@ class RabbitSource(ThreadedSource):
         await self._own_queues.close()
 
     def explain(self, error: Exception) -> PillarboxError:
-        return explain(error, self._url.shown)
+        return explain(error, self._url.redacted)
 
 
-def _delivery(incoming: Incoming) -> RabbitDelivery:
+def _delivery(incoming: IncomingMessage) -> RabbitDelivery:
     assert isinstance(incoming.position, RabbitDelivery)
     return incoming.position
 

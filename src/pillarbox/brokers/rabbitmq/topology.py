@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
-from pillarbox.brokers.outcomes import Outcome, Rejected, Unavailable
+from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable
 from pillarbox.brokers.rabbitmq.connection import CorkedConnection
 from pillarbox.brokers.rabbitmq.delivery_limit import declared
 from pillarbox.brokers.rabbitmq.refusals import NOT_FOUND, no_such_exchange
@@ -155,5 +155,5 @@ class Topology:
 def _refused(place: tuple[str, str], reason: ChannelClosedByBroker) -> Rejected:
     what = f"exchange {place[0]!r}" if place[0] else f"queue {place[1]!r}"
     return Rejected(
-        f"{what} cannot be declared: {reason.reply_text} ({reason.reply_code})", permanent=False, of_destination=True
+        f"{what} cannot be declared: {reason.reply_text} ({reason.reply_code})", permanent=False, destination_wide=True
     )

@@ -8,15 +8,15 @@ from typing import Any, Final, NamedTuple
 
 import pika
 
-from pillarbox.brokers.broker_url import (
+from pillarbox.brokers.url import (
     PASSWORD_FILE,
     TLS_OPTIONS,
     BrokerUrl,
     format_addresses,
+    load_password,
+    load_tls_context,
     parse_broker_url,
-    password_of,
     refuse_tls_options,
-    tls_of,
 )
 from pillarbox.errors import InvalidUrlError
 
@@ -34,8 +34,8 @@ class Nodes(Sequence[Any]):
         self._parts = parts
         self.addresses = format_addresses(parts.hosts)
         self.virtual_host = parts.path or "/"
-        self._tls = tls_of(parts) if secure else None
-        self._password = password_of(parts)
+        self._tls = load_tls_context(parts) if secure else None
+        self._password = load_password(parts)
         self._connect_timeout = connect_timeout
         self._heartbeat = _heartbeat(parts)
 
@@ -46,8 +46,8 @@ class Nodes(Sequence[Any]):
         if isinstance(number, slice):
             return [self[one] for one in range(len(self))[number]]
         host, port = self._parts.hosts[number]
-        context: ssl.SSLContext | None = None if self._tls is None else self._tls.now()
-        password = self._password.now()
+        context: ssl.SSLContext | None = None if self._tls is None else self._tls.current()
+        password = self._password.current()
         return pika.ConnectionParameters(
             host,
             port,
@@ -71,13 +71,13 @@ class RabbitUrl(NamedTuple):
     """
 
     nodes: Nodes
-    shown: str
+    redacted: str
     declare: str | None = None
     management: str | None = None
     allow_delivery_limit: frozenset[str] = frozenset()
 
     def __repr__(self) -> str:
-        return f"<RabbitUrl {self.shown}>"
+        return f"<RabbitUrl {self.redacted}>"
 
 
 def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
@@ -89,19 +89,19 @@ def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
     unknown = sorted(set(parts.options) - set(OPTIONS))
     if unknown:
         raise InvalidUrlError(
-            f"{parts.shown} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
+            f"{parts.redacted} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
         )
     if not secure:
         refuse_tls_options(parts, fix="Write amqps:// (usually port 5671), or remove the option.")
     nodes = Nodes(parts, secure=secure, connect_timeout=connect_timeout)
     allowed = frozenset(parts.options.get("allow_delivery_limit", "").split(","))
-    return RabbitUrl(nodes, parts.shown, _declare(parts), _management(parts), allowed)
+    return RabbitUrl(nodes, parts.redacted, _declare(parts), _management(parts), allowed)
 
 
 def _heartbeat(parts: BrokerUrl) -> int:
     text = parts.options.get("heartbeat", str(DEFAULT_HEARTBEAT))
     if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= 3600):
-        raise InvalidUrlError(f"{parts.shown}: heartbeat is {text!r}.", fix="Give whole seconds from 1 to 3600.")
+        raise InvalidUrlError(f"{parts.redacted}: heartbeat is {text!r}.", fix="Give whole seconds from 1 to 3600.")
     return int(text)
 
 
@@ -111,7 +111,7 @@ def _declare(parts: BrokerUrl) -> str | None:
         return None
     if kind not in QUEUE_TYPES:
         raise InvalidUrlError(
-            f"{parts.shown}: declare is {kind!r}.",
+            f"{parts.redacted}: declare is {kind!r}.",
             fix="Write declare=quorum, declare=classic or declare=no (the default).",
         )
     return kind
@@ -121,16 +121,16 @@ def _management(parts: BrokerUrl) -> str | None:
     address = parts.options.get("management")
     if address is not None and not address.startswith(("http://", "https://")):
         raise InvalidUrlError(
-            f"{parts.shown}: management is no http address.", fix="Write e.g. management=http://host:15672."
+            f"{parts.redacted}: management is no http address.", fix="Write e.g. management=http://host:15672."
         )
     if address is not None and "?" in address:
         raise InvalidUrlError(
-            f"{parts.shown}: the management address has options of its own.",
+            f"{parts.redacted}: the management address has options of its own.",
             fix="Remove them. An https address uses the ca, cert, key and verify options of the amqps:// URL.",
         )
     if address is not None and parts.scheme == "amqps" and not address.startswith("https://"):
         raise InvalidUrlError(
-            f"{parts.shown} uses TLS, but its management address would receive the same password in plain text.",
+            f"{parts.redacted} uses TLS, but its management address would receive the same password in plain text.",
             fix="Write management=https://host:15671.",
         )
     return address

@@ -9,7 +9,7 @@ from functools import partial
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.brokers.browsing import Browser
+from pillarbox.brokers.consuming import TopicReader
 from pillarbox.cdc import state
 from pillarbox.cdc.debezium import plugin
 from pillarbox.cdc.debezium import sql as capture
@@ -104,7 +104,7 @@ class Capture:
 
         return self._outside(look)
 
-    def check(self, browser: Browser) -> list[Problem]:
+    def check(self, browser: TopicReader) -> list[Problem]:
         """List the problems, the fatal ones first. If none is fatal, also look for the newest events in Kafka."""
         reported = problems(self.status())
         if not any(problem.fatal for problem in reported):
@@ -113,7 +113,7 @@ class Capture:
                 reported.append(events_overdue(missing))
         return reported
 
-    def settle(self, browser: Browser, seconds: float) -> int:
+    def settle(self, browser: TopicReader, seconds: float) -> int:
         """Wait for the connector to pass all events committed so far, and write receipts for those that are in Kafka.
 
         Returns the number of new receipts. Raises EventsSkippedError (PB-135) after writing them if events are missing.

@@ -14,8 +14,7 @@ from http.client import HTTPException
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from pillarbox.brokers.broker_url import TLS_OPTIONS, parse_broker_url, refuse_tls_options, tls_of
-from pillarbox.brokers.https import open_url
+from pillarbox.brokers.url import TLS_OPTIONS, load_tls_context, open_url, parse_broker_url, refuse_tls_options
 from pillarbox.errors import ConnectorFailedError, InvalidUrlError, KafkaConnectUnavailableError
 from pillarbox.masking import mask_url, mask_whole_url
 
@@ -59,11 +58,11 @@ class Connect:
         options = parse_broker_url(url, example="http://host:8083", default_port=8083)
         if unknown := sorted(options.options.keys() - TLS_OPTIONS):
             raise InvalidUrlError(
-                f"{options.shown} has an unknown option {unknown[0]!r}.", fix=f"Use {', '.join(TLS_OPTIONS)}."
+                f"{options.redacted} has an unknown option {unknown[0]!r}.", fix=f"Use {', '.join(TLS_OPTIONS)}."
             )
         if parts.scheme == "http":
             refuse_tls_options(options, fix="Write https://, or remove the option.")
-        self._tls = tls_of(options).now() if parts.scheme == "https" else None
+        self._tls = load_tls_context(options).now() if parts.scheme == "https" else None
         self._base = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
         self._login = parts.username and unquote(f"{parts.username}:{parts.password or ''}").encode()
 

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Final
 
-from pillarbox.brokers.browsing import Browser, Stored
+from pillarbox.brokers.consuming import StoredRecord, TopicReader
 from pillarbox.cdc.debezium import sql as capture
 from pillarbox.cdc.debezium.sql import Skipped, Unsettled
 from pillarbox.db.transactions import Transactions
@@ -21,7 +21,7 @@ CLOCK_SKEW: Final = timedelta(minutes=2)
 """Topics are searched by time. The clock of a Connect worker may be behind the database's clock by this much."""
 
 
-def write_receipts(tables: Transactions, browser: Browser, highest: int) -> tuple[int, Skipped | None]:
+def write_receipts(tables: Transactions, browser: TopicReader, highest: int) -> tuple[int, Skipped | None]:
     """Write receipts for the events up to row ID ``highest`` that are in Kafka. The connector must have passed them.
 
     Returns the number of new receipts, and the events that are not in Kafka. Those are also recorded in the database,
@@ -37,7 +37,7 @@ def write_receipts(tables: Transactions, browser: Browser, highest: int) -> tupl
     return written, skipped
 
 
-def missing_from_kafka(browser: Browser, events: Sequence[Unsettled]) -> list[str]:
+def missing_from_kafka(browser: TopicReader, events: Sequence[Unsettled]) -> list[str]:
     """Return the IDs of those events that are not in their topics. Changes nothing."""
     missing = dict.fromkeys((event.topic, event.event_id) for event in events)
     for topic, records in _read_topics(browser, events):
@@ -55,7 +55,7 @@ def _unsettled(tables: Transactions, highest: int) -> Iterator[Unsettled]:
         yield from events
 
 
-def _read_topics(browser: Browser, events: Iterable[Unsettled]) -> Iterator[tuple[str, Sequence[Stored]]]:
+def _read_topics(browser: TopicReader, events: Iterable[Unsettled]) -> Iterator[tuple[str, Sequence[StoredRecord]]]:
     """Read each topic of these events, from the time of its oldest event to its end."""
     oldest: dict[str, datetime] = {}
     for event in events:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.browsing import Stored
+from pillarbox.brokers.consuming import StoredRecord
 from pillarbox.cdc import state
 from pillarbox.cdc.mysql.position import as_number
 from pillarbox.db import clock, modes
@@ -176,7 +176,7 @@ def overdue_sample(connection: Connection, seconds: float) -> list[Unsettled]:
     return [] if last is None else _unsettled(connection, f"e.id BETWEEN {first:d} AND {last:d}")
 
 
-def store_receipts(connection: Connection, topic: str, records: Sequence[Stored], highest: int) -> int:
+def store_receipts(connection: Connection, topic: str, records: Sequence[StoredRecord], highest: int) -> int:
     """Write a receipt for each unsettled event up to ``highest`` that is among these records. Returns how many."""
     _lock_registration(connection)
     # Other producers may write to the topic, with IDs that the database cannot compare with its ASCII column.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from pillarbox.brokers.broker_url import parse_broker_url
+from pillarbox.brokers.url import parse_broker_url
 from pillarbox.db.tls import MYSQL_MODES, Tls
 from pillarbox.errors import ConfigError
 

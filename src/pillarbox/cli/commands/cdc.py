@@ -17,7 +17,7 @@ from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.output import counted, table
 
 if TYPE_CHECKING:
-    from pillarbox.brokers.browsing import Browser
+    from pillarbox.brokers.consuming import TopicReader
     from pillarbox.cdc.debezium.capture import Capture
     from pillarbox.cdc.debezium.settings import Choices
 
@@ -145,14 +145,14 @@ def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Captur
         yield Capture(engine, connect, name)
 
 
-def _open_browser(given: Given) -> Browser:
-    from pillarbox.brokers.sources import browser_class
+def _open_browser(given: Given) -> TopicReader:
+    from pillarbox.brokers.registry import topic_reader_class
     from pillarbox.cdc.debezium.settings import bootstrap_servers
     from pillarbox.relay_factory import broker_url
 
     url = broker_url(given.settings())
     bootstrap_servers(url)  # refuses brokers other than Kafka
-    browser = browser_class(url)
+    browser = topic_reader_class(url)
     assert browser is not None
     return browser(url, deadline=30.0)
 

@@ -29,27 +29,27 @@ def list_letters(
     limit: Limit = 50,
 ) -> Result:
     """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
-    from pillarbox.brokers.dead_letters import Choice, chosen
-    from pillarbox.brokers.sources import open_dead_letters
+    from pillarbox.brokers.dead_letters import DeadLetterFilter, select_dead_letters
+    from pillarbox.brokers.registry import open_dead_letters
     from pillarbox.events.ids import escape_invalid_bytes
     from pillarbox.relay_factory import broker_to_read, broker_url
 
-    choice = Choice(event_type=type_, reason=error, limit=limit)
+    choice = DeadLetterFilter(event_type=type_, reason=error, limit=limit)
     with open_dead_letters(broker_to_read(broker_url(given.settings())), consumer, source) as queue:
         letters = [
             {
                 "event_id": one.event_id or None,
-                "place": one.place,
+                "place": one.location,
                 "event_type": one.event_type or None,
                 "key": one.key,
                 "bytes": one.size,
                 "attempts": one.attempts,
-                "given_up_at": one.given_up_at,
+                "dead_lettered_at": one.dead_lettered_at,
                 "reason": one.reason,
                 "position": one.position,
                 "headers": {name: escape_invalid_bytes(value) for name, value in one.headers.items()},
             }
-            for one in chosen(queue, choice)
+            for one in select_dead_letters(queue, choice)
         ]
     heads = ("event id", "place", "type", "key", "bytes", "attempts", "given up at", "reason")
     rows = [list(one.values())[: len(heads)] for one in letters]
@@ -79,11 +79,11 @@ def replay_letters(
     if bool(event_ids) + ((type_, error) != (None, None)) + everything != 1:
         raise typer.BadParameter("name event ids, or choose by --type, --error, or take --all")
     settings = given.settings()
-    from pillarbox.brokers.dead_letters import Choice, ReplayRequest, replay
-    from pillarbox.brokers.sources import open_dead_letters
+    from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayRequest, replay
+    from pillarbox.brokers.registry import open_dead_letters
     from pillarbox.relay_factory import broker_to_read, broker_url
 
-    choice = Choice(frozenset(event_ids or ()), type_, error, limit)
+    choice = DeadLetterFilter(frozenset(event_ids or ()), type_, error, limit)
     with open_dead_letters(broker_to_read(broker_url(settings)), consumer, source) as queue:
         if not (dry_run or yes or event_ids):
             question = f"Replay the dead letters of {consumer} on {source}?"

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.browsing import Browser
+from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
@@ -84,7 +84,7 @@ class Collector:
         tables.read(read)
         self._ledger.add(source, _DONE)
 
-    def topic(self, browser: Browser, topic: str, receipts: Mapping[int, int | None]) -> Topic:
+    def topic(self, browser: TopicReader, topic: str, receipts: Mapping[int, int | None]) -> Topic:
         """From the time on, or from the lowest receipt if that is earlier: the times of records are a relay's word."""
 
         def first_offsets() -> dict[int, range]:
@@ -105,7 +105,7 @@ class Collector:
 
         self._read(f"topic {topic}", batches)
         kept = browser.offsets(topic)  # afterwards: retention may have removed something meanwhile
-        return Topic(kept, browser.compacts(topic), _expired_before(browser, topic, kept) if receipts else 0.0)
+        return Topic(kept, browser.is_compacted(topic), _expired_before(browser, topic, kept) if receipts else 0.0)
 
     def marks(self, inbox: InboxPlace, consumer: str) -> None:
         """What the consumer has applied in that time."""
@@ -150,7 +150,7 @@ class Collector:
         self._told(self._rows)
 
 
-def _expired_before(browser: Browser, topic: str, kept: Mapping[int, range]) -> float:
+def _expired_before(browser: TopicReader, topic: str, kept: Mapping[int, range]) -> float:
     """For receipts without a position: up to when retention may have removed records."""
     cut = {number: offsets[:1] for number, offsets in kept.items() if offsets.start > 1}  # NATS counts from 1
     oldest = {one.partition: one.at for batch in browser.read(topic, cut) for one in batch}

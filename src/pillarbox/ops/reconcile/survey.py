@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.browsing import Browser
+from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
@@ -61,7 +61,7 @@ class Survey:
             return True
         return False
 
-    def _topics(self, browser: Browser | None, usual: set[Destination]) -> dict[str, Topic]:
+    def _topics(self, browser: TopicReader | None, usual: set[Destination]) -> dict[str, Topic]:
         if browser is None:
             self.gaps.append(not_browsable(self._outbox.broker))
             return {}

@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers.browsing import Browser
+from pillarbox.brokers.consuming import TopicReader
 from pillarbox.cdc.state import mode_of
 from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_schema
@@ -139,7 +139,7 @@ def _at_broker(
     return found, topics
 
 
-def _presence(browser: Browser, sent: DeliveryState, offset: int) -> Presence:
+def _presence(browser: TopicReader, sent: DeliveryState, offset: int) -> Presence:
     topic, partition = browser.topic_of(sent.destination), sent.partition or 0
     kept = browser.offsets(topic).get(partition, range(0))
     if offset not in kept:
@@ -147,7 +147,7 @@ def _presence(browser: Browser, sent: DeliveryState, offset: int) -> Presence:
     there = [one.event_id for batch in browser.read(topic, {partition: range(offset, offset + 1)}) for one in batch]
     if there == [sent.event.event_id]:
         return "there"
-    return "expired" if not there and browser.compacts(topic) else "missing"
+    return "expired" if not there and browser.is_compacted(topic) else "missing"
 
 
 def _consumers(places: Places, facts: Facts, gaps: list[Gap]) -> list[AtConsumer]:

@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox, relay_for
-from pillarbox.brokers.kafka.browser import KafkaBrowser
+from pillarbox.brokers.kafka.browser import KafkaTopicReader
 from pillarbox.cdc.debezium import sql as capture
 from pillarbox.cdc.debezium.receipts import missing_from_kafka, write_receipts
 from pillarbox.cdc.switching import use_connector, use_log
@@ -78,7 +78,7 @@ def test_only_events_that_are_in_kafka_get_a_receipt_and_the_others_stay_recover
     publish(topic, first, "☃\x00", third, third, newest)
     publish(other_topic, skipped)
 
-    with closing(KafkaBrowser(kafka_url, deadline=60)) as browser:
+    with closing(KafkaTopicReader(kafka_url, deadline=60)) as browser:
         assert missing_from_kafka(browser, tables.read(partial(capture.overdue_sample, seconds=0))) == [skipped]
         assert write_receipts(tables, browser, highest=3) == (2, capture.Skipped(1, 2, 2))
         assert column("SELECT broker_offset FROM outbox_receipt ORDER BY id") == [0, 2]

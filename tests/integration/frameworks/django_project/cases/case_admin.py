@@ -11,7 +11,7 @@ from django.test import Client, TransactionTestCase, override_settings
 from django.urls import path
 
 from pillarbox import Event, relay_for
-from pillarbox.brokers.outcomes import Rejected, Withheld
+from pillarbox.brokers.publishing import Rejected, Withheld
 from pillarbox.django import clear_tables, conf, engines, outbox
 from pillarbox.django.admin import get_site
 from pillarbox.django.models import DeadLetter, OutboxEvent
