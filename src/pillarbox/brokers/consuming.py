@@ -8,7 +8,7 @@ from typing import NamedTuple, Protocol
 
 from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.destination import Destination
-from pillarbox.events.identity import read_event_id
+from pillarbox.events.ids import read_event_id
 from pillarbox.events.message import TYPE
 
 

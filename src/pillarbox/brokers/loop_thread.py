@@ -110,8 +110,6 @@ _log = get_logger("pillarbox.consumer")
 
 CLOSE_SECONDS: Final = 6.0
 
-T = TypeVar("T")
-
 
 class ThreadedSource(ABC):
     """The half of a :class:`~pillarbox.ports.Source` that such brokers share. ``broker`` is what errors call it.

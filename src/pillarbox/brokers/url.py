@@ -199,7 +199,7 @@ Fingerprint = tuple[tuple[int, int, int] | None, ...]
 
 
 def fingerprint_files(paths: Sequence[str]) -> Fingerprint:
-    """Return a value that changes when a file is modified or replaced. Follows symlinks, as mounted secrets use them."""
+    """Return a value that changes whenever a file changes. Follows the symlinks of mounted secrets."""
     return tuple(map(_fingerprint_file, paths))
 
 
@@ -214,7 +214,7 @@ def _fingerprint_file(path: str) -> tuple[int, int, int] | None:
 class Reloading(Generic[T]):
     """A value that ``load`` creates from files, and creates again whenever one of the files changes.
 
-    If reloading fails, for example because a new certificate is in place but its key is not, the old value stays in use.
+    If reloading fails, for example because a new certificate has no matching key yet, the old value is kept.
     """
 
     def __init__(self, paths: Sequence[str], load: Callable[[], T]) -> None:

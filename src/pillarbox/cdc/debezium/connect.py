@@ -62,7 +62,7 @@ class Connect:
             )
         if parts.scheme == "http":
             refuse_tls_options(options, fix="Write https://, or remove the option.")
-        self._tls = load_tls_context(options).now() if parts.scheme == "https" else None
+        self._tls = load_tls_context(options).current() if parts.scheme == "https" else None
         self._base = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
         self._login = parts.username and unquote(f"{parts.username}:{parts.password or ''}").encode()
 
