@@ -18,14 +18,14 @@ groups:
           summary: Events of outbox {{ $labels.outbox }} are taken up by no relay
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-away|wrong-broker|access-refused|database-away|lock|log-lost|log-unreadable|cdc-skipped"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|log-lost|log-unreadable|cdc-skipped"})
         for: 1m
         labels: {severity: page}
         annotations:
           summary: Outbox {{ $labels.outbox }} cannot deliver ({{ $labels.cause }})
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxRefused
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"destination-missing|too-few-replicas|destination-refuses"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"destination-missing|too-few-replicas|destination-rejects"})
         for: 1m
         labels: {severity: page}
         annotations:
@@ -45,7 +45,7 @@ groups:
           summary: Events of outbox {{ $labels.outbox }} will never be sent
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxWentBack
-        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"went-back"})
+        expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"database-rewound"})
         labels: {severity: page}
         annotations:
           summary: The database of outbox {{ $labels.outbox }} has lost commits

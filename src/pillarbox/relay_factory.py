@@ -82,14 +82,14 @@ def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[M
 
 def look_at(config: Config, inboxes: Sequence[Database] = ()) -> Backlog:
     """One look for the metrics, with a new login. That the database does not answer is a finding, too."""
-    from pillarbox.ops.diagnose.database import unreachable
+    from pillarbox.ops.diagnose.database import diagnose_database_error
     from pillarbox.ops.facts import Backlog
 
     try:
         with open_monitor(config, inboxes) as monitor:
             return monitor.backlog()
     except DatabaseUnavailableError as error:
-        return Backlog({}, {}, None, 0, 0, findings=[unreachable(str(error))])
+        return Backlog({}, {}, None, 0, 0, findings=[diagnose_database_error(str(error))])
 
 
 @contextmanager

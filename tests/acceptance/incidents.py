@@ -173,7 +173,7 @@ def broker_away(scene: Scene) -> Incident:
     scene.at_work(PILLARBOX_BROKER=proxy.through(scene.shop.broker))
     proxy.refuse() if scene.postgres else proxy.freeze()
     scene.add(50)
-    return Incident("broker-away", "relay", proxy.heal)
+    return Incident("broker-unavailable", "relay", proxy.heal)
 
 
 def crash_loop(scene: Scene) -> Incident:
@@ -225,7 +225,7 @@ def rotated_password(scene: Scene) -> Incident:
         relay.process.terminate()
         scene.start_relay(PILLARBOX_DATABASE=old.replace("first", "second"))
 
-    return Incident("access-refused", "authentication failed" if scene.postgres else "Access denied", mend)
+    return Incident("access-denied", "authentication failed" if scene.postgres else "Access denied", mend)
 
 
 def failover_that_lost_commits(scene: Scene) -> Incident:
@@ -241,7 +241,7 @@ def failover_that_lost_commits(scene: Scene) -> Incident:
     server.data.with_name("replica").rename(server.data)
     server.start()
     scene.add(150)
-    return Incident("went-back", "rows 21 to")
+    return Incident("database-rewound", "rows 21 to")
 
 
 def rows_deleted_by_hand(scene: Scene) -> Incident:
@@ -275,7 +275,7 @@ def restore_while_a_relay_runs(scene: Scene) -> Incident:
         ) as connection:
             for statement in backup.decode().split(";\n")[:-1]:
                 connection.cursor().execute(statement)
-    return Incident("went-back", "rows 21 to 320")
+    return Incident("database-rewound", "rows 21 to 320")
 
 
 def _own_server(scene: Scene) -> Any:

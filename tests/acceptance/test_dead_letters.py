@@ -126,10 +126,12 @@ def test_letters_without_an_event_can_only_be_buried_and_events_without_work_are
     name = f"row:{number}"
     refused = inline.run("dead", "replay", name, env=shop.env)
     assert refused.code == 1
-    refused.says(f"can only be buried: {name}")
-    inline.run("dead", "show", name, env=shop.env).says("PB-050", "is gone", f"dead bury {name}")
+    refused.says(f"can only be discarded: {name}")
+    inline.run("dead", "show", name, env=shop.env).says("PB-050", "is gone", f"dead discard {name}")
     assert inline.run("dead", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
-    assert inline.run("dead", "bury", name, "--reason", "deleted", env=shop.env).out == "1 dead letter is buried.\n"
+    assert (
+        inline.run("dead", "discard", name, "--reason", "deleted", env=shop.env).out == "1 dead letter is discarded.\n"
+    )
 
 
 def test_when_nothing_matches_the_answer_is_no(inline: Inline, shop: Shop) -> None:

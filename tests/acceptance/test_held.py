@@ -1,4 +1,4 @@
-"""`pillarbox held` and `dead bury`: a key whose first event was given up, and what an operator does about it."""
+"""`pillarbox held` and `dead discard`: a key whose first event was given up, and what an operator does about it."""
 
 from __future__ import annotations
 
@@ -108,23 +108,23 @@ def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop)
     assert drain(inline, held.shop) == 2
 
 
-@pytest.mark.parametrize("command", ["skip", "bury"])
+@pytest.mark.parametrize("command", ["skip", "discard"])
 def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
     inline: Inline, held: HeldShop, command: str
 ) -> None:
-    words = ("held", "skip", "7") if command == "skip" else ("dead", "bury", held.ids[0])
+    words = ("held", "skip", "7") if command == "skip" else ("dead", "discard", held.ids[0])
     done = inline.run(*words, "--reason", "order was cancelled", "--by", "anna", env=held.env)
     assert done.code == 0, done.err
     assert drain(inline, held.shop) == 2
-    assert held.states() == ["BURIED", "SENT", "SENT"]
+    assert held.states() == ["DISCARDED", "SENT", "SENT"]
     audit = held.shop.rows("SELECT replayed_by, reason, attempts, error FROM outbox_replay")
-    assert audit == [("anna", "buried: order was cancelled", 3, "unroutable: [no] such exchange")]
+    assert audit == [("anna", "discarded: order was cancelled", 3, "unroutable: [no] such exchange")]
     assert "given up for good" in inline.run("status", env=held.env).out
     assert inline.run("dead", "replay", held.ids[0], env=held.env).code == 1
     shown = inline.run("dead", "show", held.ids[0], "--json", env=held.env).json
-    assert [one["state"] for one in shown["letters"]] == ["BURIED"]
+    assert [one["state"] for one in shown["letters"]] == ["DISCARDED"]
     assert shown["replays"][0]["replayed_by"] == "anna"
-    assert "buried" in inline.run("dead", "show", held.ids[0], env=held.env).out
+    assert "discarded" in inline.run("dead", "show", held.ids[0], env=held.env).out
 
 
 @pytest.mark.parametrize(
@@ -134,10 +134,10 @@ def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
         (("held", "release", "7", "--all-of", "orders"), 2),
         (("held", "release", "--all-of", "orders", "--destination", "x"), 2),
         (("held", "skip", "7"), 2),
-        (("dead", "bury", "some-id"), 2),
+        (("dead", "discard", "some-id"), 2),
         (("held", "release", "nobody"), 1),
         (("held", "skip", "nobody", "--reason", "x"), 1),
-        (("dead", "bury", "nobody", "--reason", "x"), 1),
+        (("dead", "discard", "nobody", "--reason", "x"), 1),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else str(value),
 )

@@ -117,7 +117,7 @@ def test_each_command_works_on_the_outbox_that_is_named(inline: Inline, tmp_path
     ids = [one["event_id"] for one in run("dead", "list")["dead_letters"]]  # type: ignore[attr-defined]
     assert len(ids) == 3
     assert run("dead", "show", ids[0])
-    assert run("dead", "bury", ids[0], "--reason", "none")["buried"] == 1
+    assert run("dead", "discard", ids[0], "--reason", "none")["discarded"] == 1
     assert run("dead", "replay", ids[1])["replayed"] == 1
     assert run("held", "list")["total"] == 0
     assert run("relay", "--until-empty")["sent"] == 1

@@ -56,10 +56,10 @@ def test_all_letters_whose_event_is_gone_are_buried_at_once(inline: Inline, shop
     shop.place(5)
     shop.kill_all()
     shop.execute("DELETE FROM outbox_event WHERE id <= 3")
-    bury = ("dead", "bury", "--without-event", "--reason", "deleted")
-    inline.run(*bury, env=shop.env).says("3 dead letters match", "--yes")
-    assert inline.run(*bury, "--yes", env=shop.env).code == 0
-    assert states(shop) == {"BURIED": 3, "DEAD": 2}
+    discard = ("dead", "discard", "--without-event", "--reason", "deleted")
+    inline.run(*discard, env=shop.env).says("3 dead letters match", "--yes")
+    assert inline.run(*discard, "--yes", env=shop.env).code == 0
+    assert states(shop) == {"DISCARDED": 3, "DEAD": 2}
 
 
 def test_a_payload_is_cut_between_two_characters(inline: Inline, shop: Shop) -> None:

@@ -13,7 +13,7 @@ from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.config import load
 from pillarbox.consumer.engine import consumer_engine
-from pillarbox.dashboard import PageOptions
+from pillarbox.dashboard import DashboardOptions
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from tests.acceptance.events import Shop
@@ -66,7 +66,7 @@ def test_repr_shows_no_secret(tmp_path: Path) -> None:
         parse_broker_url(url, example="", default_port=1),
         parse_kafka_url(url, deadline=1),
         parse_nats_url(f"nats://{SECRET}@h"),
-        PageOptions(inboxes=[url]),
+        DashboardOptions(inboxes=[url]),
     ]
     assert SECRET not in repr(objects)
 

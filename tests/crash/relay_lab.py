@@ -75,7 +75,7 @@ class Lab:
         return int(
             self.one(
                 "SELECT (SELECT COUNT(*) FROM outbox_ready)"
-                " + (SELECT COUNT(*) FROM outbox_parked WHERE state NOT IN ('DEAD', 'BURIED'))"
+                " + (SELECT COUNT(*) FROM outbox_parked WHERE state NOT IN ('DEAD', 'DISCARDED'))"
             )
         )
 

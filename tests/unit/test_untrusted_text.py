@@ -27,6 +27,7 @@ from pillarbox.doctor.sql.grants import _like
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
+from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.masking import MAX_TEXT, mask_url, mask_whole_url, printable_json
 from pillarbox.ops.dead_letters import reason_id
@@ -48,7 +49,7 @@ def log_error(text: str) -> logging.LogRecord:
 
 
 def translate(text: str) -> object:
-    return [pattern.fullmatch(text) for pattern, _ in language.Language("zh")._patterns]
+    return language.Translator("zh").translate(gettext("dead letters of {consumer}", consumer=text))
 
 
 CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
@@ -59,10 +60,9 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "stored error": (lambda text: reason_id(sanitize_error(text)), ("?pwd", "1,")),
     "table": (lambda text: print_lines([table(["key"], [[text]])]), ("a", " ")),
     "payload": (lambda text: masked(json.dumps({"note": text})), ("?pwd", "a")),
-    "dashboard sentence": (language.Language("zh").sentence, (" 'a", "`")),
-    "translation patterns": (translate, (" dead letter of type ",)),
-    "translation of a timeline": (lambda text: translate(f"sent to {text}"), (" (relay ",)),
-    "template fields": (language._FIELD.findall, ("{a:",)),
+    "dashboard sentence": (language.Translator("zh").translate, (" 'a", "`")),
+    "translated argument": (translate, (" 'a", "{")),
+    "template fields": (language._PLACEHOLDER.findall, ("{a:",)),
     "lab report": (said_in_chinese, (" (relay 1)",)),
     "driver error": (lambda text: classify_error(OperationalError(text[: SIZE // 2])), ("role database ",)),
     "SQL comments": (lambda text: (multi_engine._READS.match(text), ends_transaction(text, "mysql")), ("/*a*/",)),

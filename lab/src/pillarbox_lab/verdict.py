@@ -1,7 +1,7 @@
 """What the facts of one event say. Pure: no server is asked, and no log of the code under test is believed.
 
 Facts are read at rest, when every process that is to go on has come to an end of its work. So an event that still
-waits in an outbox is not lost: it is told as soon as a relay runs. One that was set aside (DEAD, BURIED) is not lost
+waits in an outbox is not lost: it is told as soon as a relay runs. One that was set aside (DEAD, DISCARDED) is not lost
 either: it stands in a list that people look at, and can be replayed. Lost is what nobody will ever be told of.
 
 ============  ==================================================================================================
@@ -35,7 +35,7 @@ class Prospect(Enum):
 
 
 _WAITING: Final = frozenset({"PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD"})
-_SET_ASIDE: Final = frozenset({"DEAD", "BURIED"})
+_SET_ASIDE: Final = frozenset({"DEAD", "DISCARDED"})
 
 
 def judge(facts: Facts, consumers: Sequence[str]) -> Verdict:

@@ -83,7 +83,7 @@ RETENTION: Final = {
         str | None, option("--keep TIME", "How long sent events stay: 7d, 12h, 90m (default 7d).")
     ],
     "retention__keep_dead": Annotated[
-        str | None, option("--keep-dead TIME", "Remove dead and buried events, too, after this time.")
+        str | None, option("--keep-dead TIME", "Remove dead and discarded events, too, after this time.")
     ],
     "retention__rate": Annotated[
         str | None, option("--rate N/s", "At most so many events a second (default: no limit).")

@@ -7,11 +7,11 @@ from importlib.util import find_spec
 
 from pillarbox.errors import MissingDependencyError
 
-if missing := [name for name in ("jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
+if missing := [name for name in ("babel", "jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
     raise MissingDependencyError(f"The page needs {', '.join(missing)}.", fix="pip install 'pillarbox[dashboard]'")
 
-from pillarbox.dashboard.asgi import Page
+from pillarbox.dashboard.asgi import Dashboard
 from pillarbox.dashboard.messages import User
-from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.options import DashboardOptions
 
-__all__ = ["Page", "PageOptions", "User"]
+__all__ = ["Dashboard", "DashboardOptions", "User"]

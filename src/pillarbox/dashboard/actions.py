@@ -14,9 +14,10 @@ from pillarbox.brokers.registry import open_dead_letters
 from pillarbox.dashboard.messages import Fields, Refused
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import PillarboxError
+from pillarbox.i18n import gettext
 from pillarbox.ops import consumers, effects, held, previews, replay, requeue
 from pillarbox.ops.dead_letters import DeadFilter
-from pillarbox.ops.diagnose import SETTLED_BY_HAND
+from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
 from pillarbox.ops.discrepancies import Discrepancy, Kind
 from pillarbox.ops.find import event_id_of, moment_of
 from pillarbox.ops.places import InboxPlace
@@ -82,7 +83,7 @@ def _ack(sources: Sources, order: Order) -> Outcome:
 
 
 def _to_settle(sources: Sources, query: Fields) -> Proposal:
-    return _finding(sources, query) if query["cause"] in SETTLED_BY_HAND else _NOTHING
+    return _finding(sources, query) if query["cause"] in MANUALLY_CLOSED_CAUSES else _NOTHING
 
 
 def _settle(sources: Sources, order: Order) -> Outcome:
@@ -121,7 +122,7 @@ def _replay(sources: Sources, order: Order) -> Outcome:
 
 
 def _bury(sources: Sources, order: Order) -> Outcome:
-    return Outcome(replay.bury(sources.tables, _counted(order), by=order.by, reason=order.reason))
+    return Outcome(replay.discard(sources.tables, _counted(order), by=order.by, reason=order.reason))
 
 
 def _orphans(sources: Sources, query: Fields) -> Proposal:
@@ -167,7 +168,7 @@ def _inbox(sources: Sources, name: str) -> InboxPlace:
     for one in sources.places.inboxes:
         if one.name == name:
             return one
-    raise Refused(404, "There is no such page.")
+    raise Refused(404, gettext("There is no such page."))
 
 
 def _given_up(sources: Sources, query: Fields) -> Proposal:
@@ -229,7 +230,7 @@ ACTIONS: Final = {
     "settle": Action("now", ("cause",), _to_settle, _settle),
     "requeue": Action("now", ("id",), _orphans, _requeue),
     "replay": Action("dead", ("type", "to", "why", "id"), _dead, _replay),
-    "bury": Action("dead", ("type", "to", "why", "id"), _dead, _bury, typed=True),
+    "discard": Action("dead", ("type", "to", "why", "id"), _dead, _bury, typed=True),
     "redeliver": Action("dead", ("consumer", "source", "why"), _given_up, _redeliver),
     "release": Action("waiting", ("key", "to"), _hold, _release),
     "skip": Action("waiting", ("key", "to"), _hold, _skip, typed=True),

@@ -13,7 +13,7 @@ from starlette.concurrency import run_in_threadpool
 from starlette.types import Receive, Scope, Send
 
 from pillarbox.dashboard.messages import MOST_BYTES, Request, Response, User, redirect
-from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.dashboard.site import Site
 from pillarbox.db.credentials import Database
 from pillarbox.errors import AuthenticationRequiredError
@@ -25,8 +25,8 @@ _THREADS: Final = 16
 _BODY_SECONDS: Final = 20.0
 
 
-class Page:
-    """The page of one outbox: ``app.mount("/outbox", Page(engine, login=who, secret=…))``.
+class Dashboard:
+    """The page of one outbox: ``app.mount("/outbox", Dashboard(engine, login=who, secret=…))``.
 
     ``login`` gets Starlette's request and returns a :class:`.User`, or None to keep them out; it may be async, and is
     asked at each request. ``secret`` signs the forms: the same in all processes. ``broker`` is needed to read events
@@ -35,7 +35,7 @@ class Page:
     Raises AuthenticationRequiredError (PB-082), ConfigError (PB-001).
 
     >>> import secrets
-    >>> page = Page("sqlite:///shop.db", login=lambda request: None, secret=secrets.token_hex())
+    >>> page = Dashboard("sqlite:///shop.db", login=lambda request: None, secret=secrets.token_hex())
     >>> page.close()
     """
 
@@ -47,12 +47,12 @@ class Page:
         secret: str,
         broker: str | None = None,
         table_prefix: str = "",
-        options: PageOptions | None = None,
+        options: DashboardOptions | None = None,
     ) -> None:
         if not callable(login):
             raise AuthenticationRequiredError("The page's login is no function.")
         self._login = login
-        self._adapter = Adapter(Site(config_for(database, broker, table_prefix), options or PageOptions(), secret))
+        self._adapter = Adapter(Site(config_for(database, broker, table_prefix), options or DashboardOptions(), secret))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":

@@ -1,90 +1,94 @@
-"""English and Chinese. English sentences are the keys of ``zh.toml``; what has no entry there stays English."""
+"""Choose the reader's language, and translate text into HTML with the gettext catalogs in `locale/`."""
 
 from __future__ import annotations
 
 import re
-import tomllib
+from gettext import GNUTranslations, NullTranslations
 from importlib.resources import files
+from io import BytesIO
 from typing import Final
 
+from babel.messages.mofile import write_mo
+from babel.messages.pofile import read_po
 from markupsafe import Markup, escape
 
 from pillarbox.dashboard.payloads import harmless
-from pillarbox.wording import counted
+from pillarbox.i18n import TranslatableText, translate
 
-_ASKED: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
-_FIELD: Final = re.compile(r"\{(\w++)(?::([^|{}]++)\|?+([^{}]*+))?\}")
-_COMMAND: Final = re.compile(r"`pillarbox [^`]+`")
-_CODE: Final = re.compile(r"`([^`]+)`|(?<![A-Za-z])&#39;(.{1,300}?)&#39;(?![A-Za-z])")
+_ACCEPTED_LANGUAGE: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
+_PLACEHOLDER: Final = re.compile(r"\{(\w++)\}")
+_CODE_SPAN: Final = re.compile(r"`([^`]+)`|(?<![A-Za-z])&#39;(.{1,300}?)&#39;(?![A-Za-z])")
 
 
-def preferred(accept_language: str) -> str:
-    """
-    >>> preferred("de, en;q=0.5, zh-TW;q=0.8"), preferred("fr")
+def preferred_language(accept_language: str) -> str:
+    """Return the supported language that an Accept-Language header ranks highest.
+
+    >>> preferred_language("de, en;q=0.5, zh-TW;q=0.8"), preferred_language("fr")
     ('zh', 'en')
     """
-    asked = [(str(name).lower(), float(weight or 1)) for name, weight in _ASKED.findall(accept_language[:200])]
-    return max([("en", 0.0), *asked], key=lambda one: one[1])[0]
+    accepted = _ACCEPTED_LANGUAGE.findall(accept_language[:200])
+    choices = [(str(code).lower(), float(weight or 1)) for code, weight in accepted]
+    return max([("en", 0.0), *choices], key=lambda choice: choice[1])[0]
 
 
-class Language:
-    def __init__(self, code: str) -> None:
-        self.code = code
-        found = {} if code == "en" else tomllib.loads(files(__package__).joinpath(f"{code}.toml").read_text("utf-8"))
-        self._runbooks: dict[str, str] = found.get("runbooks", {})
-        self._page: dict[str, str] = found.get("page", {})
-        self._patterns = [(_pattern(english), ours) for english, ours in found.get("sentences", {}).items()]
+class Translator:
+    """Translates into one language. The templates call its methods as functions and filters."""
 
-    def text(self, english: str, /, **values: object) -> Markup:
-        """A sentence of the page's own. ``{n:event}`` and ``{n:key waits|keys wait}`` count.
+    def __init__(self, language: str) -> None:
+        self.language = language
+        self.translations = NullTranslations() if language == "en" else _load_catalog(language)
 
-        >>> str(Language("en").text("{n:event} of {key}", n=2000, key="<b>"))
-        '2,000 events of <bdi>&lt;b&gt;</bdi>'
+    def gettext(self, message_id: str, /, **arguments: object) -> Markup:
+        """Translate a message from a template and insert the escaped arguments.
+
+        >>> str(Translator("en").gettext("{n} of {key}", n=2000, key="<b>"))
+        '2,000 of <bdi>&lt;b&gt;</bdi>'
         """
+        return _format_html(self.translations.gettext(message_id), arguments)
 
-        def filled(field: re.Match[str]) -> str:
-            value = values[field[1]]
-            if isinstance(value, int):
-                return counted(value, field[2], field[3]) if field[2] else f"{value:,}"
-            return value if isinstance(value, Markup) else Markup("<bdi>{}</bdi>").format(harmless(str(value)))
+    def ngettext(self, message_id: str, plural_id: str, number: int, /, **arguments: object) -> Markup:
+        """Translate a message that has a plural form. The placeholder `{n}` stands for `number`."""
+        return _format_html(self.translations.ngettext(message_id, plural_id, number), {"n": number, **arguments})
 
-        return Markup(_FIELD.sub(filled, _with_code(self._page.get(english, english))))
-
-    def sentence(self, english: str) -> Markup:
-        """A finished sentence of the read model, known by its pattern; names and servers' words stay as they are."""
-        english = english if len(english) <= 700 else f"{english[:700]}…"
-        for pattern, ours in self._patterns:
-            if found := pattern.fullmatch(english):
-                return Markup(_with_code(ours.format(*found.groups())))
-        return Markup(_with_code(english) if self.code == "en" else f'<span lang="en">{_with_code(english)}</span>')
-
-    def runbook(self, name: str, english: str) -> str:
-        """The English one where ours is missing, or out of date: its commands are other ones."""
-        ours = self._runbooks.get(name, english)
-        return ours if {*_COMMAND.findall(ours)} == {*_COMMAND.findall(english)} else english
+    def translate(self, text: str, max_length: int = 700) -> Markup:
+        """Translate text from Python code, such as a finding's title. Text that is not marked stays in English."""
+        translatable = isinstance(text, TranslatableText)
+        if isinstance(text, TranslatableText):
+            text = translate(text, self.translations)
+        html = _escape_with_code_spans(text if len(text) <= max_length else f"{text[:max_length]}…")
+        return Markup(html if translatable or self.language == "en" else f'<span lang="en">{html}</span>')
 
     def duration(self, seconds: float) -> Markup:
+        """Format a duration in its two largest units."""
         whole = int(seconds)
         if 0.001 <= seconds < 1:
-            return self.text("{a} ms", a=int(seconds * 1000))
-        if seconds < 10:
-            return self.text("{a} s", a=Markup(f"{max(0.0, seconds):.1f}"))
+            return self.gettext("{milliseconds} ms", milliseconds=int(seconds * 1000))
         if whole < 60:
-            return self.text("{a} s", a=whole)
+            return self.gettext("{seconds} s", seconds=Markup(f"{max(0.0, seconds):.1f}") if seconds < 10 else whole)
         if whole < 3_600:
-            return self.text("{a} min {b} s", a=whole // 60, b=whole % 60)
+            return self.gettext("{minutes} min {seconds} s", minutes=whole // 60, seconds=whole % 60)
         if whole < 86_400:
-            return self.text("{a} h {b} min", a=whole // 3_600, b=whole // 60 % 60)
-        return self.text("{a} d {b} h", a=whole // 86_400, b=whole // 3_600 % 24)
+            return self.gettext("{hours} h {minutes} min", hours=whole // 3_600, minutes=whole // 60 % 60)
+        return self.gettext("{days} d {hours} h", days=whole // 86_400, hours=whole // 3_600 % 24)
 
 
-def _pattern(english: str) -> re.Pattern[str]:
-    # Atomic groups take the first occurrence of each fixed part. Trying every combination would take cubic time.
-    first, *rest = re.escape(english).replace(r"\(s\)", "s?").split(r"\{\}")
-    middle = "".join(f"(?>(.*?){fixed})" for fixed in rest[:-1])
-    return re.compile(first + middle + (f"(.*){rest[-1]}" if rest else ""), re.S)
+def _load_catalog(language: str) -> GNUTranslations:
+    """Compile the `.po` file in memory, so that there is no `.mo` file to keep up to date."""
+    compiled = BytesIO()
+    write_mo(compiled, read_po(BytesIO((files(__package__) / "locale" / f"{language}.po").read_bytes())))
+    return GNUTranslations(BytesIO(compiled.getvalue()))
 
 
-def _with_code(text: str) -> str:
-    """Escaped, with `commands` and 'names' set off."""
-    return _CODE.sub(lambda found: f"<code>{found[1] or found[2]}</code>", str(escape(harmless(text))))
+def _format_html(template: str, arguments: dict[str, object]) -> Markup:
+    def format_argument(placeholder: re.Match[str]) -> str:
+        value = arguments[placeholder[1]]
+        if isinstance(value, int):
+            return f"{value:,}"
+        return value if isinstance(value, Markup) else Markup("<bdi>{}</bdi>").format(harmless(str(value)))
+
+    return Markup(_PLACEHOLDER.sub(format_argument, _escape_with_code_spans(template)))
+
+
+def _escape_with_code_spans(text: str) -> str:
+    """Escape the text, and wrap `commands` and 'quoted names' in <code> elements."""
+    return _CODE_SPAN.sub(lambda match: f"<code>{match[1] or match[2]}</code>", str(escape(harmless(text))))

@@ -8,6 +8,7 @@ from typing import Final, Literal
 from urllib.parse import parse_qsl, urlencode
 
 from pillarbox.errors import ConfigError
+from pillarbox.i18n import gettext
 
 MOST_BYTES: Final = 512 * 1024
 """Of a form; it names each event that it is about."""
@@ -86,9 +87,9 @@ class Fields(dict[str, str]):
         try:
             found = cls(parse_qsl(encoded, max_num_fields=20))
         except ValueError as error:
-            raise Refused(400, "This request cannot be understood.") from error
+            raise Refused(400, gettext("This request cannot be understood.")) from error
         if any("\0" in value or (len(value) > 2_000 and name != "ticket") for name, value in found.items()):
-            raise Refused(400, "This request cannot be understood.")
+            raise Refused(400, gettext("This request cannot be understood."))
         return found
 
     def __missing__(self, name: str) -> str:

@@ -14,10 +14,10 @@ Payloads = Literal["nobody", "operators", "everybody"]
 
 
 @dataclass(frozen=True, slots=True)
-class PageOptions:
+class DashboardOptions:
     """Raises ConfigError (PB-001).
 
-    >>> PageOptions(name="shop", mask=["customer"], trace_url="https://jaeger.example/trace/{trace_id}").payloads
+    >>> DashboardOptions(name="shop", mask=["customer"], trace_url="https://jaeger.example/trace/{trace_id}").payloads
     'operators'
     """
 

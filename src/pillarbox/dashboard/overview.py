@@ -13,8 +13,16 @@ from pillarbox.ops.facts import Facts, Finding, Minute
 from pillarbox.ops.status import Status
 
 _MINUTE: Final = timedelta(minutes=1)
-_STOP_ALL: Final = ("no-relay", "broker-away", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")
-_STOP_ONE: Final = ("destination-missing", "too-few-replicas", "destination-refuses", "access-refused")
+_STOP_ALL: Final = (
+    "no-relay",
+    "broker-unavailable",
+    "lock",
+    "crash-loop",
+    "relay-stalled",
+    "log-lost",
+    "log-unreadable",
+)
+_STOP_ONE: Final = ("destination-missing", "too-few-replicas", "destination-rejects", "access-denied")
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,15 +13,15 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markdown_it import MarkdownIt
 from markupsafe import Markup, escape
 
-from pillarbox.dashboard.language import Language
+from pillarbox.dashboard.language import Translator
 from pillarbox.dashboard.messages import Response, link
 from pillarbox.dashboard.overview import obstacle
 from pillarbox.dashboard.payloads import harmless, masked, trace_id
 from pillarbox.ops import previews
 from pillarbox.ops.dead_letters import reason_id
-from pillarbox.ops.diagnose import SETTLED_BY_HAND, runbook, runbooks
-from pillarbox.ops.diagnose.relays import is_silent
-from pillarbox.ops.diagnose.wording import LATE, runs
+from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
+from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
+from pillarbox.ops.facts import LATE_SECONDS
 
 _TYPES: Final = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
 
@@ -42,9 +42,10 @@ def assets() -> dict[str, Response]:
 
 @cache
 def _environment(code: str) -> Environment:
-    language = Language(code)
+    translator = Translator(code)
     environment = Environment(
         loader=PackageLoader(__package__),
+        extensions=["jinja2.ext.i18n"],
         autoescape=True,
         finalize=lambda value: harmless(value) if isinstance(value, str) and not isinstance(value, Markup) else value,
         undefined=StrictUndefined,
@@ -52,18 +53,18 @@ def _environment(code: str) -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.filters.update(said=language.sentence, duration=language.duration, time=_time, number=_number)
-    environment.filters.update(masked=masked, reason_id=reason_id, trace_id=trace_id, runs=runs)
+    environment.install_gettext_callables(translator.gettext, translator.ngettext)  # type: ignore[attr-defined]
+    environment.filters.update(translate=translator.translate, duration=translator.duration, time=_time, number=_number)
+    environment.filters.update(masked=masked, reason_id=reason_id, trace_id=trace_id, runs=format_ranges)
     environment.globals.update(
-        t=language.text,
         language=code,
         link=lambda screen, query={}, /, **more: escape(link(screen, **{**query, **more})),
         version=hashlib.sha256(b"".join(one.body for _, one in sorted(assets().items()))).hexdigest()[:8],
-        runbook=cache(partial(_runbook, language)),
+        runbook=cache(partial(_runbook, translator)),
         obstacle=obstacle,
-        is_silent=is_silent,
-        LATE=LATE,
-        SETTLED_BY_HAND=SETTLED_BY_HAND,
+        is_silent=is_unresponsive,
+        LATE=LATE_SECONDS,
+        MANUALLY_CLOSED_CAUSES=MANUALLY_CLOSED_CAUSES,
         MOST=previews.MOST,
         MOST_BEHIND=previews.MOST_BEHIND,
     )
@@ -82,11 +83,11 @@ def _time(moment: datetime, exact: bool = False) -> Markup:
     return Markup('<time datetime="{}Z">{} <small>UTC</small></time>').format(written, written.replace("T", " "))
 
 
-def _runbook(language: Language, name: str) -> tuple[str, Markup] | None:
+def _runbook(translator: Translator, name: str) -> tuple[str, Markup] | None:
     """Its title and the rest, with links to the runbooks that it names."""
     if name not in runbooks():
         return None
-    text = language.runbook(name, english := runbook(name))
+    text = translator.translations.gettext(english := runbook(name))
     title, _, rest = text.partition("\n")
     linked = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\1](./runbook?name=\1)", rest)
     html = MarkdownIt("commonmark", {"html": False}).render(linked)

@@ -13,9 +13,10 @@ from pillarbox.dashboard.messages import Fields, Refused
 from pillarbox.dashboard.readings import BRIEF, Question, Reading
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import InvalidEventIdError
+from pillarbox.i18n import gettext
 from pillarbox.ops import audit, dead_letters, held, previews
 from pillarbox.ops.diagnose import runbooks
-from pillarbox.ops.diagnose.database import unreachable
+from pillarbox.ops.diagnose.database import diagnose_database_error
 from pillarbox.ops.find import Query, event_id_of
 
 T = TypeVar("T")
@@ -25,7 +26,7 @@ Shown = dict[str, Any]
 def now(sources: Sources, query: Fields) -> Shown:
     shown, status = consumers(sources, query), sources.status().reading()
     if status.value is None:
-        return shown | {"status": status, "findings": [unreachable(status.error)] if status.error else []}
+        return shown | {"status": status, "findings": [diagnose_database_error(status.error)] if status.error else []}
     return shown | {
         "status": status,
         "findings": status.value.findings,
@@ -36,7 +37,7 @@ def now(sources: Sources, query: Fields) -> Shown:
 
 def events(sources: Sources, query: Fields) -> Shown:
     if not re.fullmatch("[0-9]{0,18}", query["before"]):
-        raise Refused(400, "This request cannot be understood.")
+        raise Refused(400, gettext("This request cannot be understood."))
     wanted = Query(
         anything=query["q"].strip() or None,
         key=query.get("key"),
@@ -52,7 +53,7 @@ def event(sources: Sources, query: Fields) -> Shown:
     try:
         event_id = event_id_of(query["id"])
     except InvalidEventIdError as error:
-        raise Refused(404, "This is no event id of an outbox.") from error
+        raise Refused(404, gettext("This is no event id of an outbox.")) from error
     whole = sources.trace(event_id).reading(BRIEF)
     if whole.value is None:
         part, whole = sources.trace_in_outbox(event_id).reading(), sources.trace(event_id).reading(0)
@@ -104,12 +105,12 @@ def ghosts(sources: Sources, query: Fields) -> Shown:
         if asked := re.search(r"pillarbox reconcile --since (\d+)m", " ".join(one.commands)):
             found = sources.ghosts(one.since, timedelta(minutes=int(asked[1])))
             return {"found": found.reading(BRIEF), "command": asked[0]}
-    raise Refused(404, "Nothing is left to do here")
+    raise Refused(404, gettext("Nothing is left to do here"))
 
 
 def runbook(sources: Sources, query: Fields) -> Shown:
     if query["name"] not in runbooks():
-        raise Refused(404, "There is no such page.")
+        raise Refused(404, gettext("There is no such page."))
     return {}
 
 
@@ -128,7 +129,7 @@ def _moment(text: str) -> datetime | None:
     try:
         moment = datetime.fromisoformat(text)
     except ValueError as error:
-        raise Refused(400, "Write a time like 2026-03-01T14:00.") from error
+        raise Refused(400, gettext("Write a time like 2026-03-01T14:00.")) from error
     if not 1971 <= moment.year <= 9000:
-        raise Refused(400, "Write a time like 2026-03-01T14:00.")
+        raise Refused(400, gettext("Write a time like 2026-03-01T14:00."))
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)

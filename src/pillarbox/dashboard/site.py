@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from pillarbox.config import Config
 from pillarbox.dashboard.actions import ACTIONS, Order, Outcome
-from pillarbox.dashboard.language import preferred
+from pillarbox.dashboard.language import preferred_language
 from pillarbox.dashboard.messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
-from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.dashboard.readings import BRIEF
 from pillarbox.dashboard.rendering import assets, render
 from pillarbox.dashboard.screens import SCREENS
@@ -18,6 +18,7 @@ from pillarbox.dashboard.sources import Sources
 from pillarbox.dashboard.tickets import Ticket, Tickets
 from pillarbox.dashboard.visibility import visible_to
 from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidEventIdError, PillarboxError
+from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.ops import audit
 from pillarbox.ops.find import Query, event_id_of
@@ -31,9 +32,9 @@ _NEWS: Final = ("done", "met")
 class Site:
     """Safe between threads. ``how_to_enter`` is said to who is not logged in."""
 
-    def __init__(self, config: Config, options: PageOptions, secret: str, how_to_enter: str = "") -> None:
+    def __init__(self, config: Config, options: DashboardOptions, secret: str, how_to_enter: str = "") -> None:
         self._config, self._options, self._tickets = config, options, Tickets(secret)
-        self._how_to_enter = how_to_enter or "Log in to the application, then open this page again."
+        self._how_to_enter = how_to_enter or gettext("Log in to the application, then open this page again.")
         self._lock = threading.Lock()
         self._sources: Sources | None = None
 
@@ -57,7 +58,7 @@ class Site:
             return self._html(request, "refused", refused.status, sentence=refused.sentence, words="")
         except PillarboxError as error:
             code = 503 if isinstance(error, (DatabaseUnavailableError, BrokerUnavailableError)) else 400
-            return self._html(request, "refused", code, sentence="That did not work.", words=str(error))
+            return self._html(request, "refused", code, sentence=gettext("That did not work."), words=str(error))
 
     def _route(self, request: Request) -> Response:
         name, user, reads = request.path or "now", request.user, request.method in ("GET", "HEAD")
@@ -106,9 +107,9 @@ class Site:
         ticket = self._tickets.check(form["ticket"], self.sources.name, user.name, name)
         order = Order(ticket.data, form, user.name, form["reason"].strip())
         if len(order.reason) > 500 or not any(map(str.isalnum, order.reason)):
-            raise Refused(400, "Give a reason, in at most 500 characters. Nothing was changed.")
+            raise Refused(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
         if action.typed and form["number"].strip().replace(",", "") != str(ticket.count):
-            raise Refused(400, "That is not the number of events. Nothing was changed.")
+            raise Refused(400, gettext("That is not the number of events. Nothing was changed."))
         outcome = Outcome(0, "failed")
         if not audit.begin(tables, ticket.turn, action=name, what=ticket.what, by=order.by, reason=order.reason):
             self.sources.forget()
@@ -126,8 +127,8 @@ class Site:
         return redirect(link(action.screen, done=ticket.turn))
 
     def _html(self, request: Request, template: str, code: int = 200, /, **shown: Any) -> Response:
-        language = preferred(request.headers.get("accept-language", ""))
-        options = self._options if request.user else PageOptions()
+        language = preferred_language(request.headers.get("accept-language", ""))
+        options = self._options if request.user else DashboardOptions()
         shown = visible_to(request.user, options, shown)
         again = f"./{request.path}?{request.query}" if request.method == "POST" and request.path in ACTIONS else None
         return Response(
@@ -137,7 +138,7 @@ class Site:
 
 def _must_be_operator(user: User) -> None:
     if not user.may_act:
-        raise Refused(403, "Only an operator may do this.")
+        raise Refused(403, gettext("Only an operator may do this."))
 
 
 def _form(request: Request) -> Fields:
@@ -145,7 +146,7 @@ def _form(request: Request) -> Fields:
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))
     if site != "same-origin" and (site or (origin and origin.partition("://")[2] not in hosts)):
-        raise Refused(403, "This form was not made for you by this page. Nothing was changed.")
+        raise Refused(403, gettext("This form was not made for you by this page. Nothing was changed."))
     if len(request.body) > MOST_BYTES:
-        raise Refused(413, "This request cannot be understood.")
+        raise Refused(413, gettext("This request cannot be understood."))
     return Fields.parse(request.body.decode(errors="replace"))

@@ -14,9 +14,10 @@ from sqlalchemy import Connection
 
 from pillarbox import doctor
 from pillarbox.config import Config
-from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.dashboard.readings import PATIENCE, Question, Questions
 from pillarbox.errors import DeadlineExceededError
+from pillarbox.i18n import gettext
 from pillarbox.ops import audit, consumers
 from pillarbox.ops.find import Found, Query, find
 from pillarbox.ops.open_systems import open_places
@@ -35,11 +36,11 @@ _RECONCILE_SECONDS: Final = 30.0
 class Sources:
     """Raises what is wrong with the URLs, and connects to nothing before it is asked."""
 
-    def __init__(self, config: Config, options: PageOptions) -> None:
+    def __init__(self, config: Config, options: DashboardOptions) -> None:
         self.config, self._options = config, options
         with ExitStack() as stack:
             self.monitor = stack.enter_context(open_monitor(config, options.inboxes))
-            own = stack.enter_context(open_places({"outbox": config}))
+            own = stack.enter_context(open_places({gettext("outbox"): config}))
             others = stack.enter_context(open_places({}, options.inboxes))
             self._opened = stack.pop_all()
         self.tables, self.name = own.outboxes[0].tables, f"{own.inboxes[0].name} {config.table_prefix}"

@@ -19,16 +19,17 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from pillarbox.config import Config
 from pillarbox.dashboard.asgi import Adapter, outgoing
 from pillarbox.dashboard.messages import Response, User, redirect
-from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.dashboard.site import Site
 from pillarbox.errors import AuthenticationRequiredError, ListenError
+from pillarbox.i18n import gettext
 from pillarbox.telemetry.server import ListenAddress
 
 SESSION_SECONDS: Final = 8 * 3600
 _MOST_SESSIONS: Final = 50
 _LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 _LOOPBACK_HOST: Final = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?", re.I)  # a tunnel has any port
-_HOW_TO_ENTER: Final = "Open the newest address that the command has printed in its terminal. Each works once."
+_HOW_TO_ENTER: Final = gettext("Open the newest address that the command has printed in its terminal. Each works once.")
 
 
 class TokenLogin:
@@ -73,7 +74,7 @@ class TokenLogin:
 @contextmanager
 def serving(
     config: Config,
-    options: PageOptions,
+    options: DashboardOptions,
     user: User,
     address: ListenAddress,
     announce: Callable[[str], None],

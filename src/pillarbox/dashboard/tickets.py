@@ -16,6 +16,7 @@ import msgspec
 
 from pillarbox.dashboard.messages import Refused
 from pillarbox.errors import ConfigError
+from pillarbox.i18n import gettext
 
 LASTS: Final = 1_800
 
@@ -45,10 +46,10 @@ class Tickets:
     def check(self, signed: str, *scope: str) -> Ticket:
         body, _, signature = signed.partition(".")
         if not hmac.compare_digest(signature.encode(), self._signature(body, scope).encode()):
-            raise Refused(403, "This form was not made for you by this page. Nothing was changed.")
+            raise Refused(403, gettext("This form was not made for you by this page. Nothing was changed."))
         until, ticket = msgspec.json.decode(urlsafe_b64decode(body), type=tuple[float, Ticket])
         if self._now() > until:
-            raise Refused(403, "This form is more than half an hour old. Nothing was changed.")
+            raise Refused(403, gettext("This form is more than half an hour old. Nothing was changed."))
         return ticket
 
     def _signature(self, body: str, scope: tuple[str, ...]) -> str:

@@ -10,18 +10,18 @@ from dataclasses import fields, is_dataclass, replace
 from typing import Any, Final
 
 from pillarbox.dashboard.messages import User
-from pillarbox.dashboard.options import PageOptions
+from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.inbox.sql.effect_admin import EffectDetails
 from pillarbox.ops import audit, facts, places, trace
 from pillarbox.ops.consumers import GivenUp
 from pillarbox.ops.sql.marks import EffectRow
 from pillarbox.ops.sql.one_event import Content
-from pillarbox.ops.trace.story import timeline, verdict
+from pillarbox.ops.trace.story import build_timeline, build_verdict
 
 _ERROR_NAME: Final = re.compile(r"[\w.-]{1,80}(?:: \[PB-\d{3}\]|:|\Z)")
 
 
-def visible_to(user: User | None, options: PageOptions, values: dict[str, Any]) -> dict[str, Any]:
+def visible_to(user: User | None, options: DashboardOptions, values: dict[str, Any]) -> dict[str, Any]:
     """Return the template values without the payloads, headers and error messages that the user may not see."""
     allowed = user is not None and (
         options.payloads == "everybody" or (options.payloads == "operators" and user.may_act)
@@ -50,7 +50,7 @@ def _redact(value: Any) -> Any:
             return replace(value, detail=_hide_message(value.detail))
         case trace.Trace():  # its sentences quote the errors, so they are built again
             redacted = _redact(value.facts)
-            return trace.Trace(verdict(redacted), timeline(redacted), redacted)
+            return trace.Trace(build_verdict(redacted), build_timeline(redacted), redacted)
     return _redact_children(value)
 
 

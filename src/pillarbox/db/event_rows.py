@@ -205,7 +205,7 @@ def destinations(more: str | None) -> int:
 # JOINED
 # JOINED A delivery that moves from one table to the other between two statements would be seen in neither.
 UNFINISHED: Final = ("RETRY", "SCHEDULED", "HELD")
-ENDED: Final = ("DEAD", "BURIED")
+ENDED: Final = ("DEAD", "DISCARDED")
 _STRETCHES_PER_STATEMENT: Final = 60  # 16 partitions times 60 ranges: below the size at which MySQL scans
 
 

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, delete, insert, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_incident, sanitize_text
 
-WENT_BACK: Final = "went-back"
+DATABASE_REWOUND: Final = "database-rewound"
 """Row ids that the database has lost; the subject is the moment from which to reconcile."""
 ORPHANS: Final = "orphans"
 """Row ids among which there are orphans."""

@@ -2,7 +2,7 @@
 
 * ``outbox_event``    one immutable row per event, append-only; what change data capture reads.
 * ``outbox_ready``    one narrow row per event and destination that can go now: the hot table, no secondary index.
-* ``outbox_parked``   what cannot go now: RETRY and SCHEDULED (later), HELD (behind another one), DEAD, BURIED.
+* ``outbox_parked``   what cannot go now: RETRY and SCHEDULED (later), HELD (behind another one), DEAD, DISCARDED.
 * ``outbox_partition`` who owns each partition, under which token and nonce, and how far it is settled.
 * ``outbox_hold``     holds: keys (or whole destinations) whose later events wait, and why.
 * ``outbox_relay``    the relays that live, what each is doing, since when and why.
@@ -150,7 +150,7 @@ outbox_parked = Table(
     Column("id", _id, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("state", _bytewise(_ascii(9)), nullable=False),
-    Column("due_at", _moment, nullable=True),  # NULL for HELD, DEAD and BURIED
+    Column("due_at", _moment, nullable=True),  # NULL for HELD, DEAD and DISCARDED
     Column("attempts", SmallInteger, nullable=False),
     Column("claims", SmallInteger, nullable=False, server_default="0", info=_SINCE_2),
     Column(
@@ -402,7 +402,7 @@ outbox_archive_delivery = Table(
     archive_metadata,
     _like(outbox_event.c.event_id, key=True),
     _like(outbox_receipt.c.destination_no, key=True),
-    _like(outbox_parked.c.state),  # SENT, DEAD or BURIED
+    _like(outbox_parked.c.state),  # SENT, DEAD or DISCARDED
     Column("ended_at", outbox_receipt.c.sent_at.type, nullable=False),
     *(
         _like(column, nullable=True)

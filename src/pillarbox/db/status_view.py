@@ -8,7 +8,7 @@ One row for each event and destination. A column means the same in every branch;
 * ``SCHEDULED``   not to be sent before ``next_retry_at``,
 * ``HELD``        behind another event of its key or destination; ``last_error`` says which and why,
 * ``DEAD``        given up, with ``last_error``; a person decides,
-* ``BURIED``      given up for good by a person,
+* ``DISCARDED``      given up for good by a person,
 * ``SENT``        a receipt or a range says so; ``broker_partition`` and ``broker_offset`` where the broker has them,
 * ``ORPHAN``      an event without work and without receipt: a foreign writer, or a row deleted by hand.
 
@@ -165,7 +165,7 @@ def _without_rows(dialect: str, schema: int, ranges: bool) -> str:
             f"  AND NOT EXISTS (SELECT 1 FROM ({partitions}) p, outbox_ready r\n"
             "    WHERE r.partition_no = p.partition_no AND r.id = w.id)\n"
             "  AND NOT EXISTS (SELECT 1 FROM outbox_parked k\n"
-            "    WHERE k.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'BURIED') AND k.id = w.id)"
+            "    WHERE k.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED') AND k.id = w.id)"
         ),
     )
 

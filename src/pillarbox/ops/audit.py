@@ -22,7 +22,7 @@ from pillarbox.db import incidents as notes
 from pillarbox.db.incidents import Incident
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql import audit
-from pillarbox.ops.sql.replay import BURIED, REQUEUED
+from pillarbox.ops.sql.replay import DISCARDED, REQUEUED
 
 MOST: Final = 100
 _DIGITS: Final = 8
@@ -102,7 +102,7 @@ def merged(entries: Iterable[Entry]) -> list[Entry]:
 
 
 def _left_by(record: Entry, action: Entry) -> bool:
-    kind = "bury" if action.action == "skip" else action.action
+    kind = "discard" if action.action == "skip" else action.action
     same = (record.by, record.reason, record.action) == (action.by, action.reason, kind)
     return same and abs(record.at - action.at) < _SAME_ACTION
 
@@ -110,8 +110,8 @@ def _left_by(record: Entry, action: Entry) -> bool:
 def _runs(records: Iterable[audit.Record]) -> Iterator[Entry]:
     for (by, reason, _), run in groupby(records, lambda one: (one.by, one.reason, f"{one.at:%F %R}")):
         rows = list(run)
-        prefix = next((one for one in (BURIED, REQUEUED) if reason.startswith(one)), "")
-        action = {BURIED: "bury", REQUEUED: "requeue", "": "replay"}[prefix]
+        prefix = next((one for one in (DISCARDED, REQUEUED) if reason.startswith(one)), "")
+        action = {DISCARDED: "discard", REQUEUED: "requeue", "": "replay"}[prefix]
         yield Entry(rows[-1].at, by, action, "", reason.removeprefix(prefix), len(rows))
 
 

@@ -23,7 +23,7 @@ from pillarbox.ops.sql import events, inspect
 from pillarbox.ops.sql.dead import PAGE, DeadFilter, DeadRow, dead_rows
 from pillarbox.ops.sql.deliveries import deliveries_of
 from pillarbox.ops.sql.inspect import DeadLetterDetails
-from pillarbox.ops.sql.replay import bury as bury_in_transaction
+from pillarbox.ops.sql.replay import discard as discard_in_transaction
 
 __all__ = [
     "DeadFilter",
@@ -32,9 +32,9 @@ __all__ = [
     "DeadLetterPage",
     "DeadReason",
     "DeadReasons",
-    "bury",
     "by_reason",
     "details",
+    "discard",
     "look_up",
     "page",
     "reason_id",
@@ -127,7 +127,7 @@ def _with(group: DeadReason | None, row: DeadRow) -> DeadReason:
 
 class Named(NamedTuple):
     """What names say: those of no dead letter, with what became of the event; those of a letter whose event is gone
-    (``row:<number>``), which can only be buried; and those of events whose work is gone, as good as dead letters."""
+    (``row:<number>``), which can only be discarded; and those of events whose work is gone, as good as dead letters."""
 
     not_dead: dict[str, str]
     without_event: list[str]
@@ -147,7 +147,7 @@ def look_up(connection: Connection, names: Sequence[str]) -> Named:
     )
 
 
-def bury(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
+def discard(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
     """Give these dead letters or orphans up for good; returns how many deliveries. What waited behind them goes on."""
-    some = partial(bury_in_transaction, by=by, reason=reason)
+    some = partial(discard_in_transaction, by=by, reason=reason)
     return sum(tables.write(partial(some, event_ids=part)) for part in chunked(names, BATCH))

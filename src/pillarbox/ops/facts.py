@@ -14,6 +14,9 @@ MOST_DESTINATIONS: Final = 50
 OTHER: Final = "(other)"
 """Stands for all destinations beyond MOST_DESTINATIONS: names that are made up per event must fill nothing."""
 
+LATE_SECONDS: Final = 5.0
+"""An event that has waited this long is late, and needs a finding to explain it."""
+
 Severity = Literal["critical", "warning", "notice"]
 """Somebody is needed now; somebody is needed; it ends by itself."""
 
@@ -200,6 +203,15 @@ class Facts:
     def age(self, moment: datetime | None) -> float:
         """Seconds since then; 0 for None."""
         return 0.0 if moment is None else (self.now - moment).total_seconds()
+
+    def active_relays(self) -> list[RelayFacts]:
+        """Return the relays whose registration has not expired."""
+        return [relay for relay in self.relays if relay.alive_until > self.now]
+
+    def open_incidents(self, kind: str) -> list[Incident]:
+        """Return the incidents of this kind that were recorded after an operator last closed their finding."""
+        closed = [note.reported_at for note in self.notes if (note.kind, note.subject) == ("settled", kind)]
+        return [note for note in self.notes if note.kind == kind and all(time < note.reported_at for time in closed)]
 
     def count(self, *states: str) -> int:
         """Deliveries in these states."""

@@ -54,7 +54,7 @@ def release_destination(tables: Transactions, destination: str) -> int:
 def skip(
     tables: Transactions, key: str, destination: str | None, *, by: str, reason: str, seen: Seen | None = None
 ) -> int:
-    """Bury the event that holds up this key, and let go what waits behind it; returns how many holds there were."""
+    """Discard the event that holds up this key, and let go what waits behind it; returns how many holds there were."""
     return tables.write(lambda c: skip_in_transaction(c, _unchanged(c, key, destination, seen), by=by, reason=reason))
 
 

@@ -14,7 +14,7 @@ class Overview(NamedTuple):
 
 
 class DeadLetter(NamedTuple):
-    """An event that was given up. ``state`` is DEAD, or BURIED when a person gave it up for good."""
+    """An event that was given up. ``state`` is DEAD, or DISCARDED when a person gave it up for good."""
 
     event_id: str
     event_type: str

@@ -10,6 +10,7 @@ from datetime import datetime
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import InvalidFileError, PillarboxError
+from pillarbox.i18n import gettext
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +83,12 @@ def asking(place: str, gaps: list[Gap]) -> Iterator[None]:
 
 def not_browsable(broker: Broker | None) -> Gap:
     """Why a broker is not read."""
-    return Gap("broker", "it keeps nothing that can be read again" if broker else "none is given (--broker URL)")
+    return Gap(
+        gettext("broker"),
+        gettext("this broker does not keep delivered messages")
+        if broker
+        else gettext("no broker is configured (--broker URL)"),
+    )
 
 
-NO_INBOX = Gap("inbox", "no consumer is known; give their databases (--inbox URL)")
+NO_INBOX = Gap(gettext("inbox"), gettext("no consumers found; specify their databases (--inbox URL)"))

@@ -1,4 +1,4 @@
-"""Replaying or burying dead letters: they are counted first, and exactly those are taken."""
+"""Replaying or discarding dead letters: they are counted first, and exactly those are taken."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql.dead import PAGE, DeadFilter, DeadRow, dead_rows, may_have_arrived, numbered_rows
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
 from pillarbox.ops.sql.events import numbered
-from pillarbox.ops.sql.replay import bury_rows, check_name, replay_rows
+from pillarbox.ops.sql.replay import check_name, discard_rows, replay_rows
 
 BATCH: Final = 200
 """Deliveries in one transaction; fewer when the rate is lower, so that each second has its share."""
@@ -79,7 +79,7 @@ def replay(
 ) -> Iterator[int]:
     """Send them again, ``rate`` a second (0: no limit); yields the number of deliveries after each committed batch.
 
-    One that somebody else has replayed or buried meanwhile is passed over, even if it is dead again. Ending it early
+    One that somebody else has replayed or discarded meanwhile is passed over, even if it is dead again. Ending it early
     leaves what was yielded replayed and the rest dead. ConfigError (PB-001) when ``by`` is empty or too long.
     """
     check_name(by)
@@ -92,10 +92,10 @@ def replay(
                 pause(max(0.0, began + moved / rate - time_source.monotonic()))
 
 
-def bury(tables: Transactions, letters: Counted, *, by: str, reason: str) -> int:
+def discard(tables: Transactions, letters: Counted, *, by: str, reason: str) -> int:
     """Give them up for good; returns how many deliveries. What waited behind them goes on."""
     check_name(by)
-    how = partial(bury_rows, by=by, reason=reason)
+    how = partial(discard_rows, by=by, reason=reason)
     return sum(tables.write(partial(_change, letters=part, how=how)) for part in _parts(letters, BATCH))
 
 
@@ -107,7 +107,7 @@ def unsent_first(tables: Transactions, letters: Counted, seconds: float) -> Deli
         one = next((one for one in found if one.destination_no == letters.dests[0]), None)
         if one is None or one.state == "SENT":  # with `keep = 0`, an event goes when it is sent
             return None
-        if one.state in ("DEAD", "BURIED") or time.monotonic() > deadline:
+        if one.state in ("DEAD", "DISCARDED") or time.monotonic() > deadline:
             return one
         time.sleep(_LOOK_EVERY)
 

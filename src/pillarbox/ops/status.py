@@ -21,7 +21,7 @@ from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
-from pillarbox.ops.diagnose import CAUSES, SETTLED_BY_HAND, diagnose
+from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.sql import facts, history, inspect
 from pillarbox.ops.sql.backlog import backlog
@@ -51,11 +51,11 @@ WHY: Final = {
     "HELD": "wait behind another event of their key or destination: pillarbox held list",
     "DEAD": "given up, and wait for you: pillarbox dead list",
     "MISPLACED": "in a wrong partition: written with another hash, or another number of partitions",
-    "BURIED": "given up for good, kept for the record",
+    "DISCARDED": "given up for good, kept for the record",
 }
 """What a person may want to know about the events of a state."""
 
-_FINISHED: Final = ("SENT", "DEAD", "BURIED")
+_FINISHED: Final = ("SENT", "DEAD", "DISCARDED")
 
 
 class Status(NamedTuple):
@@ -186,7 +186,7 @@ def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, set
     """
     if cause not in CAUSES:
         raise ConfigError(f"There is no cause {cause!r}.", fix=f"Choose from {', '.join(CAUSES)}.")
-    if settled and cause not in SETTLED_BY_HAND:
+    if settled and cause not in MANUALLY_CLOSED_CAUSES:
         raise ConfigError(f"{cause} goes by itself once it is cured.", fix=f"See `pillarbox runbook {cause}`.")
     notes.write(connection, notes.SETTLED if settled else notes.ACK, by=by, subject=cause, body=reason)
 
@@ -195,7 +195,7 @@ def _notes(connection: Connection) -> list[Incident]:
     return [
         one
         for kind in (
-            notes.WENT_BACK,
+            notes.DATABASE_REWOUND,
             notes.LOG_INCOMPLETE,
             notes.LOG_RECOVERED,
             notes.BROKER_CHANGED,

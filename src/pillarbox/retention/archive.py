@@ -28,7 +28,7 @@ _ENDED: Final = quoted(ENDED)
 
 
 class ArchivedDelivery(NamedTuple):
-    """How one delivery ended: SENT by a relay at a time, or DEAD or BURIED with an error."""
+    """How one delivery ended: SENT by a relay at a time, or DEAD or DISCARDED with an error."""
 
     destination_no: int
     state: str

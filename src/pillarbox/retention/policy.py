@@ -22,7 +22,7 @@ _LONGEST_BACK_OFF: Final = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Keep:
-    """Seconds for which events stay after their end. ``dead`` None: dead and buried events stay for ever.
+    """Seconds for which events stay after their end. ``dead`` None: dead and discarded events stay for ever.
 
     >>> Keep(sent=7 * 86_400).dead is None
     True

@@ -220,7 +220,7 @@ def _locked(connection: Connection, dialect: PruneDialect, holds: Sequence[HoldK
     return found
 
 
-# JOINED Which dead and buried events may go. Only on request, only whole events, and never one that others wait behind.
+# JOINED Which dead and discarded events may go. Only on request, only whole events, and never one that others wait behind.
 _KEYS_PER_STATEMENT_PARKED: Final = 250
 _KEY_PARKED: Final = "partition_no, key_hash, id, destination_no"
 _BY_KEY_PARKED: Final = LookUp(_KEY_PARKED, "outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
@@ -264,9 +264,9 @@ def ended_after(
 def removable_ended(
     connection: Connection, dialect: PruneDialect, ids: Sequence[int], bounds: Bounds, *, lock: bool
 ) -> Ended:
-    """Of these ids, the events whose deliveries all ended: by a receipt, or dead or buried, each old enough.
+    """Of these ids, the events whose deliveries all ended: by a receipt, or dead or discarded, each old enough.
 
-    The head of a hold stays, whatever its age, while events wait behind it for a decision (replay, skip or bury).
+    The head of a hold stays, whatever its age, while events wait behind it for a decision (replay, skip or discard).
     Locks, with ``lock``, holds, parked rows and events, in this order.
     """
     parked = _parked(connection, dialect, [number for number in ids if number < bounds.highest], bounds)
@@ -327,7 +327,7 @@ def _parked(
 def _locked_parked(
     connection: Connection, dialect: PruneDialect, parked: dict[int, set[ParkedKey]]
 ) -> dict[int, set[ParkedKey]]:
-    """Those ids of which every row could be locked and is still dead or buried."""
+    """Those ids of which every row could be locked and is still dead or discarded."""
     still = f"state IN ({quoted(ENDED)})"
     got: dict[int, set[ParkedKey]] = defaultdict(set)
     for part in chunked(sorted(key for rows in parked.values() for key in rows), _KEYS_PER_STATEMENT_PARKED):

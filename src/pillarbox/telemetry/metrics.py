@@ -111,7 +111,7 @@ OTHERS: Final[Mapping[str, str]] = {
     "pillarbox_build_info": "1, with the version as label",
 }
 
-STATES: Final = ("READY", "RETRY", "HELD", "SCHEDULED", "DEAD", "BURIED")
+STATES: Final = ("READY", "RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
 HOLDS: Final = ("backoff", "dead", "outage", "drain")
 
 

@@ -64,4 +64,4 @@ def test_deleting_the_newest_events_counts_as_a_restore_only_if_one_was_publishe
         assert (newest.lost is not None) == went_back
         world.broker.down = False
         world.add()
-        wait_until(lambda: 4 in world.arrived and ("went-back" in findings(world)) == went_back)
+        wait_until(lambda: 4 in world.arrived and ("database-rewound" in findings(world)) == went_back)

@@ -226,9 +226,9 @@ def test_without_them_what_was_sent_ahead_of_the_standby_is_a_finding_and_nothin
         new = pair.promote()
         new.add(100)  # with the ids of the lost ones, and at their place in the log
 
-        wait_until(lambda: "went-back" in findings(new))
+        wait_until(lambda: "database-rewound" in findings(new))
         wait_until(lambda: new.states() == {"SENT": 103})
-        wait_until(lambda: findings(new).keys() == {"went-back"})
+        wait_until(lambda: findings(new).keys() == {"database-rewound"})
     new.check_all_arrived_in_order()
 
 

@@ -135,6 +135,6 @@ def test_files_that_are_restored_under_a_running_relay_are_a_finding_and_cost_no
         world.engine.dispose()
         world.add(3)
 
-        wait_until(lambda: "went-back" in findings(world))
+        wait_until(lambda: "database-rewound" in findings(world))
         wait_until(lambda: world.states() == {"SENT": 5})
     world.check_all_arrived_in_order()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Page
+    from playwright.sync_api import Browser, Dashboard
 
 DESK, PHONE = {"width": 1360, "height": 900}, {"width": 375, "height": 740}
 ZOOMED = {"width": 640, "height": 400}
@@ -29,13 +29,13 @@ def chromium() -> Iterator[Browser]:
         yield browser
 
 
-def settled(page: Page) -> None:
+def settled(page: Dashboard) -> None:
     """Until every panel has its answer."""
     page.wait_for_load_state()
     page.locator("[data-pending]").first.wait_for(state="detached", timeout=120_000)
 
 
-def faults(page: Page, *only: str) -> list[str]:
+def faults(page: Dashboard, *only: str) -> list[str]:
     """What axe finds, by all its rules or ``only`` these, and whether the page is wider than its window."""
     from axe_playwright_python.sync_playwright import Axe
 

@@ -15,7 +15,7 @@ from starlette.routing import Mount
 from starlette.testclient import TestClient
 
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, RetryPolicy, relay_for
-from pillarbox.dashboard import Page, PageOptions, User
+from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.effects import Effects
 from tests.acceptance.events import Shop
@@ -78,8 +78,12 @@ class Office:
         stack.callback(self.engine.dispose)
 
     def application(self, database: str | None = None, **options: Any) -> Starlette:
-        page = Page(
-            database or self.engine, broker=self.shop.broker, login=login, secret=SECRET, options=PageOptions(**options)
+        page = Dashboard(
+            database or self.engine,
+            broker=self.shop.broker,
+            login=login,
+            secret=SECRET,
+            options=DashboardOptions(**options),
         )
         return Starlette(routes=[Mount("/ops/outbox", self.stack.enter_context(closing(page)))])
 

@@ -39,12 +39,12 @@ def test_burying_takes_one_reason_and_needs_the_number(office: Office) -> None:
     for keys, error in (("ab", "too large"), ("c", "too large, and malformed")):
         office.add(*keys)
         office.shop.kill_all(error)
-    form = office.open("dead").says("3 dead letters, 2 reasons").click("Bury…")
+    form = office.open("dead").says("3 dead letters, 2 reasons").click("Discard…")
 
     assert form.send(number="3").status == form.send(number="2", reason=" \u200b").status == 400
     assert office.states() == {"DEAD": 3}
-    form.send(number="2").says("Buried 2 events")
-    assert office.states() == {"BURIED": 2, "DEAD": 1}
+    form.send(number="2").says("Discarded 2 events")
+    assert office.states() == {"DISCARDED": 2, "DEAD": 1}
 
 
 @on_servers
@@ -59,7 +59,7 @@ def test_skip_and_release_say_what_overtakes_and_spare_an_event_that_nobody_saw(
     office.relay(100).run(until_empty=True)
     now.click("Release…").says("stays a dead letter").send().go("log").says("Released a key", "by command")
     office.relay(100).run(until_empty=True)
-    assert office.states() == {"BURIED": 2, "DEAD": 1, "SENT": 3}
+    assert office.states() == {"DISCARDED": 2, "DEAD": 1, "SENT": 3}
 
 
 def test_others_see_who_is_on_it_and_orphans_are_requeued(office: Office) -> None:

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 WAYS = {
     **{name: (name,) for name in SCREENS},
-    **{name: ("dead", name) for name in ("event", "replay", "bury", "redeliver", "settle")},
+    **{name: ("dead", name) for name in ("event", "replay", "discard", "redeliver", "settle")},
     **{name: ("waiting", name) for name in ("release", "skip")},
     **{name: ("now", name) for name in ("ack", "requeue")},
     "resolve": ("consumers", "resolve"),
@@ -130,7 +130,7 @@ def test_each_action_is_done_with_and_without_javascript(
         "release": "Released",
         "replay": "confirmed it",
     }
-    said |= {"bury": "Buried 1", "redeliver": "applied it", "settle": "Closed", "resolve": "Resolved"}
+    said |= {"discard": "Discarded 1", "redeliver": "applied it", "settle": "Closed", "resolve": "Resolved"}
     with office.relay().started(), office.consumer().start(60):
         for name, words in said.items():
             page.goto(troubled + WAYS[name][0])
@@ -215,7 +215,7 @@ def cure(page: Any, scene: Scene, cause: str) -> None:
     if cause == "no-relay":
         assert page.inner_text(".command code") == "pillarbox relay"
         scene.start_relay()
-    elif cause == "went-back":
+    elif cause == "database-rewound":
         follow(page, "ghosts")
         assert page.inner_text("h1") == f"{scene.ghosts} ghosts"
         assert not faults(page)
@@ -225,7 +225,7 @@ def cure(page: Any, scene: Scene, cause: str) -> None:
     elif cause == "orphans":
         follow(page, "requeue")
         act(page)
-    elif cause not in ("broker-away", "access-refused"):
+    elif cause not in ("broker-unavailable", "access-denied"):
         follow(page, "dead")
         follow(page, "redeliver" if cause == "consumer-dead-letters" else "replay")
         while page.locator("[name=reason]").count():

@@ -6,7 +6,7 @@ import time
 import httpx
 import pytest
 
-from pillarbox.dashboard import Page, PageOptions, User
+from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.dashboard.actions import ACTIONS
 from pillarbox.dashboard.messages import Refused
 from pillarbox.dashboard.payloads import masked
@@ -31,7 +31,7 @@ def test_a_form_counts_only_for_its_user_its_action_and_from_its_page(office: Of
     dead = office.open("dead")
     form = dead.click("Replay…")
     refused = [
-        *(form.send(ticket=one) for one in ("", "é.é", f"x{form.ticket}", dead.click("Bury…").ticket)),
+        *(form.send(ticket=one) for one in ("", "é.é", f"x{form.ticket}", dead.click("Discard…").ticket)),
         *(form.send({"x-user": one}) for one in ("bo", "viewer", "")),
         form.send({"sec-fetch-site": "same-site"}),
         form.send({"origin": "http://elsewhere.example"}),
@@ -53,7 +53,7 @@ def test_hostile_text_is_shown_and_harmless(office: Office) -> None:
     office.shop.kill_all(HOSTILE * 100)
     now = office.open(language="zh").go("ack?cause=dead-letters").send(reason=HOSTILE)
 
-    for seen in (now, *map(now.go, ("events", f"event?id={one}", "dead", f"bury?id={one}&to=orders", "log"))):
+    for seen in (now, *map(now.go, ("events", f"event?id={one}", "dead", f"discard?id={one}&to=orders", "log"))):
         seen.says("<script>alert(1)", "\\u202e", "{{7*7}}")
         assert not re.search("<script>|<img src=x|[\u202e\x1b]", seen.response.text)
         assert len(seen.response.text) < 50_000
@@ -93,7 +93,7 @@ def test_a_secret_does_not_slip_through_the_mask(payload: bytes) -> None:
 def test_an_address_works_once_and_its_session_ends(office: Office, seconds: int, status: int) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
-        serving(config_for(office.engine), PageOptions(), User("ann"), address, urls.append, seconds),
+        serving(config_for(office.engine), DashboardOptions(), User("ann"), address, urls.append, seconds),
         httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
     ):
         assert client.get(f"{urls[0]}x").status_code == 403
@@ -106,7 +106,7 @@ def test_an_address_works_once_and_its_session_ends(office: Office, seconds: int
 def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Office) -> None:
     urls, address = list[str](), ListenAddress("127.0.0.1", 0)
     with (
-        serving(config_for(office.engine), PageOptions(), User("ann"), address, urls.append),
+        serving(config_for(office.engine), DashboardOptions(), User("ann"), address, urls.append),
         httpx.Client(timeout=60, trust_env=False) as client,
     ):
         for host in ("evil.example", "localhost.evil.example:9470", "127.0.0.1@evil.example", "[", ""):
@@ -118,6 +118,6 @@ def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Of
 def test_nothing_is_open_by_default(office: Office, inline: Inline) -> None:
     inline.run("web", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
     with pytest.raises(AuthenticationRequiredError):
-        Page(office.engine, login=None, secret=SECRET)
+        Dashboard(office.engine, login=None, secret=SECRET)
     with pytest.raises(ConfigError):
-        Page(office.engine, login=lambda request: None, secret="")
+        Dashboard(office.engine, login=lambda request: None, secret="")

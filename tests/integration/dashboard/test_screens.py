@@ -2,10 +2,8 @@
 
 import re
 import threading
-import tomllib
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from importlib.resources import files
 
 import httpx
 import pytest
@@ -13,8 +11,8 @@ from litestar import Litestar, asgi
 from litestar.testing import TestClient
 from sqlalchemy import Engine, event
 
-from pillarbox.dashboard import Page, User, overview
-from pillarbox.dashboard.language import Language
+from pillarbox.dashboard import Dashboard, User, overview
+from pillarbox.dashboard.language import Translator
 from pillarbox.dashboard.readings import Questions
 from pillarbox.ops.facts import Backlog, Facts, Finding, Minute
 from pillarbox.ops.status import Status
@@ -38,7 +36,9 @@ def test_an_event_is_found_and_followed(office: Office) -> None:
     found.go(f"events?q={other}").says(other, "Timeline")
     found.go("events?until=2001-01-01T00:00").says("None found")
     assert {found.go(f"events?{bad}").status for bad in ("q=%00", "before=x", "since=0001-01-01", "until=x")} == {400}
-    assert {found.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/zh.toml")} == {404}
+    assert {found.go(bad).status for bad in ("event?id=x", "runbook?name=../cli", "base", "%2e%2e/locale/zh.po")} == {
+        404
+    }
 
 
 def test_ten_pages_cost_what_one_costs(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,29 +100,15 @@ def test_findings_are_in_chinese_and_their_evidence_is_not(office: Office) -> No
     office.block("a", behind=1)
     seen = office.open(language="zh-CN,en;q=0.5").says("有 1 条死信", "排除原因", "too large for the embedded log")
     assert '<span lang="en">' not in seen.response.text
-    assert Language("zh").runbook("lock", "Run `pillarbox new`.") == "Run `pillarbox new`."
-    assert Language("zh").sentence("A new <cause>") == '<span lang="en">A new &lt;cause&gt;</span>'
-
-
-def test_each_sentence_of_the_page_has_its_chinese() -> None:
-    room = files("pillarbox.dashboard")
-    chinese = tomllib.loads((room / "zh.toml").read_text("utf-8"))["page"]
-    sources = [*(room / "templates").iterdir(), *(one for one in room.iterdir() if one.name.endswith(".py"))]
-    code = "".join(one.read_text("utf-8") for one in sources)
-
-    assert {
-        text for _, text in re.findall(r"""(?:\bt\(|Refused\(\d+, )(["'])(.+?)\1""", code)
-    } - chinese.keys() == set()
-    for english, ours in chinese.items():
-        assert english in code
-        assert {*re.findall(r"\{(\w+)", english)} == {*re.findall(r"\{(\w+)", ours)}
+    assert Translator("zh").translations.gettext("Run `pillarbox new`.") == "Run `pillarbox new`."
+    assert Translator("zh").translate("A new <cause>") == '<span lang="en">A new &lt;cause&gt;</span>'
 
 
 def test_it_is_mounted_in_litestar_with_an_async_login(office: Office) -> None:
     async def login(request: object) -> User:
         return User("ann")
 
-    page = office.stack.enter_context(closing(Page(office.engine, login=login, secret=SECRET)))
+    page = office.stack.enter_context(closing(Dashboard(office.engine, login=login, secret=SECRET)))
     mounted = asgi("/outbox", is_mount=True, copy_scope=True)(page)
     with TestClient(Litestar([mounted], logging_config=None)) as client:
         assert client.get("/outbox").url.path == "/outbox/"

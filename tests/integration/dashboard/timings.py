@@ -11,7 +11,7 @@ import time
 from contextlib import closing
 from statistics import median
 
-from pillarbox.dashboard import PageOptions, User, readings, screens
+from pillarbox.dashboard import DashboardOptions, User, readings, screens
 from pillarbox.dashboard.messages import Request
 from pillarbox.dashboard.site import Site
 from pillarbox.relay_factory import config_for
@@ -31,7 +31,7 @@ def timed(site: Site, link: str) -> tuple[float, str]:
 
 def main(database: str) -> None:
     readings.PATIENCE = screens.BRIEF = 60
-    with closing(Site(config_for(database), PageOptions(), secrets.token_hex())) as site:
+    with closing(Site(config_for(database), DashboardOptions(), secrets.token_hex())) as site:
         for link in (*SCREENS, "events?q=nowhere", re.findall(r'event\?id=[^"]+', timed(site, "events")[1])[0]):
             timed(site, link)
             began = time.process_time()

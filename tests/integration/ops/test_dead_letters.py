@@ -10,7 +10,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.inspect import count_dead, dead_letter, dead_letters, overview
-from pillarbox.ops.sql.replay import bury, replay
+from pillarbox.ops.sql.replay import discard, replay
 from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.retention.policy import Keep
 from pillarbox.retention.pruner import Pruner, PruneRules, run
@@ -112,7 +112,7 @@ def test_what_is_left_of_a_deleted_event_lets_its_key_go_on_when_buried_and_is_p
     relay.leave()
     outbox.lose_event(first)
     with outbox.engine.begin() as connection:
-        assert bury(connection, [f"row:{first}"], by="me", reason="deleted by hand") == 1
+        assert discard(connection, [f"row:{first}"], by="me", reason="deleted by hand") == 1
     assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
     outbox.run("DELETE FROM outbox_hold")
     run(Pruner(outbox.engine, PruneRules(Keep(sent=0, dead=0))))

@@ -47,13 +47,13 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
     assert (found(monitor)["no-relay"].events, found(monitor)["no-relay"].keys) == (2, 2)
     writes = outbox.relay().store.journal
     writes.state(RelayState("broker-outage", "no route"))
-    first = found(monitor)["broker-away"]
+    first = found(monitor)["broker-unavailable"]
     writes.state(RelayState("broker-outage", "100% \0 down: 拒绝"))
-    Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-away", by="ada", reason="restarting it"))
-    second = found(monitor)["broker-away"]
+    Transactions(outbox.engine).write(lambda c: acknowledge(c, "broker-unavailable", by="ada", reason="restarting it"))
+    second = found(monitor)["broker-unavailable"]
     assert (second.since, second.evidence[0][-2:], second.ack.reported_by) == (first.since, "拒绝", "ada")
     writes.state(WORKING)
-    assert "broker-away" not in found(monitor)
+    assert "broker-unavailable" not in found(monitor)
     with pytest.raises(ConfigError, match="by itself"):
         Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", settled=True))
 
@@ -142,8 +142,10 @@ def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, mo
     with pytest.raises(DatabaseUnavailableError, match="lost commits"):
         relay.store.has_work([])
     relay.store.journal.state(WORKING)
-    assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["went-back"].title
-    Transactions(outbox.engine).write(lambda c: acknowledge(c, "went-back", by="ada", reason="redone", settled=True))
+    assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["database-rewound"].title
+    Transactions(outbox.engine).write(
+        lambda c: acknowledge(c, "database-rewound", by="ada", reason="redone", settled=True)
+    )
     assert found(monitor) == {}
 
 
@@ -165,7 +167,7 @@ def test_after_a_reconnect_a_loss_is_told_from_pruning(outbox: SqlOutbox, monito
     relay.store._engine.dispose()
     relay.store.members()
     relay.store.journal.state(WORKING)
-    finding = found(monitor).get("went-back")
+    finding = found(monitor).get("database-rewound")
     assert (finding and finding.severity) == {"pruned": None, "event": "critical", "receipt": "warning"}[what]
 
 

@@ -18,7 +18,7 @@ from pillarbox.ops import held as ops
 from pillarbox.ops.sql import holds
 from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.inspect import overview
-from pillarbox.ops.sql.replay import bury, replay
+from pillarbox.ops.sql.replay import discard, replay
 from pillarbox.ops.sql.skip import skip
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
 from pillarbox_lab.conformance.store_world import event
@@ -152,18 +152,18 @@ def test_a_buried_letter_is_kept_for_the_record_and_its_key_goes_on(outbox: SqlO
     queue = dead_key(outbox, "a")
     with outbox.engine.begin() as connection:
         with pytest.raises(ConfigError):
-            bury(connection, [queue.head], by=" ", reason="obsolete")
-        assert bury(connection, [queue.head, queue.messages[1].event_id], by="ann", reason="obsolete") == 1
-        assert bury(connection, [queue.head], by="ann", reason="obsolete") == 0
+            discard(connection, [queue.head], by=" ", reason="obsolete")
+        assert discard(connection, [queue.head, queue.messages[1].event_id], by="ann", reason="obsolete") == 1
+        assert discard(connection, [queue.head], by="ann", reason="obsolete") == 0
         assert replay(connection, [queue.head], by="ann", reason="") == 0
         found = overview(connection)
-    assert parked(outbox)[queue.head][0] == "BURIED"
+    assert parked(outbox)[queue.head][0] == "DISCARDED"
     assert modes(outbox) == {hash_of("a"): "drain"}
-    assert audit(outbox) == [("ann", "buried: obsolete", 1, "refused")]
-    assert (found.counts["BURIED"], found.counts["HELD"], found.counts["DEAD"]) == (1, 2, 0)
+    assert audit(outbox) == [("ann", "discarded: obsolete", 1, "refused")]
+    assert (found.counts["DISCARDED"], found.counts["HELD"], found.counts["DEAD"]) == (1, 2, 0)
     with outbox.engine.connect() as connection:
         shown = connection.execute(text("SELECT status FROM outbox_status ORDER BY id")).scalars().all()
-    assert shown == ["BURIED", "HELD", "HELD"]
+    assert shown == ["DISCARDED", "HELD", "HELD"]
 
 
 def test_what_is_held_is_listed_with_its_reason(outbox: SqlOutbox) -> None:
@@ -223,10 +223,10 @@ def test_skipping_a_key_buries_its_head_whether_it_is_dead_or_still_tried(
     assert ops.skip(tables, "nobody", None, by="ann", reason="") == 0
     assert ops.skip(tables, "a", None, by="ann", reason="cannot be right") == 1
     found = parked(outbox)
-    assert [found[one.event_id][0] for one in queue.messages] == ["BURIED", "HELD", "HELD"]
+    assert [found[one.event_id][0] for one in queue.messages] == ["DISCARDED", "HELD", "HELD"]
     assert found[other.head][0] == "DEAD"
     assert modes(outbox) == {hash_of("a"): "drain", hash_of("b"): "dead"}
-    assert audit(outbox) == [("ann", "buried: cannot be right", 1, "refused")]
+    assert audit(outbox) == [("ann", "discarded: cannot be right", 1, "refused")]
 
 
 def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutbox) -> None:
@@ -250,22 +250,22 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
             text("SELECT destination_no, state FROM outbox_parked ORDER BY destination_no")
         ).all()
         held = connection.execute(text("SELECT destination, mode FROM outbox_hold")).all()
-    assert [tuple(one) for one in states] == [(0, "DEAD"), (1, "BURIED")]
+    assert [tuple(one) for one in states] == [(0, "DEAD"), (1, "DISCARDED")]
     assert {tuple(one) for one in held} == {("things", "dead"), ("audit", "drain")}
 
 
 def test_two_operators_at_once_bury_a_letter_once(outbox: SqlOutbox) -> None:
     queues = [dead_key(outbox, f"key-{n}", behind=0) for n in range(20)]
-    ids, buried = [one.head for one in queues], list[int]()
+    ids, discarded = [one.head for one in queues], list[int]()
 
     def work(order: list[str]) -> None:
-        buried.append(Transactions(outbox.engine).write(lambda c: bury(c, order, by="me", reason="")))
+        discarded.append(Transactions(outbox.engine).write(lambda c: discard(c, order, by="me", reason="")))
 
     threads = [threading.Thread(target=work, args=(order,)) for order in (ids, ids[::-1])]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(30)
-    assert sum(buried) == 20
+    assert sum(discarded) == 20
     assert len(audit(outbox)) == 20
     assert set(modes(outbox).values()) == {"drain"}

@@ -26,7 +26,7 @@ def test_what_fails_after_it_was_skipped_stays_buried_and_its_key_goes_on(outbox
         holds=[hold_on(again, mode, 5.0)],  # type: ignore[arg-type]
     )
     assert settled == SettleResult(0, 0, vanished=(head.key,))
-    assert outbox.states() == {(first, 0): "BURIED", (second, 0): "HELD", (third, 0): "HELD"}
+    assert outbox.states() == {(first, 0): "DISCARDED", (second, 0): "HELD", (third, 0): "HELD"}
     assert [one.mode for one in relay.store.holds(range(16), drain_only=True)] == ["drain"]
 
 

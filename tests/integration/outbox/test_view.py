@@ -37,7 +37,7 @@ def test_each_state_is_shown_with_its_facts(database_url: str) -> None:
     with installed(database_url) as engine:
         soon, outbox = SOON[engine.dialect.name], Outbox(engine)
         with engine.begin() as connection:
-            parked = {"retry": soon, "scheduled": soon, "held": "NULL", "dead": "NULL", "buried": "NULL"}
+            parked = {"retry": soon, "scheduled": soon, "held": "NULL", "dead": "NULL", "discarded": "NULL"}
             for name in ("processing", "pending", *parked, "sent", "orphan"):
                 outbox.add(connection, Event({"é": name}, type=name, aggregate=("order", name)), to="orders")
 
@@ -73,7 +73,7 @@ def test_each_state_is_shown_with_its_facts(database_url: str) -> None:
         assert (found["retry"]["retry_count"], found["retry"]["last_error"]) == (3, "refused")
         assert found["retry"]["next_retry_at"] is not None
         assert found["scheduled"]["next_retry_at"] is not None
-        assert [found[state]["next_retry_at"] for state in ("held", "dead", "buried")] == [None] * 3
+        assert [found[state]["next_retry_at"] for state in ("held", "dead", "discarded")] == [None] * 3
         sent = found["sent"]
         assert (sent["broker_partition"], sent["broker_offset"], sent["sent_by"]) == (4, 5_000_000_000, "relay-1")
         if engine.dialect.name != "sqlite":

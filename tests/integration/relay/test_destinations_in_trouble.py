@@ -128,7 +128,7 @@ def test_a_destination_that_refuses_everything_costs_no_event(
             wait_until(lambda: one.stats.outages and one.stats.retried > 3, 40, f"the trouble, {one.stats}")
             (trouble,) = [it for it in Monitor(lab.world.engine).status().findings if it.subject == place.destination]
             assert place.says in trouble.evidence[0].lower()
-            causes = {"authori": "access-refused", "clock": "destination-refuses"}
+            causes = {"authori": "access-denied", "clock": "destination-rejects"}
             assert trouble.cause == causes.get(place.says, "destination-missing")
             assert lab.one("SELECT MAX(attempts) FROM outbox_parked") == 0
             place.mend()

@@ -10,7 +10,7 @@ from tests.sql_outbox import EARLIER, SqlOutbox
 
 DAY = 86_400
 NOW = {"postgresql": "clock_timestamp()", "mysql": "UTC_TIMESTAMP(6)", "sqlite": "'now'"}
-WORK = ("READY", "RETRY", "SCHEDULED", "HELD", "DEAD", "BURIED")
+WORK = ("READY", "RETRY", "SCHEDULED", "HELD", "DEAD", "DISCARDED")
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Planned:
         for state, days in zip(self.deliveries, self.days, strict=True):
             if state == "SENT" and days >= keep:
                 continue
-            if state in ("DEAD", "BURIED") and keep_dead is not None and days >= keep_dead:
+            if state in ("DEAD", "DISCARDED") and keep_dead is not None and days >= keep_dead:
                 continue
             return False
         return True
@@ -54,7 +54,7 @@ def _one(chance: random.Random) -> Planned:
         planned.no_event = chance.random() < 0.1
         return planned
     if kind < 0.65:
-        return Planned([chance.choice(["SENT", "DEAD", "BURIED"]) for _ in days], days)
+        return Planned([chance.choice(["SENT", "DEAD", "DISCARDED"]) for _ in days], days)
     return Planned([chance.choice(["SENT", None, *WORK]) for _ in days], days)
 
 

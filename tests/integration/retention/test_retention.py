@@ -46,7 +46,7 @@ def prune(engine: Engine, rules: PruneRules) -> Pruner:
 def test_exactly_what_is_finished_and_old_goes_and_nothing_else(
     outbox: SqlOutbox, engine: Engine, seed: int, keep_dead: int | None
 ) -> None:
-    """Several destinations, each sent, waiting, leased, in retry, scheduled, held, dead, buried or without a trace."""
+    """Several destinations, each sent, waiting, leased, in retry, scheduled, held, dead, discarded or without a trace."""
     planned = [*mixture(150, seed), Planned(["SENT"], [60])]
     put(outbox, planned)
     before = everything(outbox)
@@ -87,8 +87,8 @@ def test_the_highest_id_stays_when_it_is_dead(outbox: SqlOutbox, engine: Engine)
 def test_the_dead_head_of_a_hold_stays_while_something_waits_behind_it(
     outbox: SqlOutbox, engine: Engine, waiting: str
 ) -> None:
-    """For somebody to replay, skip or bury it."""
-    planned = [Planned(["DEAD"], [60]), Planned(["BURIED"], [60]), Planned(["SENT"], [1])]
+    """For somebody to replay, skip or discard it."""
+    planned = [Planned(["DEAD"], [60]), Planned(["DISCARDED"], [60]), Planned(["SENT"], [1])]
     put(outbox, planned)
     with outbox.engine.begin() as connection:
         partition, key_hash = connection.exec_driver_sql(

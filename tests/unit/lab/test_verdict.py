@@ -11,7 +11,7 @@ from pillarbox_lab.verdict import Prospect, judge, prospect_of
 
 EVENT = EventId("0198c0de-0000-7000-8000-000000000001")
 WAITING = ("PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD")
-SET_ASIDE = ("DEAD", "BURIED")
+SET_ASIDE = ("DEAD", "DISCARDED")
 FINISHED = ("SENT", "ORPHAN")
 UNSEEN = NotVisible("the test hides it")
 

@@ -38,14 +38,14 @@ CASES = {
     "nobody, and nothing waits": (facts(waits=None), ["warning no-relay"]),
     "the only one is silent": (facts(relay(heard=19)), ["critical no-relay"]),
     "one of two is silent": (facts(relay(heard=19), relay("b")), ["critical relay-stalled"]),
-    "who has said why is not missed": (facts(relay("a", 19, "broker-away", "down")), ["critical broker-away"]),
+    "who has said why is not missed": (facts(relay("a", 19, "broker-outage", "down")), ["critical broker-unavailable"]),
     "a password of the broker": (
-        facts(relay("a", 1, "broker-away", "Kafka refused the user name")),
-        ["critical access-refused"],
+        facts(relay("a", 1, "broker-outage", "Kafka refused the user name")),
+        ["critical access-denied"],
     ),
     "locked out, beyond its lease": (
         facts(relay("a", 99, "refused", "[PB-008] denied")),
-        ["critical access-refused", "critical no-relay"],
+        ["critical access-denied", "critical no-relay"],
     ),
     "locked out, and replaced": (facts(relay("b"), relay("a", 99, "refused", "[PB-008] denied"), waits=None), []),
     "a lock explains a stall": (
@@ -66,7 +66,7 @@ CASES = {
     ),
     "a topic": (refusing("destination-outage: no topic 'orders'"), ["critical destination-missing"]),
     "replicas": (refusing("Broker: Not enough in-sync replicas"), ["critical too-few-replicas"]),
-    "a name is no reason": (refusing("'leaders' is full", "leaders"), ["critical destination-refuses"]),
+    "a name is no reason": (refusing("'leaders' is full", "leaders"), ["critical destination-rejects"]),
 }
 
 
@@ -79,7 +79,7 @@ def test_the_cause_is_named_and_not_its_consequences(case: str) -> None:
 def test_a_relay_that_has_just_begun_is_neither_credited_nor_blamed_for_the_minute_before() -> None:
     (finding,) = diagnose(facts(relay()._replace(state_since=ago(3)), minutes=SENT, written=150))
     assert finding.severity == "notice"
-    assert "and 100 sent" in finding.evidence[0]
+    assert "and 100 published" in finding.evidence[0]
 
 
 @pytest.mark.parametrize(("age", "shown"), [(10, True), (40, False)])

@@ -171,7 +171,7 @@ def test_a_key_goes_on_when_its_dead_head_is_buried() -> None:
     ids = outbox.add([message("a", 0), message("a", 1)])
     with running(relay(outbox, publisher)):
         wait_until(lambda: outbox.states()[(ids[1], 0)] == "HELD")
-        outbox.bury(ids[0])
+        outbox.discard(ids[0])
         wait_until(lambda: outbox.states()[(ids[1], 0)] == "SENT")
 
 

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, insert, select
 from sqlalchemy.orm import Session
 
 from pillarbox.consumer import Consumer, FailurePolicy, Received
-from pillarbox.dashboard import PageOptions, User
+from pillarbox.dashboard import DashboardOptions, User
 from pillarbox.dashboard.standalone import serving
 from pillarbox.db.migrations.install import install
 from pillarbox.events.event import Event
@@ -148,7 +148,7 @@ def living_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterat
         for consumer in _consumers(shop, stock, Effects("payments", calls), world.broker_url):
             stack.enter_context(consumer.start(60))
         shop.warm_up(stock)
-        config, page = config_for(world.shop_url, world.broker_url), PageOptions("shop", inboxes=urls[1:])
+        config, page = config_for(world.shop_url, world.broker_url), DashboardOptions("shop", inboxes=urls[1:])
         with serving(config, page, User("Ann", "operator"), ListenAddress("127.0.0.1", 0), announce):
             yield shop
 

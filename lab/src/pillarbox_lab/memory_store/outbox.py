@@ -251,11 +251,11 @@ class MemoryOutbox:
             row.state, row.due_at, row.attempts, row.claims = "RETRY", self.clock.now(), 0, 0
             self._go_on(row.ordering_key, number)
 
-    def bury(self, number: int, destination_no: int = 0) -> None:
+    def discard(self, number: int, destination_no: int = 0) -> None:
         """Give a dead event up for good; a hold on its key drains then."""
         with self.tables.lock:
             _, row = self._dead(number, destination_no)
-            row.state = "BURIED"
+            row.state = "DISCARDED"
             self._go_on(row.ordering_key, number)
 
     def drain(self, ordering_key: OrderingKey) -> None:

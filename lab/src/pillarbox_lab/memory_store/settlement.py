@@ -58,7 +58,7 @@ class MemorySettlement:
         due_at = None if one.due_in is None else self.now + timedelta(seconds=one.due_in)
         row = ParkedRow(one.ordering_key, one.state, due_at, min(one.attempts, MAX_ATTEMPTS), sanitize_error(one.error))
         before = rows.get(one.key)
-        if before is not None and not (isinstance(before, ParkedRow) and before.state == "BURIED"):
+        if before is not None and not (isinstance(before, ParkedRow) and before.state == "DISCARDED"):
             del rows[one.key]
             self.tables.parked[one.key] = row
             return True

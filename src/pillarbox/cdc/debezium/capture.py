@@ -180,7 +180,7 @@ def _refuse_to_register(status: Status, *, snapshot: bool) -> None:
     if status.mode != modes.CDC and status.needs_relay:
         raise UnsupportedWithDebeziumError(
             "The outbox has events that are scheduled, have failed, or wait for a second destination.",
-            fix="Let a relay send them first, and replay or bury the dead ones.",
+            fix="Let a relay send them first, and replay or discard the dead ones.",
         )
     if status.log.lost and not snapshot:
         raise LogPositionLostError(

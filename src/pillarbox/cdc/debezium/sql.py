@@ -35,7 +35,7 @@ _EVENT_ID: Final = re.compile(r"[!-~]{1,36}")
 _UNSENT: Final = (
     f"NOT EXISTS (SELECT 1 FROM outbox_receipt r WHERE r.id = e.id) AND ({range_column('last_id')}) IS NULL"
     " AND NOT EXISTS (SELECT 1 FROM outbox_parked p"
-    " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'BURIED') AND p.id = e.id)"
+    " WHERE p.state IN ('RETRY', 'DEAD', 'SCHEDULED', 'HELD', 'DISCARDED') AND p.id = e.id)"
 )
 _SNAPSHOT: Final = f"SELECT e.* FROM outbox_event e WHERE {_UNSENT} ORDER BY e.id"
 _PLACE_ON_POSTGRES: Final = (

@@ -1,4 +1,4 @@
-"""`pillarbox dead list|show|replay|bury`: the events that were given up, and what becomes of them."""
+"""`pillarbox dead list|show|replay|discard`: the events that were given up, and what becomes of them."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def show_letter(
     event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's id, as `dead list` shows it.")],
     full: Annotated[bool, option("--full", "The whole payload, not its first 2 KiB.")] = False,
 ) -> Result:
-    """Show one dead or buried letter: why it died, what it holds, and what was done about it before."""
+    """Show one dead or discarded letter: why it died, what it holds, and what was done about it before."""
     from pillarbox.ops.dead_letters import details
 
     with given.outbox_tables() as tables:
@@ -164,9 +164,9 @@ def replay_letters(
     return _answer(value, said, 0 if stopped else matched, named.not_dead, named.without_event)
 
 
-@app.command("bury")
+@app.command("discard")
 @command(*ONE_OUTBOX)
-def bury_letters(
+def discard_letters(
     given: Given,
     reason: Reason,
     event_ids: EventIds = None,
@@ -180,7 +180,7 @@ def bury_letters(
     if bool(event_ids) + (key is not None) + without_event != 1:
         raise typer.BadParameter("name event ids, or choose by --key or --without-event")
     from pillarbox.ops import replay
-    from pillarbox.ops.dead_letters import DeadFilter, bury, look_up
+    from pillarbox.ops.dead_letters import DeadFilter, discard, look_up
 
     ids = _names(event_ids)
     with given.outbox_tables() as tables:
@@ -188,14 +188,14 @@ def bury_letters(
         letters = tables.read(lambda c: replay.count(c, ids or DeadFilter(key=key, without_event=without_event)))
         if dry_run:
             matched = len(letters) + len(named.without_work)
-            value = {"matched": matched, "buried": 0, "not_dead": [*named.not_dead]}
+            value = {"matched": matched, "discarded": 0, "not_dead": [*named.not_dead]}
             return _answer(value, _unchanged(matched), matched, named.not_dead)
         if letters and not (yes or ids):
-            _confirm("bury", len(letters), quiet=given.json)
-        buried = replay.bury(tables, letters, by=by, reason=reason)
-        buried += bury(tables, named.without_work, by=by, reason=reason)
-    said = f"{counted(buried, 'dead letter is', 'dead letters are')} buried." if buried else _NONE
-    return _answer({"buried": buried, "not_dead": [*named.not_dead]}, said, buried, named.not_dead)
+            _confirm("discard", len(letters), quiet=given.json)
+        discarded = replay.discard(tables, letters, by=by, reason=reason)
+        discarded += discard(tables, named.without_work, by=by, reason=reason)
+    said = f"{counted(discarded, 'dead letter is', 'dead letters are')} discarded." if discarded else _NONE
+    return _answer({"discarded": discarded, "not_dead": [*named.not_dead]}, said, discarded, named.not_dead)
 
 
 def _replay(
@@ -245,7 +245,7 @@ def _unchanged(matched: int) -> str:
 
 
 def _replayed(replayed: int, matched: int) -> str:
-    others = " The others were replayed or buried meanwhile." if replayed < matched else ""
+    others = " The others were replayed or discarded meanwhile." if replayed < matched else ""
     return f"{replayed:,} of {counted(matched, 'dead letter')} will be sent again.{others}" if matched else _NONE
 
 
@@ -256,7 +256,7 @@ def _answer(value: object, said: str, done: int, missing: Mapping[str, str], gon
     code = ExitCode.OK if done and not missing and not gone else ExitCode.FAILED
     told = ", ".join(f"{event_id} ({fate})" for event_id, fate in missing.items())
     notes = [f"not dead: {told}"] if told else []
-    notes += [f"their events are gone, so that they can only be buried: {', '.join(gone)}"] if gone else []
+    notes += [f"their events are gone, so that they can only be discarded: {', '.join(gone)}"] if gone else []
     return Result(value, lambda: said, code, notes)
 
 
@@ -290,8 +290,8 @@ def _details(letter: DeadLetterDetails, text: str | None, cut: bool) -> Group:
     left_out = ("payload", "destination", "routing_key")
     facts = [(k, str(v)) for k, v in letter.message._asdict().items() if k not in left_out and v is not None]
     parts: list[Table | str] = [table((), facts), "", _letters(letter.letters)]
-    if buried := [str(one.destination_no) for one in letter.letters if one.state == "BURIED"]:
-        parts.append(f"buried: destination {', '.join(buried)}; it is never replayed")
+    if discarded := [str(one.destination_no) for one in letter.letters if one.state == "DISCARDED"]:
+        parts.append(f"discarded: destination {', '.join(discarded)}; it is never replayed")
     if letter.replays:
         heads = ("at", "by", "reason", "destination", "attempts", "error")
         rows = [(r.replayed_at, r.replayed_by, r.reason, r.destination_no, r.attempts, r.error) for r in letter.replays]

@@ -60,7 +60,7 @@ def skip_held(
     destination: Destination = None,
     by: By = "",
 ) -> Result:
-    """Bury the event that holds up a key, on the record, and let go what waits behind it."""
+    """Discard the event that holds up a key, on the record, and let go what waits behind it."""
     from pillarbox.ops.held import skip
 
     with given.outbox_tables() as tables:

@@ -37,7 +37,7 @@ MEANING: Final = {
 }
 _EXCUSES: Final = {
     "in_flight": "in flight",
-    "buried": "buried",
+    "discarded": "discarded",
     "foreign": "applied by consumers that know no event of this outbox (if they should: --consumer NAME)",
     "expired": "removed by the broker's retention or compaction",
     "maybe_pruned": "older than what the outbox keeps, so not judged",

@@ -29,7 +29,7 @@ def web(
 ) -> None:
     """Serve the page: what is wrong, since when, why, and what to do. Prints an address that works once."""
     from pillarbox.cli.signals import run_until_signalled
-    from pillarbox.dashboard import PageOptions, User
+    from pillarbox.dashboard import DashboardOptions, User
     from pillarbox.dashboard.standalone import serving
     from pillarbox.telemetry.server import ListenAddress
 
@@ -40,7 +40,7 @@ def web(
         stop.wait()
 
     name, stop = given.outbox or "Pillarbox", threading.Event()
-    options = PageOptions(name, inbox or (), metrics or (), mask or (), cast("Any", payloads), trace_url)
+    options = DashboardOptions(name, inbox or (), metrics or (), mask or (), cast("Any", payloads), trace_url)
     user = User(by, "viewer" if viewer else "operator")
     with serving(given.settings(), options, user, ListenAddress.parse(http), announce, session):
         run_until_signalled(wait, stop.set, 5.0)

@@ -89,7 +89,7 @@ class RelayRunner:
     def left(self) -> int:
         """How many deliveries are neither sent nor given up."""
         with open_tables(self.planned.config) as tables:
-            return sum(n for state, n in tables.read(backlog).states.items() if state not in ("DEAD", "BURIED"))
+            return sum(n for state, n in tables.read(backlog).states.items() if state not in ("DEAD", "DISCARDED"))
 
     def _run_once(self, until_empty: bool, patience: float | None) -> None:
         config, name = self.planned.config, self.planned.relay_id

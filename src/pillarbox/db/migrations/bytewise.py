@@ -284,7 +284,7 @@ def _refusal(error: DBAPIError, connection: Connection, one: TextKeys) -> Except
     if _is_double(error):
         return SchemaMismatchError(
             f"{table} has events with the same id that are both still to be sent: {reason}.",
-            fix="Run it again when they were sent, or buried and pruned.",
+            fix="Run it again when they were sent, or discarded and pruned.",
         )
     if _state(error) == "0A000":
         return SchemaMismatchError(

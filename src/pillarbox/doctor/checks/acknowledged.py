@@ -5,13 +5,14 @@ from __future__ import annotations
 from pillarbox.doctor.check import Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 
 @check(
     "S0-5",
-    title="Sent means acknowledged",
-    why="A send that returned may still lie in the client's buffer, and die with it.",
+    title=gettext("Sent means acknowledged"),
+    why=gettext("A send that returned may still lie in the client's buffer, and die with it."),
 )
 def acknowledged(at: Installation) -> Seen:
     has_offsets = at.broker in ("kafka", "nats", "embedded")

@@ -11,14 +11,15 @@ from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, wa
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import settings
 from pillarbox.errors import UnorderedIdsError
+from pillarbox.i18n import gettext
 
 _STEP: Final = "auto_increment_increment"
 
 
 @check(
     "X-4",
-    title="Row ids come from one server",
-    why="A step above 1 is the sign of several primaries, whose ids say nothing about the order of events.",
+    title=gettext("Row ids come from one server"),
+    why=gettext("A step above 1 is the sign of several primaries, whose ids say nothing about the order of events."),
 )
 def auto_increment(at: Installation) -> Seen:
     if at.outbox.kind != "mysql":

@@ -7,14 +7,15 @@ from pillarbox.doctor.check import Seen, check, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.prometheus import LATE, alert_on
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.ops.sql.backlog import oldest_age
 from pillarbox.wording import age
 
 
 @check(
     "S4-8",
-    title="The backlog is short, and watched",
-    why="A stalled outbox raises no error in the application: only the age of its events shows it.",
+    title=gettext("The backlog is short, and watched"),
+    why=gettext("A stalled outbox raises no error in the application: only the age of its events shows it."),
 )
 def backlog(at: Installation) -> Seen:
     if at.outbox.read(rows.mode) not in (modes.POLLING, modes.LOG, modes.LEAVING):

@@ -10,6 +10,7 @@ from sqlalchemy import Connection
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows, settings
+from pillarbox.i18n import gettext
 from pillarbox.wording import age
 
 _APART: Final = 1.0  # seconds
@@ -18,8 +19,8 @@ _FIX: Final = "timedatectl set-ntp true  # on each machine"
 
 @check(
     "X-5",
-    title="The clocks agree",
-    why="Scheduled events go by the database's clock, and Kafka refuses records from the future.",
+    title=gettext("The clocks agree"),
+    why=gettext("Scheduled events go by the database's clock, and Kafka refuses records from the future."),
 )
 def clocks(at: Installation) -> Seen:
     ahead, doubt = at.outbox.ask(_compared)

@@ -7,14 +7,15 @@ from typing import Final
 from pillarbox.doctor.check import Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import settings
+from pillarbox.i18n import gettext
 
 _CROWDED: Final = 0.8
 
 
 @check(
     "S0-14",
-    title="Relays leave room for the application",
-    why="When the server is out of connections, requests fail and no new relay can take over.",
+    title=gettext("Relays leave room for the application"),
+    why=gettext("When the server is out of connections, requests fail and no new relay can take over."),
 )
 def connections(at: Installation) -> Seen:
     yield built_in("a relay has its own threads and its own small pool")

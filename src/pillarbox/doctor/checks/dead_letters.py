@@ -6,13 +6,14 @@ from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.prometheus import DEAD, alert_on
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 
 @check(
     "S0-18",
-    title="Dead letters reach a person",
-    why="An event that was given up stays unsent, and holds its key, until somebody replays or buries it.",
+    title=gettext("Dead letters reach a person"),
+    why=gettext("An event that was given up stays unsent, and holds its key, until somebody replays or discards it."),
 )
 def dead_letters(at: Installation) -> Seen:
     if dead := at.outbox.read(rows.dead_letters):

@@ -8,6 +8,7 @@ from pillarbox.db import modes
 from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import age, counted
 
 _FIX: Final = "outbox.add(session, event, to=...)  # instead of the client's own send"
@@ -18,8 +19,8 @@ _MOST: Final = 100_000
 
 @check(
     "S4-1",
-    title="Nothing is sent past the outbox",
-    why="A direct send goes out though its transaction rolls back, or is lost though it commits.",
+    title=gettext("Nothing is sent past the outbox"),
+    why=gettext("A direct send goes out though its transaction rolls back, or is lost though it commits."),
 )
 def direct_sends(at: Installation) -> Seen:
     if at.broker not in ("kafka", "amqp"):

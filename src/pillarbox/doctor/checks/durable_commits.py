@@ -7,12 +7,13 @@ from pillarbox.doctor.check import Seen, check, failed, passed
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import definitions, settings
+from pillarbox.i18n import gettext
 
 
 @check(
     "X-1",
-    title="Commits survive a power cut",
-    why="An event may be at the broker already when a crash takes its commit back: a ghost.",
+    title=gettext("Commits survive a power cut"),
+    why=gettext("An event may be at the broker already when a crash takes its commit back: a ghost."),
 )
 def durable_commits(at: Installation) -> Seen:
     at.outbox.needs_a_server()  # there each connection has its own setting

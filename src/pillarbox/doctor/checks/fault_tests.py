@@ -7,6 +7,7 @@ from typing import Final
 
 from pillarbox.doctor.check import NotVisible, Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.i18n import gettext
 from pillarbox.wording import age, counted
 
 _OLD: Final = 90 * 86_400
@@ -15,8 +16,8 @@ _RUN: Final = "pillarbox lab run --database URL --broker URL --out DIR && pillar
 
 @check(
     "S0-4",
-    title="Faults were tried at the real COMMIT",
-    why="A test that fails after the INSERT, and not around the COMMIT, misses the gap that loses events.",
+    title=gettext("Faults were tried at the real COMMIT"),
+    why=gettext("A test that fails after the INSERT, and not around the COMMIT, misses the gap that loses events."),
 )
 def fault_tests(at: Installation) -> Seen:
     if at.options.lab_report is None:

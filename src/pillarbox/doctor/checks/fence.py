@@ -7,14 +7,15 @@ from typing import Final
 from pillarbox.doctor.check import NotVisible, Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import definitions, grants
+from pillarbox.i18n import gettext
 
 _FENCED: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_hold", "outbox_receipt")
 
 
 @check(
     "S0-13",
-    title="A former owner can record nothing",
-    why="A relay that wakes after its lease must not overwrite what its successor did.",
+    title=gettext("A former owner can record nothing"),
+    why=gettext("A relay that wakes after its lease must not overwrite what its successor did."),
 )
 def fence(at: Installation) -> Seen:
     yield built_in("each settlement checks owner, token and nonce")

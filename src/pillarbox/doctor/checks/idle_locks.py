@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.i18n import gettext
 from pillarbox.wording import age, counted
 
 
 @check(
     "S0-11",
-    title="No lock is held across the network",
-    why="Who waits for a broker or a person with rows locked makes writers and relays wait, too.",
+    title=gettext("No lock is held across the network"),
+    why=gettext("Who waits for a broker or a person with rows locked makes writers and relays wait, too."),
 )
 def idle_locks(at: Installation) -> Seen:
     at.outbox.needs_a_server()

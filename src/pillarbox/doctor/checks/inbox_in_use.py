@@ -7,6 +7,7 @@ from typing import Final
 from pillarbox.doctor.check import NotVisible, Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import age
 
 _DAY: Final = 86_400
@@ -15,8 +16,8 @@ _FIX: Final = "pillarbox consume MODULE:CONSUMER  # or the Inbox in your own han
 
 @check(
     "S0-15",
-    title="Sending twice does no harm",
-    why="After a crash between the broker's answer and the receipt, the event is sent again.",
+    title=gettext("Sending twice does no harm"),
+    why=gettext("After a crash between the broker's answer and the receipt, the event is sent again."),
 )
 def inbox_in_use(at: Installation) -> Seen:
     consumers = at.inbox.read(rows.consumers)

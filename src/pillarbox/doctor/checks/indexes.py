@@ -7,13 +7,14 @@ from pillarbox.db.schema import outbox_parked, outbox_ready
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import definitions, settings
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 
 @check(
     "S0-8",
-    title="The relay's read has its index",
-    why="Without it each read scans and sorts the backlog, and slows down just when it is long.",
+    title=gettext("The relay's read has its index"),
+    why=gettext("Without it each read scans and sorts the backlog, and slows down just when it is long."),
 )
 def indexes(at: Installation) -> Seen:
     at.needs_relays()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, hidden, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.i18n import gettext
 from pillarbox.wording import age
 
 if TYPE_CHECKING:
@@ -18,8 +19,10 @@ _CLUSTER: Final = "--bootstrap-server BROKER"
 
 @check(
     "S0-6",
-    title="Kafka keeps what it acknowledged",
-    why="acks=all waits only for the replicas in sync, and a topic's settings can drop events or outlast the inbox.",
+    title=gettext("Kafka keeps what it acknowledged"),
+    why=gettext(
+        "acks=all waits only for the replicas in sync, and a topic's settings can drop events or outlast the inbox."
+    ),
 )
 def kafka_topics(at: Installation) -> Seen:
     if at.broker != "kafka":

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 
 @check(
     "S0-12",
-    title="A dead relay's work is taken over",
-    why="The events of a partition that nobody owns wait, without any error.",
+    title=gettext("A dead relay's work is taken over"),
+    why=gettext("The events of a partition that nobody owns wait, without any error."),
 )
 def leases(at: Installation) -> Seen:
     at.needs_relays()

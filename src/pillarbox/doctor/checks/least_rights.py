@@ -10,6 +10,7 @@ from pillarbox.doctor.check import NotVisible, Seen, check, failed, hidden, pass
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import grants, rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 _NAME_THEM: Final = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"
@@ -17,8 +18,8 @@ _NAME_THEM: Final = "pillarbox doctor --role writer=USER --role relay=USER --rol
 
 @check(
     "X-6",
-    title="Each role has its rights, and no more",
-    why="A missing right stops events; one too many lets a bug or an intruder forge or delete them.",
+    title=gettext("Each role has its rights, and no more"),
+    why=gettext("A missing right stops events; one too many lets a bug or an intruder forge or delete them."),
 )
 def least_rights(at: Installation) -> Seen:
     at.outbox.needs_a_server()

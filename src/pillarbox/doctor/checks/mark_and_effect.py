@@ -8,6 +8,7 @@ from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warn
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.logged_commits import written_together
 from pillarbox.doctor.sql import rows, xmin
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 _FIX: Final = "def handler(event: Received, session: Session): ...  # write through this session, and no other"
@@ -15,8 +16,8 @@ _FIX: Final = "def handler(event: Received, session: Session): ...  # write thro
 
 @check(
     "S0-21",
-    title="Mark and effect share a transaction",
-    why="A crash between two commits applies an event twice, or marks one that was never applied.",
+    title=gettext("Mark and effect share a transaction"),
+    why=gettext("A crash between two commits applies an event twice, or marks one that was never applied."),
 )
 def mark_and_effect(at: Installation) -> Seen:
     if at.inbox.kind == "sqlite":

@@ -8,6 +8,7 @@ from pillarbox.doctor.check import NotVisible, Seen, check, hidden, passed, warn
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.logged_commits import written_together
 from pillarbox.doctor.sql import xmin
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 _FIX: Final = "with session.begin(): session.add(row); outbox.add(session, event)"
@@ -16,8 +17,8 @@ _FIX: Final = "with session.begin(): session.add(row); outbox.add(session, event
 @check(
     "S0-1",
     "S4-2",
-    title="Row and event share a transaction",
-    why="A crash between two commits leaves a row without its event, or an event without its row.",
+    title=gettext("Row and event share a transaction"),
+    why=gettext("A crash between two commits leaves a row without its event, or an event without its row."),
 )
 def one_transaction(at: Installation) -> Seen:
     if at.outbox.kind == "sqlite":

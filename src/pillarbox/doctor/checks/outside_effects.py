@@ -7,6 +7,7 @@ from typing import Final
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.ops.effects import in_doubt
 from pillarbox.wording import age, counted
 
@@ -15,8 +16,8 @@ _AT_WORK: Final = 300  # seconds for which a call may still be running, or be tr
 
 @check(
     "S0-22",
-    title="No effect outside is in doubt",
-    why="No rollback takes a payment or a mail back: after a lost answer somebody has to find out.",
+    title=gettext("No effect outside is in doubt"),
+    why=gettext("No rollback takes a payment or a mail back: after a lost answer somebody has to find out."),
 )
 def outside_effects(at: Installation) -> Seen:
     found = at.inbox.read(lambda connection: in_doubt(connection, older_than=_AT_WORK, limit=rows.SAMPLE))

@@ -7,12 +7,17 @@ from typing import Final
 from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import age
 
 _GRACE: Final = 2 * 86_400  # a pruner may run once a night
 
 
-@check("S0-17", title="Sent events are removed", why="An outbox that nobody prunes grows until the disk is full.")
+@check(
+    "S0-17",
+    title=gettext("Sent events are removed"),
+    why=gettext("An outbox that nobody prunes grows until the disk is full."),
+)
 def pruning(at: Installation) -> Seen:
     at.needs_relays()
     oldest, keep = at.outbox.read(rows.oldest_receipt), at.config.retention.keep

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from pillarbox.doctor.check import DoesNotApply, Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 if TYPE_CHECKING:
@@ -14,8 +15,8 @@ if TYPE_CHECKING:
 
 @check(
     "S4-4",
-    title="RabbitMQ keeps what it confirmed",
-    why="A queue on one node, or one that drops messages, loses events after their receipt is written.",
+    title=gettext("RabbitMQ keeps what it confirmed"),
+    why=gettext("A queue on one node, or one that drops messages, loses events after their receipt is written."),
 )
 def quorum_queues(at: Installation) -> Seen:
     if at.broker != "amqp":

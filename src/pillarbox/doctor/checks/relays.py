@@ -5,14 +5,15 @@ from __future__ import annotations
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import activity, rows
+from pillarbox.i18n import gettext
 from pillarbox.wording import counted
 
 
 @check(
     "S0-10",
     "S4-5",
-    title="Each event has one sender",
-    why="With no relay nothing leaves; with a sender that takes no lease, everything leaves twice.",
+    title=gettext("Each event has one sender"),
+    why=gettext("With no relay nothing leaves; with a sender that takes no lease, everything leaves twice."),
 )
 def relays(at: Installation) -> Seen:
     at.needs_relays()

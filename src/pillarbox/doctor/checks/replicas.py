@@ -7,12 +7,13 @@ from pillarbox.doctor.check import Seen, check, hidden, passed, warned
 from pillarbox.doctor.database import Database
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import rows, settings
+from pillarbox.i18n import gettext
 
 
 @check(
     "X-2",
-    title="Commits survive a failover",
-    why="A replica that takes over without the last commits turns their events into ghosts.",
+    title=gettext("Commits survive a failover"),
+    why=gettext("A replica that takes over without the last commits turns their events into ghosts."),
 )
 def replicas(at: Installation) -> Seen:
     at.outbox.needs_a_server()

@@ -6,6 +6,7 @@ from typing import Final
 
 from pillarbox.doctor.check import Seen, built_in, check, warned
 from pillarbox.doctor.installation import Installation
+from pillarbox.i18n import gettext
 from pillarbox.wording import age
 
 _ENDLESS: Final = 86_400
@@ -14,8 +15,8 @@ _ENDLESS: Final = 86_400
 @check(
     "S0-16",
     "S4-6",
-    title="Retries back off, scatter and end",
-    why="Retries in step overrun a broker that recovers, and endless ones hold a key for ever.",
+    title=gettext("Retries back off, scatter and end"),
+    why=gettext("Retries in step overrun a broker that recovers, and endless ones hold a key for ever."),
 )
 def retry(at: Installation) -> Seen:
     policy = at.config.relay.retry

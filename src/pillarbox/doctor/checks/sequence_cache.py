@@ -5,12 +5,15 @@ from __future__ import annotations
 from pillarbox.db.inspection import read_sequence
 from pillarbox.doctor.check import DoesNotApply, NotVisible, Seen, check, failed, passed
 from pillarbox.doctor.installation import Installation
+from pillarbox.i18n import gettext
 
 
 @check(
     "X-3",
-    title="Row ids rise with time",
-    why="Sessions that cache ids give a later event a lower one, and it overtakes the earlier ones of its key.",
+    title=gettext("Row ids rise with time"),
+    why=gettext(
+        "Sessions that cache ids give a later event a lower one, and it overtakes the earlier ones of its key."
+    ),
 )
 def sequence_cache(at: Installation) -> Seen:
     if at.outbox.kind != "postgresql":

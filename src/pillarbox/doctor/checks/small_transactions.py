@@ -5,12 +5,15 @@ from __future__ import annotations
 from pillarbox.doctor.check import Seen, built_in, check, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import xmin
+from pillarbox.i18n import gettext
 from pillarbox.outbox.outbox import MAX_EVENTS
 from pillarbox.wording import age, counted
 
 
 @check(
-    "S0-2", title="Transactions are small", why="A long transaction holds its locks, and all its events, until it ends."
+    "S0-2",
+    title=gettext("Transactions are small"),
+    why=gettext("A long transaction holds its locks, and all its events, until it ends."),
 )
 def small_transactions(at: Installation) -> Seen:
     if at.outbox.kind == "postgresql" and (most := at.outbox.read(xmin.largest_transaction)):

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import definitions
+from pillarbox.i18n import gettext
 
 
 @check(
     "S0-7",
     "S4-3",
-    title="Each event has one id of its own",
-    why="Consumers know a repeat by its id: of two events with one id, the second is never applied.",
+    title=gettext("Each event has one id of its own"),
+    why=gettext("Consumers know a repeat by its id: of two events with one id, the second is never applied."),
 )
 def stable_id(at: Installation) -> Seen:
     table, keys = at.outbox.table("outbox_event"), at.outbox.read(definitions.unique_keys, "outbox_event")

@@ -7,6 +7,7 @@ from typing import Final
 from pillarbox.doctor.check import Seen, check, failed, passed, warned
 from pillarbox.doctor.installation import Installation
 from pillarbox.doctor.sql import definitions
+from pillarbox.i18n import gettext
 
 _KEY: Final = ("consumer", "event_id")
 
@@ -14,8 +15,8 @@ _KEY: Final = ("consumer", "event_id")
 @check(
     "S0-19",
     "S4-7",
-    title="A unique key decides what was applied",
-    why="Two deliveries at once both pass a SELECT; only a unique key lets exactly one through.",
+    title=gettext("A unique key decides what was applied"),
+    why=gettext("Two deliveries at once both pass a SELECT; only a unique key lets exactly one through."),
 )
 def unique_mark(at: Installation) -> Seen:
     found = at.inbox.read(definitions.primary_key, "inbox_event")

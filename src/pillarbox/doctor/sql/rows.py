@@ -53,7 +53,7 @@ def oldest_receipt(connection: Connection) -> float | None:
         f"SELECT MAX({clock.age(connection, 'sent_at')})"
         f" FROM (SELECT id, sent_at FROM outbox_receipt ORDER BY id LIMIT {SAMPLE}) r"
         " WHERE r.id < (SELECT MAX(id) FROM outbox_event) AND (SELECT COUNT(*) FROM outbox_parked p"
-        " WHERE p.state IN ('DEAD', 'BURIED', 'HELD', 'RETRY') AND p.id = r.id) = 0"
+        " WHERE p.state IN ('DEAD', 'DISCARDED', 'HELD', 'RETRY') AND p.id = r.id) = 0"
     )
     range_column = (
         f"SELECT {clock.age(connection, 'sent_at')} FROM (SELECT * FROM outbox_range ORDER BY last_id LIMIT 1) r"

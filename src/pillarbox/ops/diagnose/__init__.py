@@ -1,4 +1,7 @@
-"""From facts to findings. Pure: no database, no clock. A new cause is a function, a line here, and a runbook."""
+"""Derive findings from the facts about an outbox. The rules are pure functions: they use no database and no clock.
+
+To add a cause, write a rule, list it in `RULES` and `CAUSES`, and add a runbook with the same name as the cause.
+"""
 
 from __future__ import annotations
 
@@ -7,74 +10,75 @@ from importlib.resources import files
 from typing import Final, get_args
 
 from pillarbox.errors import ConfigError
-from pillarbox.ops.diagnose import database, events, log, relays
+from pillarbox.ops.diagnose import cdc, database, events, relays
 from pillarbox.ops.facts import Facts, Finding, Severity
 
 RULES: Final = (
-    database.unread,
-    database.locks,
-    database.went_back,
-    log.lost,
-    log.unreadable,
-    log.skipped_by_debezium,
-    relays.crash_loop,
-    relays.in_trouble,
-    relays.missing,
-    relays.broker_changed,
-    log.retention,
-    log.incomplete,
-    log.recovered,
-    log.failover,
-    events.destinations,
-    events.orphans,
-    events.dead_letters,
-    events.held_keys,
-    events.retries,
-    events.consumers,
+    database.check_read_errors,
+    database.check_locks,
+    database.check_rewind,
+    cdc.check_position_lost,
+    cdc.check_log_unreadable,
+    cdc.check_debezium_skipped,
+    relays.check_crash_loop,
+    relays.check_reported_errors,
+    relays.check_missing_relays,
+    relays.check_broker_changed,
+    cdc.check_log_retention,
+    cdc.check_log_incomplete,
+    cdc.check_position_recovered,
+    cdc.check_failover_safety,
+    events.check_destinations,
+    events.check_orphans,
+    events.check_dead_letters,
+    events.check_held_keys,
+    events.check_retries,
+    events.check_consumers,
 )
-"""Causes before their consequences."""
+"""The rules in display order: root causes come before their consequences."""
 
 CAUSES: Final = (
-    *("database-away", "access-refused", "partial-view", "lock", "went-back"),
-    *("crash-loop", "broker-away", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
+    *("database-unavailable", "access-denied", "partial-view", "lock", "database-rewound"),
+    *("crash-loop", "broker-unavailable", "relay-stalled", "no-relay", "backlog", "wrong-broker", "broker-changed"),
     *("log-lost", "log-unreadable", "log-retention", "log-incomplete", "log-recovered", "log-failover", "cdc-skipped"),
-    *("destination-missing", "too-few-replicas", "destination-refuses", "orphans"),
+    *("destination-missing", "too-few-replicas", "destination-rejects", "orphans"),
     *("dead-letters", "held-keys", "retries", "consumer-dead-letters", "effects-in-doubt"),
 )
 
-SETTLED_BY_HAND: Final = ("went-back", "log-incomplete", "broker-changed", "consumer-dead-letters")
-"""Causes whose end the database cannot always see."""
+MANUALLY_CLOSED_CAUSES: Final = ("database-rewound", "log-incomplete", "broker-changed", "consumer-dead-letters")
+"""Causes that an operator closes manually, because the database cannot always show that they are resolved."""
 
-_STOP_RELAYS: Final = {
-    *("lock", "crash-loop", "broker-away", "access-refused", "relay-stalled", "no-relay"),
+_CAUSES_THAT_STOP_RELAYS: Final = {
+    *("lock", "crash-loop", "broker-unavailable", "access-denied", "relay-stalled", "no-relay"),
     *("log-lost", "log-unreadable", "wrong-broker"),
 }
-_ACK_LASTS: Final = 4 * 3600.0
+_ACK_SECONDS: Final = 4 * 3600.0
 
 
 def diagnose(facts: Facts) -> list[Finding]:
-    """All that is wrong, the gravest first; nothing when all is well."""
-    found = [finding for rule in RULES for finding in rule(facts)]
-    if not any(one.cause in _STOP_RELAYS for one in found):
-        found += relays.backlog(facts)
-    found += relays.missing_in_other_schemas(facts)  # added last: it does not explain this outbox's backlog
-    return sorted((_acknowledged(one, facts) for one in found), key=lambda one: get_args(Severity).index(one.severity))
+    """Return all findings, the most severe first. The list is empty if the outbox is healthy."""
+    findings = [finding for rule in RULES for finding in rule(facts)]
+    if not any(finding.cause in _CAUSES_THAT_STOP_RELAYS for finding in findings):
+        findings += relays.check_backlog(facts)
+    findings += relays.check_other_schemas(facts)  # added last: it does not explain this outbox's backlog
+    findings.sort(key=lambda finding: get_args(Severity).index(finding.severity))
+    return [_attach_ack(finding, facts) for finding in findings]
 
 
 def runbooks() -> list[str]:
-    """The names of all runbooks: one for each cause, and some for planned work."""
-    return sorted(one.name.removesuffix(".md") for one in files("pillarbox.ops").joinpath("runbooks").iterdir())
+    """Return the names of all runbooks: one for each cause, and a few for planned maintenance."""
+    return sorted(path.name.removesuffix(".md") for path in (files("pillarbox.ops") / "runbooks").iterdir())
 
 
 def runbook(name: str) -> str:
-    """As Markdown. ConfigError (PB-001) when there is none of this name."""
+    """Return a runbook as Markdown. Raises ConfigError (PB-001) if the name is unknown."""
     if name not in runbooks():
-        raise ConfigError(f"There is no runbook {name!r}.", fix=f"Choose from {', '.join(runbooks())}.")
-    return files("pillarbox.ops").joinpath("runbooks").joinpath(f"{name}.md").read_text(encoding="utf-8")
+        raise ConfigError(f"Unknown runbook {name!r}.", fix=f"Choose from {', '.join(runbooks())}.")
+    return (files("pillarbox.ops") / "runbooks" / f"{name}.md").read_text(encoding="utf-8")
 
 
-def _acknowledged(finding: Finding, facts: Facts) -> Finding:
-    """An acknowledgement from before it began was meant for an earlier one."""
-    lasts = _ACK_LASTS if finding.since is None else min(_ACK_LASTS, facts.age(finding.since))
-    acks = (one for one in facts.notes if (one.kind, one.subject) == ("ack", finding.cause))
-    return replace(finding, ack=next((one for one in acks if facts.age(one.reported_at) <= lasts), None))
+def _attach_ack(finding: Finding, facts: Facts) -> Finding:
+    """Attach the newest acknowledgment. One that predates the finding belongs to an earlier occurrence."""
+    max_age = _ACK_SECONDS if finding.since is None else min(_ACK_SECONDS, facts.age(finding.since))
+    acks = (incident for incident in facts.notes if (incident.kind, incident.subject) == ("ack", finding.cause))
+    return replace(finding, ack=next((ack for ack in acks if facts.age(ack.reported_at) <= max_age), None))

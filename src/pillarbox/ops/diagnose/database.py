@@ -1,89 +1,112 @@
-"""Findings about the database itself: it does not answer, somebody holds a lock, it has lost commits."""
+"""Findings about the database: it is unavailable, a session holds a lock, or commits were lost."""
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
+from typing import Final
 
 from pillarbox.errors import StatementRejectedError
-from pillarbox.ops.diagnose.wording import REFUSED
+from pillarbox.i18n import gettext
 from pillarbox.ops.facts import Facts, Finding
 
-
-def unreachable(error: str) -> Finding:
-    """For a database that gave nothing at all."""
-    if REFUSED.search(error):
-        advice = "Correct the password or the rights. Relays with the same login are refused, too."
-        return Finding(
-            "access-refused", "critical", "The database refuses this login", advice, ["pillarbox config show"], [error]
-        )
-    advice = "Bring the database back, or correct the URL. Relays go on by themselves."
-    if StatementRejectedError.code in error:
-        advice = "The database rejected a statement. Resolve the cause that its message names."
-    return Finding("database-away", "critical", "The outbox cannot be read", advice, ["pillarbox config show"], [error])
+ACCESS_DENIED: Final = re.compile(
+    r"PB-008|(refused|rejected) (the user|user|access)|access[_ ]refused|(authori[sz]|authentic)ation[_ ]failed"
+    r"|not authori[sz]ed",
+    re.I,
+)
+"""Matches the errors of databases, brokers and publishers for invalid credentials or missing privileges."""
 
 
-def unread(facts: Facts) -> Iterator[Finding]:
-    """A partial answer says so."""
+def diagnose_database_error(error: str) -> Finding:
+    """Return the finding for a database that could not be read at all."""
+    if ACCESS_DENIED.search(error):
+        cause, title = "access-denied", gettext("The database denied access")
+        advice = gettext("Correct the password or the privileges. Relays that use the same user are also affected.")
+    else:
+        cause, title = "database-unavailable", gettext("The outbox cannot be read")
+        advice = gettext("Restore the database service, or correct the URL. The relays will resume automatically.")
+        if StatementRejectedError.code in error:
+            advice = gettext("The database rejected a statement. Fix the problem named in its error message.")
+    return Finding(cause, "critical", title, advice, ["pillarbox config show"], [error])
+
+
+def check_read_errors(facts: Facts) -> Iterator[Finding]:
+    """Report that some facts could not be read, so the other findings may be incomplete."""
     if not facts.unread:
         return
     errors = [*dict.fromkeys(facts.unread.values())]
-    old = any("PB-006" in one or "PB-007" in one for one in errors)
-    yield Finding(
-        "partial-view",
-        "warning",
-        f"Could not read: {', '.join(facts.unread)}",
-        "More may be wrong than is shown here." + (" The tables are older than this release." if old else ""),
-        ["pillarbox init" if old else "pillarbox doctor"],
-        errors[:3],
-    )
+    advice, command = gettext("There may be problems that are not shown here."), "pillarbox doctor"
+    if any("PB-006" in error or "PB-007" in error for error in errors):
+        advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
+        command = "pillarbox init"
+    title = gettext("Could not read: {parts}", parts=", ".join(facts.unread))
+    yield Finding("partial-view", "warning", title, advice, [command], errors[:3])
 
 
-def locks(facts: Facts) -> Iterator[Finding]:
-    """Who holds it, by which statement."""
+def check_locks(facts: Facts) -> Iterator[Finding]:
+    """Report each session that blocks the outbox, with its last statement."""
     for lock in facts.locks:
-        known = lock.session is not None
+        if lock.session is None:
+            title = gettext("An outbox table is locked")
+            advice = gettext("This user cannot see which session holds the lock. Look it up in an SQL client.")
+            evidence = lock.statement
+        else:
+            title = gettext("Session {id} ({user}) holds a lock on the outbox", id=lock.session, user=lock.who)
+            advice = gettext(
+                "Ask the session's owner to commit or roll back."
+                " Or terminate the session in an SQL client, which rolls back its transaction."
+            )
+            evidence = f"its last statement: {lock.statement or 'not shown by this server'}"
         yield Finding(
             "lock",
             "critical",
-            f"Session {lock.session} ({lock.who}) holds a lock on the outbox"
-            if known
-            else "A table of the outbox is locked",
-            "Have its owner commit or roll back. Or end it in an SQL client, which undoes its work:"
-            if known
-            else "This server does not show this user who holds it. Look in an SQL client:",
-            [lock.end],
-            [f"its last statement: {lock.statement or 'not shown by this server'}" if known else lock.statement],
-            facts.now - timedelta(seconds=lock.seconds),
-            facts.count("READY") or None,
+            title,
+            advice,
+            commands=[lock.end],
+            evidence=[evidence],
+            since=facts.now - timedelta(seconds=lock.seconds),
+            events=facts.count("READY") or None,
             subject=str(lock.session or ""),
         )
 
 
-def went_back(facts: Facts) -> Iterator[Finding]:
-    """It stays until somebody says that it is settled: no table can show what became of the ghosts."""
-    settled = [one.reported_at for one in facts.notes if (one.kind, one.subject) == ("settled", "went-back")]
-    notes = [one for one in facts.notes if one.kind == "went-back" and all(at < one.reported_at for at in settled)]
-    if not notes:
+def check_rewind(facts: Facts) -> Iterator[Finding]:
+    """Report lost commits until an operator closes the finding: no table shows if the ghost messages were handled."""
+    incidents = facts.open_incidents("database-rewound")
+    if not incidents:
         return
-    lost = [one for one in notes if one.first_id <= one.last_id]
-    first, last = min((one.first_id for one in lost), default=1), max((one.last_id for one in lost), default=0)
-    begun = min(
-        datetime.fromisoformat(one.subject) if one.subject else one.reported_at - timedelta(days=1) for one in notes
+    losses = [incident for incident in incidents if incident.first_id <= incident.last_id]
+    first_id = min((loss.first_id for loss in losses), default=1)
+    last_id = max((loss.last_id for loss in losses), default=0)
+    affected_since = min(
+        datetime.fromisoformat(incident.subject) if incident.subject else incident.reported_at - timedelta(days=1)
+        for incident in incidents
     )
+    if losses:
+        title = gettext("The database was rewound: rows {first:,} to {last:,} are lost", first=first_id, last=last_id)
+        advice = gettext(
+            "Consumers may have received events whose business data no longer exists."
+            " List those events, redo or undo each one, then close this finding."
+        )
+    else:
+        title = gettext("The database was rewound: receipts are lost")
+        advice = gettext(
+            "Some events are published again, and inboxes drop the duplicates."
+            " Check that nothing else was lost, then close this finding."
+        )
     yield Finding(
-        "went-back",
-        "critical" if lost else "warning",
-        "The database went back in time: " + (f"rows {first:,} to {last:,} are lost" if lost else "receipts are lost"),
-        "Consumers may have events whose business rows are gone. List them, redo or undo each, then close this:"
-        if lost
-        else "Some events are sent again, and inboxes drop them. Check that this is all, then close this:",
-        [
-            f"pillarbox reconcile --since {math.ceil(facts.age(begun) / 60) + 5}m",
-            "pillarbox ack went-back --settled --reason TEXT",
+        "database-rewound",
+        "critical" if losses else "warning",
+        title,
+        advice,
+        commands=[
+            f"pillarbox reconcile --since {math.ceil(facts.age(affected_since) / 60) + 5}m",
+            "pillarbox ack database-rewound --settled --reason TEXT",
         ],
-        [f"relay {one.reported_by} {one.body}" for one in notes[:3]],
-        min(one.reported_at for one in notes),
-        last - first + 1 or None,
+        evidence=[f"relay {incident.reported_by} {incident.body}" for incident in incidents[:3]],
+        since=min(incident.reported_at for incident in incidents),
+        events=last_id - first_id + 1 or None,
     )

@@ -1,4 +1,4 @@
-"""Findings about some of the events, while the relays work: refused, given up, held, forgotten."""
+"""Findings about events that are stuck while the relays work normally: rejected, dead-lettered, held or orphaned."""
 
 from __future__ import annotations
 
@@ -7,77 +7,82 @@ from collections.abc import Iterator
 from shlex import join
 from typing import Final
 
-from pillarbox.ops.diagnose.wording import LATE, REFUSED
-from pillarbox.ops.facts import Facts, Finding
-from pillarbox.wording import counted
+from pillarbox.i18n import gettext, ngettext
+from pillarbox.ops.diagnose.database import ACCESS_DENIED
+from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding
 
-MOST: Final = 5
-"""Findings of one cause; the commands list the rest."""
+MAX_FINDINGS_PER_CAUSE: Final = 5
 
-_DESTINATIONS: Final = (
-    (REFUSED, "access-refused", "The relay may not write to {!r}", "Give the relay's user the right."),
-    (
-        re.compile(
-            r"unknown[_ ](topic|partition)|no (such )?(topic|exchange|queue|stream)|not exist|unroutable|not_found",
-            re.I,
-        ),
-        "destination-missing",
-        "The broker has no place for events to {!r}",
-        "Create the topic, the stream, or the exchange with a queue bound to it.",
-    ),
-    (
-        re.compile(r"replicas|in.sync|leader", re.I),
-        "too-few-replicas",
-        "{!r} is short of replicas",
-        "Bring the missing brokers back.",
-    ),
-    (re.compile(""), "destination-refuses", "{!r} refuses its events", "Mend what the broker complains of."),
+_MISSING_DESTINATION: Final = re.compile(
+    r"unknown[_ ](topic|partition)|no (such )?(topic|exchange|queue|stream)|not exist|unroutable|not_found", re.I
 )
+_TOO_FEW_REPLICAS: Final = re.compile(r"replicas|in.sync|leader", re.I)
 
 
-def destinations(facts: Facts) -> Iterator[Finding]:
-    """The broker answers, and takes nothing for one destination."""
-    waiting = {one.name: one for one in facts.backlog.destinations} if facts.backlog else {}
-    troubles = {one.destination: (one.error, one.since) for one in facts.failures if one.state == "OUTAGE"}
-    troubles |= {one.destination: (one.reason, one.since) for one in facts.holds if one.mode == "outage"}
-    for name, (reason, since) in [*troubles.items()][:MOST]:
-        cause, title, advice = next(
-            rest for words, *rest in _DESTINATIONS if words.search(reason.replace(f"'{name}'", ""))
-        )
-        size = waiting.get(name)
+def check_destinations(facts: Facts) -> Iterator[Finding]:
+    """Report destinations that accept no events although the broker is reachable."""
+    backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
+    outages = {group.destination: (group.error, group.since) for group in facts.failures if group.state == "OUTAGE"}
+    outages |= {hold.destination: (hold.reason, hold.since) for hold in facts.holds if hold.mode == "outage"}
+    for name, (error, since) in [*outages.items()][:MAX_FINDINGS_PER_CAUSE]:
+        cause, title, fix = _classify_outage(name, error)
+        backlog = backlogs.get(name)
         yield Finding(
             cause,
             "critical",
-            title.format(name),
-            f"{advice} The events wait uncharged, and go by themselves within 15 s.",
-            [join(["pillarbox", "held", "list", "--destination", name])],
-            [reason],
-            since,
-            size.waiting if size else None,
-            size.keys if size else None,
-            name,
+            title,
+            gettext("{fix} The events are then published within 15 s. Waiting does not count as an attempt.", fix=fix),
+            commands=[join(["pillarbox", "held", "list", "--destination", name])],
+            evidence=[error],
+            since=since,
+            events=backlog.waiting if backlog else None,
+            keys=backlog.keys if backlog else None,
+            subject=name,
         )
 
 
-def dead_letters(facts: Facts) -> Iterator[Finding]:
-    """One finding for each reason. Of many, each reason has the share that it has among the newest."""
-    groups = [one for one in facts.failures if one.state == "DEAD"]
-    scale = max(1.0, facts.count("DEAD") / max(1, sum(one.events for one in groups)))
-    for one in groups[:MOST]:
-        events = round(one.events * scale)
-        title = f"{'About ' if scale > 1 else ''}{counted(events, 'dead letter')}"
-        if one.event_id is None:
-            title, advice = f"{title} without an event", "The events were deleted by hand. Bury what is left:"
-            commands = ["pillarbox dead bury --without-event --reason TEXT"]
+def _classify_outage(name: str, error: str) -> tuple[str, str, str]:
+    """Return the cause, title and fix for the error of the destination `name`."""
+    error = error.replace(f"'{name}'", "")  # a topic named "leaders" must not match a pattern
+    if ACCESS_DENIED.search(error):
+        title = gettext("The relay is not allowed to publish to {name!r}", name=name)
+        return "access-denied", title, gettext("Grant the permission to the relay's user.")
+    if _MISSING_DESTINATION.search(error):
+        title = gettext("Destination {name!r} does not exist on the broker", name=name)
+        return "destination-missing", title, gettext("Create the topic, the stream, or the exchange and a bound queue.")
+    if _TOO_FEW_REPLICAS.search(error):
+        title = gettext("Destination {name!r} has too few replicas", name=name)
+        return "too-few-replicas", title, gettext("Restart the brokers that are down.")
+    title = gettext("Destination {name!r} rejects its events", name=name)
+    return "destination-rejects", title, gettext("Fix the problem that the broker reports.")
+
+
+def check_dead_letters(facts: Facts) -> Iterator[Finding]:
+    """Report dead letters, grouped by error. If there are many, group sizes are extrapolated from the newest ones."""
+    groups = [group for group in facts.failures if group.state == "DEAD"]
+    scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in groups)))
+    for group in groups[:MAX_FINDINGS_PER_CAUSE]:
+        count = round(group.events * scale)
+        if scale > 1:
+            amount = ngettext("About {n:,} dead letter", "About {n:,} dead letters", count)
         else:
-            title, advice = (
-                f"{title} of type {one.event_type!r} for {one.destination!r}",
-                "Look at one, remove the cause, then replay:",
+            amount = ngettext("{n:,} dead letter", "{n:,} dead letters", count)
+        if group.event_id is None:
+            title = gettext("{dead_letters} without an event", dead_letters=amount)
+            advice = gettext("The events were deleted manually. Discard the remaining rows.")
+            commands = ["pillarbox dead discard --without-event --reason TEXT"]
+        else:
+            title = gettext(
+                "{dead_letters} of type {type!r} for {destination!r}",
+                dead_letters=amount,
+                type=group.event_type,
+                destination=group.destination,
             )
-            which = join(["--destination", one.destination, "--type", one.event_type])
+            advice = gettext("Inspect one of them, fix the cause, then replay them.")
+            selection = join(["--destination", group.destination, "--type", group.event_type])
             commands = [
-                join(["pillarbox", "dead", "show", one.event_id]),
-                f"pillarbox dead replay {which} --reason TEXT",
+                join(["pillarbox", "dead", "show", group.event_id]),
+                f"pillarbox dead replay {selection} --reason TEXT",
             ]
         yield Finding(
             "dead-letters",
@@ -85,99 +90,145 @@ def dead_letters(facts: Facts) -> Iterator[Finding]:
             title,
             advice,
             commands,
-            [one.error],
-            one.since,
-            events,
-            one.keys,
-            one.destination,
+            evidence=[group.error],
+            since=group.since,
+            events=count,
+            keys=group.keys,
+            subject=group.destination,
         )
-    if rest := groups[MOST:]:
-        title = f"Dead letters of {counted(len(rest), 'more kind')}"
-        events = round(sum(one.events for one in rest) * scale)
+    if remaining := groups[MAX_FINDINGS_PER_CAUSE:]:
         yield Finding(
-            "dead-letters", "warning", title, "List them:", ["pillarbox dead list --by reason"], events=events
+            "dead-letters",
+            "warning",
+            ngettext("{n:,} more group of dead letters", "{n:,} more groups of dead letters", len(remaining)),
+            gettext("List all dead letters by reason."),
+            commands=["pillarbox dead list --by reason"],
+            events=round(sum(group.events for group in remaining) * scale),
         )
 
 
-def held_keys(facts: Facts) -> Iterator[Finding]:
-    """Later events wait behind a dead letter, for as long as nobody decides."""
-    waiting = {one.name: one.waiting for one in facts.backlog.destinations} if facts.backlog else {}
-    held = [one for one in facts.holds if one.mode == "dead" and one.destination in waiting and facts.count("HELD")]
-    for one in held[:MOST]:
-        single = ["--key", one.key] if one.keys == 1 and one.key else []
-        which = join(["--destination", one.destination, *single])
+def check_held_keys(facts: Facts) -> Iterator[Finding]:
+    """Report events that are held behind a dead letter. They wait until an operator acts."""
+    waiting = {backlog.name: backlog.waiting for backlog in facts.backlog.destinations} if facts.backlog else {}
+    holds = [hold for hold in facts.holds if hold.mode == "dead" and hold.destination in waiting]
+    for hold in holds[:MAX_FINDINGS_PER_CAUSE] if facts.count("HELD") else ():
+        if hold.keys == 1 and hold.key:
+            selection = join(["--destination", hold.destination, "--key", hold.key])
+            title = gettext(
+                "Events for {destination!r} are held behind a dead letter of key {key!r}",
+                destination=hold.destination,
+                key=hold.key,
+            )
+        else:
+            selection = join(["--destination", hold.destination])
+            title = ngettext(
+                "Events for {destination!r} are held behind dead letters of {n:,} key",
+                "Events for {destination!r} are held behind dead letters of {n:,} keys",
+                hold.keys,
+                destination=hold.destination,
+            )
         yield Finding(
             "held-keys",
             "critical",
-            f"Events for {one.destination!r} wait behind "
-            + (f"a dead letter of key {one.key!r}" if single else f"dead letters of {counted(one.keys, 'key')}"),
-            "Remove the cause and replay, which keeps the order. Or go on without it: `pillarbox held skip KEY`.",
-            [f"pillarbox held list {which}", f"pillarbox dead replay {which} --reason TEXT"],
-            [one.reason],
-            one.since,
-            min(waiting[one.destination], facts.count("HELD")),
-            one.keys,
-            one.destination,
+            title,
+            gettext(
+                "Fix the cause and replay the dead letter, which preserves the order."
+                " To continue without it, run `pillarbox held skip KEY`."
+            ),
+            commands=[f"pillarbox held list {selection}", f"pillarbox dead replay {selection} --reason TEXT"],
+            evidence=[hold.reason],
+            since=hold.since,
+            events=min(waiting[hold.destination], facts.count("HELD")),
+            keys=hold.keys,
+            subject=hold.destination,
         )
 
 
-def retries(facts: Facts) -> Iterator[Finding]:
-    """Not given up yet."""
-    for one in [one for one in facts.failures if one.state == "RETRY" and facts.age(one.since) > LATE][:MOST]:
+def check_retries(facts: Facts) -> Iterator[Finding]:
+    """Report events that have been failing for a while but still have attempts left."""
+    groups = [group for group in facts.failures if group.state == "RETRY" and facts.age(group.since) > LATE_SECONDS]
+    for group in groups[:MAX_FINDINGS_PER_CAUSE]:
         yield Finding(
             "retries",
             "notice",
-            f"Sends of {one.event_type!r} to {one.destination!r} fail and are tried again",
-            "They end as sent or as dead letters; later events of their keys wait until then. Look at one:",
-            [join(["pillarbox", "trace", one.event_id or ""])],
-            [one.error],
-            one.since,
-            one.events,
-            one.keys,
-            one.destination,
+            gettext(
+                "Publishing {type!r} to {destination!r} failed and is being retried",
+                type=group.event_type,
+                destination=group.destination,
+            ),
+            gettext(
+                "Each event will be published or become a dead letter. Later events with the same key wait until then."
+            ),
+            commands=[join(["pillarbox", "trace", group.event_id or ""])],
+            evidence=[group.error],
+            since=group.since,
+            events=group.events,
+            keys=group.keys,
+            subject=group.destination,
         )
 
 
-def orphans(facts: Facts) -> Iterator[Finding]:
-    """No relay will ever see them."""
-    if found := facts.orphans:
+def check_orphans(facts: Facts) -> Iterator[Finding]:
+    """Report events that are neither queued nor published. No relay will read them."""
+    if orphans := facts.orphans:
         yield Finding(
             "orphans",
             "critical",
-            f"At least {counted(found.events, 'event')} will never be sent",
-            "Rows were deleted by hand, or a writer leaves out outbox_ready. Count them all, then put them back:",
-            ["pillarbox requeue --dry-run", "pillarbox requeue --reason TEXT"],
-            [f"events in rows {found.first_id:,} to {found.last_id:,} have neither work nor a receipt"],
-            found.since,
-            found.events,
+            ngettext(
+                "At least {n:,} event will never be published",
+                "At least {n:,} events will never be published",
+                orphans.events,
+            ),
+            gettext(
+                "Rows were deleted manually, or a writer does not insert into outbox_ready."
+                " Count the affected events, then requeue them."
+            ),
+            commands=["pillarbox requeue --dry-run", "pillarbox requeue --reason TEXT"],
+            evidence=[f"events in rows {orphans.first_id:,} to {orphans.last_id:,} are not queued and have no receipt"],
+            since=orphans.since,
+            events=orphans.events,
         )
 
 
-def consumers(facts: Facts) -> Iterator[Finding]:
-    """From the inboxes."""
-    for one in facts.set_aside[:MOST]:
-        which = join(["--consumer", one.consumer, "--source", one.source])
+def check_consumers(facts: Facts) -> Iterator[Finding]:
+    """Report the dead letters and the external effects in doubt that are recorded in the inboxes."""
+    for group in facts.set_aside[:MAX_FINDINGS_PER_CAUSE]:
+        selection = join(["--consumer", group.consumer, "--source", group.source])
         yield Finding(
             "consumer-dead-letters",
             "warning",
-            f"Consumer {one.consumer!r} gave up {counted(one.events, 'event')} of {one.source!r}",
-            "Resolve the effect if it is still in doubt, then replay:"
-            if "PB-044" in one.reason
-            else "Look at them, mend the handler, then replay:",
-            [f"pillarbox dead-letters list {which}", f"pillarbox dead-letters replay {which} --all --reason TEXT"],
-            [one.reason],
-            one.since,
-            one.events,
-            subject=one.consumer,
+            ngettext(
+                "Consumer {consumer!r} has {n:,} dead letter from {source!r}",
+                "Consumer {consumer!r} has {n:,} dead letters from {source!r}",
+                group.events,
+                consumer=group.consumer,
+                source=group.source,
+            ),
+            gettext("Resolve the external effect if it is still in doubt, then replay the events.")
+            if "PB-044" in group.reason
+            else gettext("Inspect the dead letters, fix the handler, then replay them."),
+            commands=[f"pillarbox dead list {selection}", f"pillarbox dead replay {selection} --all --reason TEXT"],
+            evidence=[group.reason],
+            since=group.since,
+            events=group.events,
+            subject=group.consumer,
         )
-    for name, effects, since in facts.in_doubt[:MOST]:
+    for consumer, count, since in facts.in_doubt[:MAX_FINDINGS_PER_CAUSE]:
         yield Finding(
             "effects-in-doubt",
             "warning",
-            f"Consumer {name!r} has {counted(effects, 'effect')} in doubt",
-            "Ask the other side whether each call took place, and say so with `pillarbox effects resolve`.",
-            [join(["pillarbox", "effects", "list", "--consumer", name])],
+            ngettext(
+                "Consumer {consumer!r} has {n:,} effect in doubt",
+                "Consumer {consumer!r} has {n:,} effects in doubt",
+                count,
+                consumer=consumer,
+            ),
+            gettext(
+                "Check with the external service whether each call took effect,"
+                " and record the result with `pillarbox effects resolve`."
+            ),
+            commands=[join(["pillarbox", "effects", "list", "--consumer", consumer])],
             since=since,
-            events=effects,
-            subject=name,
+            events=count,
+            subject=consumer,
         )

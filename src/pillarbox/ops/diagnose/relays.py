@@ -1,196 +1,235 @@
-"""Findings about relays: there is none, they cannot work, they crash, or they are too slow."""
+"""Findings about relays: none is running, they are blocked, they crash, or they are too slow."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from itertools import groupby
 from typing import Final
 
-from pillarbox.ops.diagnose.log import OF_LOG
-from pillarbox.ops.diagnose.wording import LATE, REFUSED, runs
-from pillarbox.ops.facts import Facts, Finding, RelayFacts
+from pillarbox.i18n import gettext
+from pillarbox.ops.diagnose.cdc import CDC_ERROR
+from pillarbox.ops.diagnose.database import ACCESS_DENIED
+from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding, RelayFacts
 from pillarbox.wording import counted
 
-SILENT: Final = 7.0
-"""Seconds in which a relay with work has settled some, or has said why not."""
+UNRESPONSIVE_SECONDS: Final = 7.0
+"""Within this time, a healthy relay with pending events settles a batch or reports an error."""
 
-CRASHES: Final = 2
-"""Crashes in a row that are no accident."""
+CRASH_LOOP_THRESHOLD: Final = 2
+"""The number of consecutive crashes that counts as a crash loop."""
 
 _SWITCH_BROKER: Final = "pillarbox switch-broker --broker URL --reason TEXT"
 
-_TROUBLE: Final = {
-    "broker-away": (
-        "The broker is out of reach",
-        "Bring the broker back. Nothing is lost or charged, and the relays go on by themselves.",
+_TITLE_AND_ADVICE: Final = {
+    "broker-unavailable": (
+        gettext("The broker is unavailable"),
+        gettext(
+            "Restore the broker. The relays will resume automatically."
+            " No event is lost, and the outage does not count toward the retry limit."
+        ),
     ),
     "wrong-broker": (
-        "A relay is configured for the wrong broker",
-        "It publishes nothing. Correct its broker URL, or move the outbox to that broker deliberately:",
+        gettext("A relay is configured for the wrong broker"),
+        gettext("It publishes nothing. Correct its broker URL, or switch the outbox to that broker."),
     ),
-    "access-refused": (
-        "A server refuses the relay's login",
-        "Give the relays the current password and restart them, or give their user its rights back.",
+    "access-denied": (
+        gettext("A server denied access to the relay"),
+        gettext("Update the password and restart the relays, or restore their user's privileges."),
     ),
     "relay-stalled": (
-        "A relay runs, but gets nothing done",
-        "Mend what it waits for. If that is not the database, restart it: nothing is lost.",
+        gettext("A relay is running but makes no progress"),
+        gettext("Fix the service that the relay is waiting for. If that is not the database, restart the relay."),
     ),
 }
 
 
-def in_trouble(facts: Facts) -> Iterator[Finding]:
-    """What relays say of themselves. One that the database has locked out counts until another one works."""
-    living = _living(facts)
-    groups: dict[str, list[RelayFacts]] = defaultdict(list)
-    for one in living or [one for one in facts.relays[:1] if one.state == "refused"]:
-        if OF_LOG.search(one.reason):
+def check_reported_errors(facts: Facts) -> Iterator[Finding]:
+    """Report the errors that relays have recorded in their own rows.
+
+    A relay that was denied database access cannot renew its registration, so its error is reported until another
+    relay is active.
+    """
+    relays_by_cause: dict[str, list[RelayFacts]] = defaultdict(list)
+    for relay in facts.active_relays() or [relay for relay in facts.relays[:1] if relay.state == "refused"]:
+        if CDC_ERROR.search(relay.reason):
             continue
-        if one.state == "wrong-broker":
-            groups["wrong-broker"].append(one)
-        elif REFUSED.search(one.reason):
-            groups["access-refused"].append(one)
-        elif one.state == "broker-outage":
-            groups["broker-away"].append(one)
-        elif one.state != "working" and not facts.locks:
-            groups["relay-stalled"].append(one)
-    for cause, relays in groups.items():
-        evidence = [f"relay {one.relay_id}: {one.reason}" for one in relays[:3]]
-        since = min(one.state_since for one in relays)
+        if relay.state == "wrong-broker":
+            relays_by_cause["wrong-broker"].append(relay)
+        elif ACCESS_DENIED.search(relay.reason):
+            relays_by_cause["access-denied"].append(relay)
+        elif relay.state == "broker-outage":
+            relays_by_cause["broker-unavailable"].append(relay)
+        elif relay.state != "working" and not facts.locks:
+            relays_by_cause["relay-stalled"].append(relay)
+    for cause, relays in relays_by_cause.items():
+        evidence = [f"relay {relay.relay_id}: {relay.reason}" for relay in relays[:3]]
+        since = min(relay.state_since for relay in relays)
         command = _SWITCH_BROKER if cause == "wrong-broker" else "pillarbox doctor"
-        yield _sized(Finding(cause, "critical", *_TROUBLE[cause], [command], evidence, since), facts)
+        finding = Finding(cause, "critical", *_TITLE_AND_ADVICE[cause], [command], evidence, since)
+        yield _with_backlog_size(finding, facts)
 
 
-def broker_changed(facts: Facts) -> Iterator[Finding]:
-    """The broker reported a new cluster ID. The finding remains until an operator closes it."""
-    closed = [note.reported_at for note in facts.notes if (note.kind, note.subject) == ("settled", "broker-changed")]
-    changes = [note for note in facts.notes if note.kind == "broker-changed"]
-    if changes := [note for note in changes if all(at < note.reported_at for at in closed)]:
+def check_broker_changed(facts: Facts) -> Iterator[Finding]:
+    """Report that the broker has a new cluster ID, until an operator closes the finding."""
+    if changes := facts.open_incidents("broker-changed"):
         yield Finding(
             "broker-changed",
             "warning",
-            "The broker's identity has changed",
-            "If the broker was re-created, its unconsumed messages are lost. Check for them, then close this finding:",
-            ["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --settled --reason TEXT"],
-            [f"relay {note.reported_by} {note.body}" for note in changes[:3]],
-            min(note.reported_at for note in changes),
+            gettext("The broker's identity has changed"),
+            gettext(
+                "If the broker was re-created, its unconsumed messages are lost."
+                " Check for them, then close this finding."
+            ),
+            commands=["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --settled --reason TEXT"],
+            evidence=[f"relay {change.reported_by} {change.body}" for change in changes[:3]],
+            since=min(change.reported_at for change in changes),
         )
 
 
-def missing(facts: Facts) -> Iterator[Finding]:
-    """Nobody is registered, or those that are have fallen silent, or they leave partitions to nobody."""
+def check_missing_relays(facts: Facts) -> Iterator[Finding]:
+    """Report that no relay is registered, that relays are unresponsive, or that partitions have no owner."""
     if facts.unread.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
         return
-    living = _living(facts)
-    late = [one for one in facts.partitions if facts.age(one.oldest) > SILENT]
-    silent = [one for one in living if is_silent(one, facts)]
-    since = min((one.oldest for one in late if one.oldest), default=None)
+    active = facts.active_relays()
+    unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
+    late = [partition for partition in facts.partitions if facts.age(partition.oldest) > UNRESPONSIVE_SECONDS]
+    since = min((partition.oldest for partition in late if partition.oldest), default=None)
     evidence = [
-        f"relay {one.relay_id} has been silent for {facts.age(one.heard_at):.0f} s (killed, frozen, or cut off from the"
-        f" database); its partitions {runs(one.partitions)} are free in {-facts.age(one.alive_until):.0f} s"
-        for one in silent[:3]
+        f"relay {relay.relay_id} has been unresponsive for {facts.age(relay.heard_at):.0f} s (killed, frozen, or"
+        f" disconnected from the database); its lease on partitions {format_ranges(relay.partitions)} expires in"
+        f" {-facts.age(relay.alive_until):.0f} s"
+        for relay in unresponsive[:3]
     ]
-    if len(silent) == len(living):
-        last = [f"the lease of relay {one.relay_id} ended at {one.alive_until:%F %T} UTC" for one in facts.relays[:1]]
+    if len(unresponsive) == len(active):
+        expired = [
+            f"the lease of relay {relay.relay_id} expired at {relay.alive_until:%F %T} UTC"
+            for relay in facts.relays[:1]
+        ]
         finding = Finding(
             "no-relay",
             "critical" if late or facts.count("READY", "RETRY") else "warning",
-            "No relay is at work",
-            "Start one. If one runs, its log says why it does not reach this database.",
-            ["pillarbox relay"],
-            evidence or last or ["no relay is registered"],
-            since or next((one.alive_until for one in facts.relays), None),
+            gettext("No relay is running"),
+            gettext("Start a relay. If one is already running, its log shows why it cannot reach this database."),
+            commands=["pillarbox relay"],
+            evidence=evidence or expired or ["no relay is registered"],
+            since=since or next((relay.alive_until for relay in facts.relays), None),
         )
-        yield _sized(finding, facts)
+        yield _with_backlog_size(finding, facts)
         return
-    unowned = [one.number for one in late if not one.owner and facts.age(one.leased_until) > SILENT]
-    if unowned and all(facts.age(one.started_at) > SILENT for one in living):
-        evidence.append(f"partitions {runs(unowned)} are free, and no relay takes them")
+    unowned = [
+        partition.number
+        for partition in late
+        if not partition.owner and facts.age(partition.leased_until) > UNRESPONSIVE_SECONDS
+    ]
+    if unowned and all(facts.age(relay.started_at) > UNRESPONSIVE_SECONDS for relay in active):
+        evidence.append(f"partitions {format_ranges(unowned)} are free, but no relay claims them")
     if evidence:
-        advice = "The other relays take over when its lease has ended. Watch that they do:"
-        title = "A relay stands still, and its partitions wait"
-        yield _sized(
-            Finding("relay-stalled", "critical", title, advice, ["pillarbox status --watch 2"], evidence, since), facts
-        )
+        title = gettext("A relay has stalled, and its partitions are waiting")
+        advice = gettext("The other relays take over when its lease expires. Check that they do.")
+        finding = Finding("relay-stalled", "critical", title, advice, ["pillarbox status --watch 2"], evidence, since)
+        yield _with_backlog_size(finding, facts)
 
 
-def missing_in_other_schemas(facts: Facts) -> Iterator[Finding]:
+def check_other_schemas(facts: Facts) -> Iterator[Finding]:
     """Report events that were stored in another schema's outbox, which no relay has ever read."""
     if facts.schemas_without_relay:
         yield Finding(
             "no-relay",
             "critical",
-            "Events are waiting in another schema that has no relay",
-            "Start a relay for each schema. To share one outbox between tenants, pass its schema to Outbox.",
-            ["pillarbox relay --database 'URL?options=-csearch_path%3DSCHEMA'"],
-            [f"no relay has ever read the outbox in schema {schema!r}" for schema in facts.schemas_without_relay],
+            gettext("Events are waiting in another schema that has no relay"),
+            gettext("Start a relay for each schema. To share one outbox between tenants, pass its schema to Outbox."),
+            commands=["pillarbox relay --database 'URL?options=-csearch_path%3DSCHEMA'"],
+            evidence=[f"no relay has ever read the outbox in schema {name!r}" for name in facts.schemas_without_relay],
             subject="other schemas",
         )
 
 
-def crash_loop(facts: Facts) -> Iterator[Finding]:
-    """The partitions, and the rows among which the culprit is. The newest crash is not yet in the table."""
-    gone = set() if facts.locks else {"", *(one.relay_id for one in facts.relays if is_silent(one, facts))}
-    by_now = [one._replace(crashes=one.crashes + (one.under_way and one.owner in gone)) for one in facts.partitions]
-    hit = [one for one in by_now if one.crashes >= CRASHES and (one.first_id or 0) <= one.recovery_max_id]
-    if not hit:
+def check_crash_loop(facts: Facts) -> Iterator[Finding]:
+    """Report partitions whose relays crash repeatedly, with the range of rows that contains the poison event."""
+    # A crash is only recorded when the next relay claims the partition, so the latest one is inferred here.
+    unresponsive = (relay.relay_id for relay in facts.relays if is_unresponsive(relay, facts))
+    crashed_owners = set() if facts.locks else {"", *unresponsive}
+    partitions = [
+        partition._replace(crashes=partition.crashes + (partition.under_way and partition.owner in crashed_owners))
+        for partition in facts.partitions
+    ]
+    looping = [
+        partition
+        for partition in partitions
+        if partition.crashes >= CRASH_LOOP_THRESHOLD and (partition.first_id or 0) <= partition.recovery_max_id
+    ]
+    if not looping:
         return
-    hit.sort(key=lambda one: -one.crashes)
+    looping.sort(key=lambda partition: -partition.crashes)
     yield Finding(
         "crash-loop",
         "critical",
-        f"Relays keep dying while they send: {hit[0].crashes} times in a row",
-        "Keep starting the relay: it narrows the batch down, and makes a dead letter of an event that kills it.",
-        ["pillarbox relay", "pillarbox dead list --error crash-loop"],
-        [
-            f"partition {one.number}: {one.crashes} crashes with rows {one.first_id or 1:,} to"
-            f" {one.recovery_max_id:,} under way"
-            for one in hit[:4]
+        gettext("Relays have crashed while publishing {count} times in a row", count=looping[0].crashes),
+        gettext("Keep restarting the relay. It isolates the event that causes the crash and makes it a dead letter."),
+        commands=["pillarbox relay", "pillarbox dead list --error crash-loop"],
+        evidence=[
+            f"partition {partition.number}: {partition.crashes} crashes with rows {partition.first_id or 1:,} to"
+            f" {partition.recovery_max_id:,} in flight"
+            for partition in looping[:4]
         ],
-        hit[0].oldest,
-        facts.count("READY"),
+        since=looping[0].oldest,
+        events=facts.count("READY"),
     )
 
 
-def backlog(facts: Facts) -> Iterator[Finding]:
-    """For relays that nothing stops, and that are late all the same."""
-    since = min((one.oldest for one in facts.partitions if one.oldest), default=None)
-    if facts.age(since) <= LATE:
+def check_backlog(facts: Facts) -> Iterator[Finding]:
+    """Report that events are late although nothing blocks the relays."""
+    since = min((partition.oldest for partition in facts.partitions if partition.oldest), default=None)
+    if facts.age(since) <= LATE_SECONDS:
         return
-    recent = [one for one in facts.minutes if facts.age(one.at) <= 120]
-    running = max((facts.age(one.state_since) for one in _living(facts)), default=1.0)
-    window = max(1.0, facts.age(recent[0].at)) if recent else 1.0
-    sent = sum(one.sent for one in recent) / window
-    evidence = [
-        f"about {facts.written:,.0f} events a second are written, and {sent:,.0f} sent by"
-        f" {counted(len(_living(facts)), 'relay')}"
-    ]
-    if facts.written > sent > 0 and running >= window:  # an outage within it says nothing about their speed
-        advice = "Add relays, unless the database or the broker is at its limit."
+    relays = facts.active_relays()
+    recent_stats = [stats for stats in facts.minutes if facts.age(stats.at) <= 120]
+    window = max(1.0, facts.age(recent_stats[0].at)) if recent_stats else 1.0
+    publish_rate = sum(stats.sent for stats in recent_stats) / window
+    # If an outage falls within the window, the rate does not reflect the relays' throughput.
+    ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window
+    if facts.written > publish_rate > 0 and ran_throughout:
+        advice = gettext("Add relays, unless the database or the broker is at its limit.")
         if facts.log is not None:
-            advice = "One relay reads the log. To share the work, run `pillarbox init --source polling` and add relays."
-        found = Finding("backlog", "warning", "Writers are faster than the relays", advice, ["pillarbox relay"])
+            advice = gettext(
+                "Only one relay can read the log."
+                " To spread the load, run `pillarbox init --source polling` and add relays."
+            )
+        title = gettext("Events are added faster than they are published")
+        finding = Finding("backlog", "warning", title, advice, ["pillarbox relay"])
     else:
-        found = Finding(
-            "backlog", "notice", "The relays are behind", "Watch the backlog shrink:", ["pillarbox status --watch 2"]
-        )
-    yield _sized(replace(found, evidence=evidence, since=since), facts)
+        title, advice = gettext("The relays are behind"), gettext("Check that the backlog is shrinking.")
+        finding = Finding("backlog", "notice", title, advice, ["pillarbox status --watch 2"])
+    evidence = [
+        f"about {facts.written:,.0f} events per second are added, and {publish_rate:,.0f} published by"
+        f" {counted(len(relays), 'relay')}"
+    ]
+    yield _with_backlog_size(replace(finding, evidence=evidence, since=since), facts)
 
 
-def is_silent(relay: RelayFacts, facts: Facts) -> bool:
-    """It has work, and has neither done any nor said why."""
-    behind = any(one.owner == relay.relay_id and facts.age(one.oldest) > SILENT for one in facts.partitions)
-    return behind and relay.state == "working" and facts.age(relay.heard_at) > SILENT
+def is_unresponsive(relay: RelayFacts, facts: Facts) -> bool:
+    """Return True if the relay has pending events but has neither made progress nor reported an error."""
+    has_late_events = any(
+        partition.owner == relay.relay_id and facts.age(partition.oldest) > UNRESPONSIVE_SECONDS
+        for partition in facts.partitions
+    )
+    return has_late_events and relay.state == "working" and facts.age(relay.heard_at) > UNRESPONSIVE_SECONDS
 
 
-def _living(facts: Facts) -> list[RelayFacts]:
-    return [one for one in facts.relays if one.alive_until > facts.now]
+def format_ranges(numbers: Iterable[int]) -> str:
+    """Format ascending numbers, collapsing consecutive ones into ranges.
+
+    >>> format_ranges([0, 1, 2, 7])
+    '0-2, 7'
+    """
+    runs = ([number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
+    return ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else f"{run[0]}" for run in runs)
 
 
-def _sized(finding: Finding, facts: Facts) -> Finding:
+def _with_backlog_size(finding: Finding, facts: Facts) -> Finding:
     if facts.backlog is None:
         return finding
-    return replace(
-        finding, events=facts.count("READY", "RETRY", "HELD"), keys=sum(one.keys for one in facts.backlog.destinations)
-    )
+    keys = sum(destination.keys for destination in facts.backlog.destinations)
+    return replace(finding, events=facts.count("READY", "RETRY", "HELD"), keys=keys)

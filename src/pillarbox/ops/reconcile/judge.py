@@ -22,7 +22,7 @@ class Excuse(StrEnum):
     """Why something that is missing is no fault."""
 
     IN_FLIGHT = "in_flight"
-    BURIED = "buried"
+    DISCARDED = "discarded"
     FOREIGN = "foreign"
     EXPIRED = "expired"
     MAYBE_PRUNED = "maybe_pruned"
@@ -100,7 +100,7 @@ def judge_stranger(seen: Sequence[Sighting], known: Known) -> Judged:
 def _not_sent(one: Sighting) -> Discrepancy | Excuse:
     if one.state in ("ORPHAN", "DEAD"):
         return Discrepancy(Kind(one.state.lower()), one.event_id, one.name, one.words, one.destination_no)
-    return Excuse.BURIED if one.state == "BURIED" else Excuse.IN_FLIGHT
+    return Excuse.DISCARDED if one.state == "DISCARDED" else Excuse.IN_FLIGHT
 
 
 def _not_at_broker(sent: Sighting, seen: Sequence[Sighting], topic: Topic | None) -> Discrepancy | Excuse | None:

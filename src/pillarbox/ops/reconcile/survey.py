@@ -13,6 +13,7 @@ from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock
 from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
+from pillarbox.i18n import gettext
 from pillarbox.ops.places import NO_INBOX, Gap, InboxPlace, Places, asking, not_browsable
 from pillarbox.ops.reconcile.collect import Collector, Scope
 from pillarbox.ops.reconcile.judge import Known, Reader, Topic
@@ -69,8 +70,8 @@ class Survey:
         needed = {*receipts, *self._scope.topics}
         names = {*needed, *map(browser.topic_of, usual)}
         if not names:
-            self.gaps.append(Gap("broker", "the outbox names no topic (--topic NAME)"))
-        with asking("broker", self.gaps):
+            self.gaps.append(Gap(gettext("broker"), "the outbox names no topic (--topic NAME)"))
+        with asking(gettext("broker"), self.gaps):
             for name in sorted(names):
                 try:
                     found[name] = self._collect.topic(browser, name, receipts.get(name, {}))

@@ -61,7 +61,7 @@ def last_note(connection: Connection, prefix: str) -> Incident | None:
 
 
 def replays(connection: Connection) -> list[Record]:
-    """The newest 5,000 deliveries that were replayed, buried or requeued."""
+    """The newest 5,000 deliveries that were replayed, discarded or requeued."""
     c = outbox_replay.c
     found = select(c.replayed_at, c.replayed_by, func.substr(c.reason, 1, 600)).order_by(c.seq.desc()).limit(_REPLAYS)
     return [Record(clock.aware(at), *rest) for at, *rest in connection.execute(found)]

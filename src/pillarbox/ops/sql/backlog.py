@@ -14,9 +14,9 @@ from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFa
 from pillarbox.ops.sql.dead import destination_of
 
 WAITING: Final = ("RETRY", "HELD")
-"""Parked states that count as late; SCHEDULED waits by intent, DEAD and BURIED do not wait."""
+"""Parked states that count as late; SCHEDULED waits by intent, DEAD and DISCARDED do not wait."""
 
-PARKED: Final = (*WAITING, "SCHEDULED", "DEAD", "BURIED")
+PARKED: Final = (*WAITING, "SCHEDULED", "DEAD", "DISCARDED")
 
 EDGE: Final = 1_000
 """Rows read at each end of a partition, ten times as many of a parked state. What lies between is estimated."""

@@ -95,8 +95,8 @@ def dead_rows(
 
 
 def ended_rows(connection: Connection, event_id: str) -> list[DeadRow]:
-    """What of one event is dead or buried."""
-    return _named(connection, [event_id], outbox_parked.c.state.in_(("DEAD", "BURIED")))
+    """What of one event is dead or discarded."""
+    return _named(connection, [event_id], outbox_parked.c.state.in_(("DEAD", "DISCARDED")))
 
 
 def numbered_rows(connection: Connection, numbers: Iterable[int]) -> list[DeadRow]:

@@ -21,7 +21,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.ops.sql.dead import destination_of
 from pillarbox.ops.sql.indexes import using, within
 
-PARKED: Final = ("RETRY", "SCHEDULED", "HELD", "DEAD", "BURIED")
+PARKED: Final = ("RETRY", "SCHEDULED", "HELD", "DEAD", "DISCARDED")
 """All states of parked rows: named, they let the index (state, id) find an id."""
 
 _DISORDER: Final = timedelta(seconds=5)

@@ -51,7 +51,7 @@ class DeadLetterDetails(NamedTuple):
 def overview(connection: Connection, most: int = COUNTED) -> Overview:
     """Deliveries by state and the age of the oldest one that could have been sent: not scheduled, not given up.
 
-    PENDING, PROCESSING, RETRY, DEAD and SENT are always there; SCHEDULED, HELD, BURIED and MISPLACED (a ready row in a
+    PENDING, PROCESSING, RETRY, DEAD and SENT are always there; SCHEDULED, HELD, DISCARDED and MISPLACED (a ready row in a
     partition that is not its key's: the hand of a writer with another number of partitions) when something is in them.
     The cost follows the backlog and the dead letters, not the history: more than ``most`` receipts are estimated.
     """
@@ -93,7 +93,7 @@ def count_dead(connection: Connection, which: DeadFilter | Sequence[str] | None 
 
 
 def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
-    """Everything about one dead or buried event. DeadLetterNotFoundError (PB-050) when no delivery of it is either."""
+    """Everything about one dead or discarded event. DeadLetterNotFoundError (PB-050) when no delivery of it is either."""
     rows = ended_rows(connection, event_id)
     if not rows:
         raise DeadLetterNotFoundError(f"No dead letter has the event id {event_id!r}.")
@@ -101,7 +101,7 @@ def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
     if event is None:
         raise DeadLetterNotFoundError(
             f"The event of {event_id} is gone, deleted by hand; what is left is its error: {rows[0].error}.",
-            fix=f"`pillarbox dead bury {event_id}`; then `prune --keep-dead` removes it.",
+            fix=f"`pillarbox dead discard {event_id}`; then `prune --keep-dead` removes it.",
         )
     replays = connection.execute(
         select(outbox_replay).where(outbox_replay.c.id == event.id).order_by(outbox_replay.c.seq)

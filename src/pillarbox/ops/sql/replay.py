@@ -1,4 +1,4 @@
-"""What becomes of dead letters by a person's word: sent again under the same id, or buried for good; on the record.
+"""What becomes of dead letters by a person's word: sent again under the same id, or discarded for good; on the record.
 
 A dead letter that goes again stays among the parked rows. If it is the head of its key's hold, that is told to go on:
 the relay that owns the partition sends it first, and what waited behind it afterwards.
@@ -23,8 +23,8 @@ from pillarbox.ops.sql.orphans import take_in
 from pillarbox.relay.store import OrderingKey
 
 DEFAULT_LIMIT: Final = 1_000
-BURIED: Final = "buried: "
-"""What the record's reason begins with when an event was buried instead of sent again."""
+DISCARDED: Final = "discarded: "
+"""What the record's reason begins with when an event was discarded instead of sent again."""
 REQUEUED: Final = "requeued: "
 """The same when it was no dead letter, but an orphan or lost."""
 
@@ -76,7 +76,7 @@ def replay_rows(connection: Connection, rows: Sequence[DeadRow], *, by: str, rea
     return moved
 
 
-def bury(connection: Connection, event_ids: Sequence[str], *, by: str, reason: str) -> int:
+def discard(connection: Connection, event_ids: Sequence[str], *, by: str, reason: str) -> int:
     """Give dead letters up for good, in the connection's transaction; returns how many deliveries.
 
     They stay in the table for the record, and no replay takes them again; what waited behind them goes on. One whose
@@ -84,21 +84,21 @@ def bury(connection: Connection, event_ids: Sequence[str], *, by: str, reason: s
     """
     check_name(by)
     take_in(connection, event_ids)
-    return bury_rows(connection, list(dead_rows(connection, event_ids)), by=by, reason=reason)
+    return discard_rows(connection, list(dead_rows(connection, event_ids)), by=by, reason=reason)
 
 
-def bury_rows(connection: Connection, found: Sequence[DeadRow], *, by: str, reason: str) -> int:
-    """Bury those of the rows that are still as they were read."""
-    buried = 0
+def discard_rows(connection: Connection, found: Sequence[DeadRow], *, by: str, reason: str) -> int:
+    """Discard those of the rows that are still as they were read."""
+    discarded = 0
     for start in range(0, len(found), PAGE):
         page = found[start : start + PAGE]
         heads = holds.lock(connection, map(ordering_key_of, page))
         still_dead = _lock(connection, page)
-        record(connection, still_dead, by, BURIED + reason)
-        _change(connection, still_dead, state="BURIED", due_at=None)
+        record(connection, still_dead, by, DISCARDED + reason)
+        _change(connection, still_dead, state="DISCARDED", due_at=None)
         holds.drain_behind(connection, heads, [(ordering_key_of(row), row.id) for row in still_dead])
-        buried += len(still_dead)
-    return buried
+        discarded += len(still_dead)
+    return discarded
 
 
 def ordering_key_of(row: DeadRow) -> OrderingKey:

@@ -1,4 +1,4 @@
-"""Skipping the event that holds up its key: it is buried, whatever its state, and what waited behind it goes on."""
+"""Skipping the event that holds up its key: it is discarded, whatever its state, and what waited behind it goes on."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from sqlalchemy import Connection, or_, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_parked, outbox_replay, sanitize_text
 from pillarbox.ops.sql import holds
-from pillarbox.ops.sql.replay import BURIED, check_name
+from pillarbox.ops.sql.replay import DISCARDED, check_name
 from pillarbox.relay.store import OrderingKey
 
 
 def skip(connection: Connection, ordering_keys: Sequence[OrderingKey], *, by: str, reason: str) -> int:
-    """Bury the heads of held keys in the connection's transaction; returns how many holds go on.
+    """Discard the heads of held keys in the connection's transaction; returns how many holds go on.
 
-    A head that fails or is being sent at this moment is buried too, and stays so when it fails once more: when the
+    A head that fails or is being sent at this moment is discarded too, and stays so when it fails once more: when the
     broker confirms it all the same, its receipt says so. ConfigError (PB-001) when ``by`` is empty or too long.
     """
     check_name(by)
     heads = holds.lock(connection, ordering_keys)
     ours = {ordering_key: head for ordering_key, head in sorted(heads.items()) if ordering_key in set(ordering_keys)}
     for ordering_key, head in ours.items():
-        _bury_head(connection, ordering_key, head, by, BURIED + reason)
+        _discard_head(connection, ordering_key, head, by, DISCARDED + reason)
     return holds.drain(connection, ours)
 
 
-def _bury_head(connection: Connection, ordering_key: OrderingKey, head: int, by: str, reason: str) -> None:
+def _discard_head(connection: Connection, ordering_key: OrderingKey, head: int, by: str, reason: str) -> None:
     parked = outbox_parked.c
     this = (
         parked.partition_no == ordering_key.partition_no,
@@ -49,5 +49,5 @@ def _bury_head(connection: Connection, ordering_key: OrderingKey, head: int, by:
     connection.execute(
         update(outbox_parked)
         .where(*this)
-        .values(state="BURIED", due_at=None, destination_hash=ordering_key.destination_hash)
+        .values(state="DISCARDED", due_at=None, destination_hash=ordering_key.destination_hash)
     )

@@ -19,7 +19,7 @@ def states_of(connection: Connection, ids: Sequence[int]) -> dict[int, list[str]
     # In the order in which an event moves, so that one that is settled meanwhile is seen.
     for query in (
         select(ready.id, literal_column("'PENDING'")).where(ready.partition_no.in_(partitions)),
-        select(parked.id, parked.state).where(parked.state.in_(("RETRY", "DEAD", "SCHEDULED", "HELD", "BURIED"))),
+        select(parked.id, parked.state).where(parked.state.in_(("RETRY", "DEAD", "SCHEDULED", "HELD", "DISCARDED"))),
         select(receipt.id, literal_column("'SENT'")),
     ):
         for one, state in connection.execute(query.where(query.selected_columns.id.in_(ids))):

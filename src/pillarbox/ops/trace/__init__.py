@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pillarbox.ops.find import event_id_of
 from pillarbox.ops.places import Places
 from pillarbox.ops.trace.facts import Facts, gather
-from pillarbox.ops.trace.story import Step, Verdict, timeline, verdict
+from pillarbox.ops.trace.story import Step, Verdict, build_timeline, build_verdict
 
 __all__ = ["Facts", "Step", "Trace", "Verdict", "trace"]
 
@@ -24,4 +24,4 @@ class Trace:
 def trace(places: Places, event_id: str) -> Trace:
     """Follow one event. Only reads; raises nothing for a server, and InvalidEventIdError (PB-077) for what is no UUID."""
     facts = gather(places, event_id_of(event_id))
-    return Trace(verdict(facts), timeline(facts), facts)
+    return Trace(build_verdict(facts), build_timeline(facts), facts)

@@ -14,6 +14,7 @@ from pillarbox.cdc.state import mode_of
 from pillarbox.db import clock, modes
 from pillarbox.db.inspection import check_schema
 from pillarbox.errors import SourceMissingError
+from pillarbox.i18n import gettext
 from pillarbox.ops.places import NO_INBOX, Broker, Gap, InboxPlace, Places, SetAside, asking, not_browsable
 from pillarbox.ops.sql import events, marks, one_event
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
@@ -83,7 +84,9 @@ def gather(places: Places, event_id: str) -> Facts:
         if facts.outbox or facts.archived_at:
             break
     if facts.outbox is None:
-        gaps.append(Gap("broker", "without a receipt there is no position to look at; `reconcile` reads whole topics"))
+        gaps.append(
+            Gap(gettext("broker"), "without a receipt there is no position to look at; `reconcile` reads whole topics")
+        )
     elif facts.outbox.attempts is None:
         gaps.append(Gap(facts.outbox.name, "its tables are older and keep no attempts; run `pillarbox init`"))
     at_broker, topics = _at_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
@@ -127,11 +130,13 @@ def _at_broker(
     sent = [one for one in deliveries if one.state == "SENT"]
     found, topics = list[tuple[DeliveryState, Presence]](), list[str]()
     if sent and broker and broker.browser:
-        with asking("broker", gaps), broker.browser() as browser:
+        with asking(gettext("broker"), gaps), broker.browser() as browser:
             topics += [browser.topic_of(one.destination) for one in sent]
             for one in sent:
                 if one.offset is None:
-                    gaps.append(Gap("broker", "the receipt has no position to look at; `reconcile` reads whole topics"))
+                    gaps.append(
+                        Gap(gettext("broker"), "the receipt has no position to look at; `reconcile` reads whole topics")
+                    )
                 else:
                     found.append((one, _presence(browser, one, one.offset)))
     elif sent:
@@ -199,7 +204,7 @@ def _with_dead_letters(
 ) -> AtConsumer:
     if one.applied_at:
         return one
-    given, place, found = places.consumers.get(one.name), f"dead letters of {one.name}", []
+    given, place, found = places.consumers.get(one.name), gettext("dead letters of {consumer}", consumer=one.name), []
     # A look into a queue counts as a delivery: that is done only where somebody has named it.
     if not given and not broker.browser:
         gaps.append(Gap(place, f"not read; name its queue (--consumer {one.name}=QUEUE)"))

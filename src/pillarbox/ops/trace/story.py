@@ -1,4 +1,4 @@
-"""From the facts about one event to its timeline and a verdict. Pure."""
+"""Turn the facts about one event into a timeline and a verdict. These functions do no I/O."""
 
 from __future__ import annotations
 
@@ -8,35 +8,54 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal
 
+from pillarbox.i18n import gettext
 from pillarbox.ops.sql.deliveries import DeliveryState
 from pillarbox.ops.sql.marks import DEAD, IN_DOUBT
-from pillarbox.ops.sql.replay import BURIED, REQUEUED
-from pillarbox.ops.trace.facts import AtConsumer, Facts, InOutbox
+from pillarbox.ops.sql.replay import DISCARDED, REQUEUED
+from pillarbox.ops.trace.facts import AtConsumer, Facts, InOutbox, Presence
 
-Mood = Literal["good", "bad", "open", "person"]
-"""A step went well, went wrong, is not over, or was somebody's decision."""
+StepOutcome = Literal["good", "bad", "open", "person"]
+"""A step succeeded, failed, is unfinished, or was an operator's action."""
 
-_AT_BROKER: Final = {
-    "there": "read back at",
-    "expired": "removed by retention or compaction from",
-    "missing": "not at",
+_STATE_LABELS: Final = {
+    "PENDING": gettext("PENDING"),
+    "RETRY": gettext("RETRY"),
+    "SCHEDULED": gettext("SCHEDULED"),
+    "HELD": gettext("HELD"),
+    "DEAD": gettext("DEAD"),
+    "DISCARDED": gettext("DISCARDED"),
+    "ORPHAN": gettext("ORPHAN"),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """``at`` is by the clock of its ``place``; None for what is so now. ``words`` are the server's or the person's."""
+    """One entry of an event's timeline.
+
+    Attributes:
+        at: The time, by the clock of the system where it happened. None if the step describes the current state.
+        place: The name of the outbox, broker or consumer.
+        what: A description of the step.
+        words: The server's error message or the operator's reason, verbatim.
+    """
 
     at: datetime | None
     place: str
     what: str
     words: str = ""
-    mood: Mood = "good"
+    mood: StepOutcome = "good"
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A ``name`` for programs, a sentence, and what to run next. ``fine``: nobody has to do anything."""
+    """The conclusion about an event.
+
+    Attributes:
+        name: A stable identifier for scripts, such as "applied" or "dead".
+        sentence: The conclusion in words.
+        command: The command to run next, if any.
+        fine: True if no action is needed.
+    """
 
     name: str
     sentence: str
@@ -44,156 +63,191 @@ class Verdict:
     fine: bool = False
 
 
-def timeline(facts: Facts) -> tuple[Step, ...]:
-    """Place by place, and by time within each: clocks differ, and a receipt is often written after the mark."""
-    steps = _in_outbox(facts.outbox) if facts.outbox else []
-    if facts.archived_at:
-        steps.append(Step(facts.archived_at, "outbox", "pruned, and copied to outbox_archive"))
-    for one, presence in facts.at_broker:
-        said = f"{_AT_BROKER[presence]} {_position(one)}"
-        steps.append(Step(None, "broker", said, mood="bad" if presence == "missing" else "good"))
-    return (*steps, *(step for one in facts.consumers for step in _by_time(_at_consumer(one))))
-
-
-def verdict(facts: Facts) -> Verdict:
-    """What needs a person comes first. Nothing is concluded from a place that did not answer."""
-    if trouble := next(_troubles(facts), None):
-        return trouble
-    if silent := ", ".join(dict.fromkeys(gap.place for gap in facts.gaps if gap.failed)):
-        return Verdict("unknown", f"Not known: no answer from {silent}.")
-    applied = ", ".join(one.name for one in facts.consumers if one.applied_at)
+def build_verdict(facts: Facts) -> Verdict:
+    """Return the verdict. Problems take priority, and nothing is concluded from a system that did not respond."""
+    if problem := next(_find_problems(facts), None):
+        return problem
+    if unavailable := ", ".join(dict.fromkeys(gap.place for gap in facts.gaps if gap.failed)):
+        return Verdict("unknown", gettext("Unknown: no response from {systems}.", systems=unavailable))
+    applied = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
     if facts.outbox is None:
-        return _without_event(facts, applied)
-    for one in facts.outbox.deliveries:
-        if one.state == "SCHEDULED":
-            return Verdict("scheduled", f"Scheduled for {one.due_at:%Y-%m-%d %H:%M:%S} UTC.", fine=True)
-    if late := ", ".join(one.name for one in facts.consumers if one.named and not one.applied_at):
-        return Verdict("not_applied", f"Sent, and not applied by {late} so far.", _reconcile(facts.outbox))
+        return _verdict_without_event(facts, applied)
+    for delivery in facts.outbox.deliveries:
+        if delivery.state == "SCHEDULED":
+            sentence = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
+            return Verdict("scheduled", sentence, fine=True)
+    if late := ", ".join(consumer.name for consumer in facts.consumers if consumer.named and not consumer.applied_at):
+        sentence = gettext("Published, but not yet applied by {consumers}.", consumers=late)
+        return Verdict("not_applied", sentence, _reconcile_command(facts.outbox))
     if applied:
-        return Verdict("applied", f"Sent, and applied by {applied}.", fine=True)
-    return Verdict("sent", "The broker has confirmed it; no consumer is known to have applied it.", fine=True)
+        return Verdict("applied", gettext("Published, and applied by {consumers}.", consumers=applied), fine=True)
+    return Verdict("sent", gettext("The broker confirmed it. No consumer is known to have applied it."), fine=True)
 
 
-def _without_event(facts: Facts, applied: str) -> Verdict:
+def _verdict_without_event(facts: Facts, applied: str) -> Verdict:
+    if facts.archived_at and applied:
+        sentence = gettext("Pruned and archived; applied by {consumers}.", consumers=applied)
+        return Verdict("archived", sentence, fine=True)
     if facts.archived_at:
-        return Verdict("archived", f"Pruned and archived{f'; applied by {applied}' if applied else ''}.", fine=True)
+        return Verdict("archived", gettext("Pruned and archived."), fine=True)
     if applied:
-        said = f"Applied by {applied}, and not in the outbox: pruned, of another outbox, or lost in a restore."
-        return Verdict("not_in_outbox", said, "pillarbox reconcile --since 1h")
-    return Verdict("not_found", "Not found: never committed, pruned, or of another outbox.")
+        sentence = gettext(
+            "Applied by {consumers}, but not in the outbox."
+            " It was pruned, belongs to another outbox, or was lost in a restore.",
+            consumers=applied,
+        )
+        return Verdict("not_in_outbox", sentence, "pillarbox reconcile --since 1h")
+    return Verdict("not_found", gettext("Not found. It was never committed, was pruned, or belongs to another outbox."))
 
 
-def _troubles(facts: Facts) -> Iterator[Verdict]:
+def _find_problems(facts: Facts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
     if facts.outbox and facts.outbox.by_debezium and deliveries[0].state == "PENDING":
-        said = "Committed. Debezium may have sent it: receipts are written later."
-        yield Verdict("pending", said, "pillarbox cdc settle")
-    for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "BURIED"):
-        yield from (_unsent(one) for one in deliveries if one.state == state)
-    for one, presence in facts.at_broker:
+        sentence = gettext("Committed. Debezium may have published it already; receipts are written later.")
+        yield Verdict("pending", sentence, "pillarbox cdc settle")
+    for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
+        yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
+    for delivery, presence in facts.at_broker:
         if presence == "missing" and facts.outbox:
-            said = f"The receipt says {_position(one)}, and the broker does not have it there."
-            yield Verdict("lost", said, _reconcile(facts.outbox))
+            sentence = gettext(
+                "The receipt points to {position}, but the broker does not have the event there.",
+                position=_format_position(delivery),
+            )
+            yield Verdict("lost", sentence, _reconcile_command(facts.outbox))
     for consumer in facts.consumers:
-        for effect in (one for one in consumer.effects if one.state in IN_DOUBT):
-            said = f"{consumer.name} began {effect.step!r}, and its outcome is not known."
-            yield Verdict("in_doubt", said, f"pillarbox effects show {effect.effect_id}")
-        for source, reason in consumer.set_aside.items():
-            which = shlex.join([facts.event_id, "--consumer", consumer.name, "--source", source])
-            yield Verdict(
-                "set_aside", f"{consumer.name} gave it up: {reason}", f"pillarbox dead-letters replay {which}"
-            )
+        for effect in consumer.effects:
+            if effect.state in IN_DOUBT:
+                sentence = gettext(
+                    "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
+                )
+                yield Verdict("in_doubt", sentence, f"pillarbox effects show {effect.effect_id}")
+        for source, error in consumer.set_aside.items():
+            selection = shlex.join([facts.event_id, "--consumer", consumer.name, "--source", source])
+            sentence = gettext("{consumer} dead-lettered it: {error}", consumer=consumer.name, error=error)
+            yield Verdict("set_aside", sentence, f"pillarbox dead replay {selection}")
 
 
-def _unsent(one: DeliveryState) -> Verdict:
-    to, event_id = one.destination.name, one.event.event_id
-    match one.state:
+def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
+    to, event_id, error = delivery.destination.name, delivery.event.event_id, delivery.error
+    match delivery.state:
         case "ORPHAN":
-            said = f"It has neither work nor a receipt for {to}: no relay will send it."
-            return Verdict("orphan", said, f"pillarbox requeue {event_id}")
+            sentence = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=to)
+            return Verdict("orphan", sentence, f"pillarbox requeue {event_id}")
         case "DEAD":
-            return Verdict("dead", f"Given up for {to}: {one.error}", f"pillarbox dead replay {event_id}")
+            sentence = gettext("Dead letter for {to}: {error}", to=to, error=error)
+            return Verdict("dead", sentence, f"pillarbox dead replay {event_id}")
         case "HELD":
-            key = shlex.quote(one.event.key or event_id)
-            return Verdict("held", f"Held for {to}: {one.error}", f"pillarbox held list --key {key}")
+            sentence = gettext("Held for {to}: {error}", to=to, error=error)
+            return Verdict("held", sentence, f"pillarbox held list --key {shlex.quote(delivery.event.key or event_id)}")
         case "RETRY":
-            return Verdict("retry", f"It will be tried again for {to}; last error: {one.error}", "pillarbox status")
-        case "BURIED":
-            return Verdict("buried", f"Buried by a person: it will not be sent to {to}.")
+            sentence = gettext("Publishing to {to} will be retried. Last error: {error}", to=to, error=error)
+            return Verdict("retry", sentence, "pillarbox status")
+        case "DISCARDED":
+            return Verdict("discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=to))
         case _:
-            return Verdict("pending", f"Committed, and waiting for a relay to send it to {to}.", "pillarbox status")
+            sentence = gettext("Committed, and waiting for a relay to publish it to {to}.", to=to)
+            return Verdict("pending", sentence, "pillarbox status")
 
 
-def _reconcile(found: InOutbox) -> str:
-    return f"pillarbox reconcile --since {found.event.recorded_at:%Y-%m-%dT%H:%M:%S}Z"
+def _reconcile_command(outbox: InOutbox) -> str:
+    return f"pillarbox reconcile --since {outbox.event.recorded_at:%Y-%m-%dT%H:%M:%S}Z"
 
 
-def _in_outbox(found: InOutbox) -> list[Step]:
-    event, place = found.event, found.name
-    to = {number: one.name for number, one in enumerate(event.destinations)}
-    past = []
-    for tried in found.attempts or ():
-        how = "no answer from" if tried.outcome == "unknown" else "refused by"
-        past.append(
-            Step(
-                tried.attempted_at,
-                place,
-                f"{how} {to.get(tried.destination_no)} (relay {tried.relay})",
-                tried.error,
-                "bad",
+def build_timeline(facts: Facts) -> tuple[Step, ...]:
+    """Return the steps grouped by system, and in time order within each system.
+
+    A single time order would mislead: clocks differ, and a receipt is often written after the inbox record.
+    """
+    steps = _outbox_steps(facts.outbox) if facts.outbox else []
+    if facts.archived_at:
+        steps.append(Step(facts.archived_at, gettext("outbox"), gettext("pruned, and copied to outbox_archive")))
+    steps += [_broker_step(delivery, presence) for delivery, presence in facts.at_broker]
+    return (*steps, *(step for consumer in facts.consumers for step in _sort_by_time(_consumer_steps(consumer))))
+
+
+def _outbox_steps(outbox: InOutbox) -> list[Step]:
+    event = outbox.event
+    destinations = {number: destination.name for number, destination in enumerate(event.destinations)}
+    history = []
+    for attempt in outbox.attempts or ():
+        to = destinations.get(attempt.destination_no)
+        if attempt.outcome == "unknown":
+            description = gettext("no response from {to} (relay {relay})", to=to, relay=attempt.relay)
+        else:
+            description = gettext("rejected by {to} (relay {relay})", to=to, relay=attempt.relay)
+        history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
+    for action in outbox.replays:
+        to, user = destinations.get(action.destination_no), action.replayed_by
+        if action.reason.startswith(DISCARDED):
+            prefix, description = DISCARDED, gettext("discarded for {to} by {user}", to=to, user=user)
+        elif action.reason.startswith(REQUEUED):
+            prefix, description = REQUEUED, gettext("requeued for {to} by {user}", to=to, user=user)
+        else:
+            prefix, description = "", gettext("replayed for {to} by {user}", to=to, user=user)
+        detail = f"{action.reason.removeprefix(prefix)} (was: {action.error})"
+        history.append(Step(action.replayed_at, outbox.name, description, detail, "person"))
+    added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
+    current = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
+    return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current]
+
+
+def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
+    if delivery.state == "SENT":
+        position = _format_position(delivery)
+        description = gettext("published to {position} (relay {relay})", position=position, relay=delivery.relay)
+        return Step(delivery.at, outbox_name, description)
+    state, to = _STATE_LABELS.get(delivery.state, delivery.state), delivery.destination.name
+    if delivery.due_at:
+        description = gettext("{state} for {to}, due {time:%F %T}", state=state, to=to, time=delivery.due_at)
+    else:
+        description = gettext("{state} for {to}", state=state, to=to)
+    since = delivery.at if delivery.state in ("DEAD", "HELD") else None
+    outcome: StepOutcome = "bad" if delivery.state in ("DEAD", "ORPHAN") else "open"
+    return Step(since, outbox_name, description, delivery.error or "", outcome)
+
+
+def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
+    position = _format_position(delivery)
+    if presence == "missing":
+        return Step(None, gettext("broker"), gettext("not found at {position}", position=position), mood="bad")
+    if presence == "expired":
+        description = gettext("removed by retention or compaction from {position}", position=position)
+    else:
+        description = gettext("read back at {position}", position=position)
+    return Step(None, gettext("broker"), description)
+
+
+def _consumer_steps(consumer: AtConsumer) -> Iterator[Step]:
+    for effect in consumer.effects:
+        # Consumers also keep their dead letters, crash counts and attempt counts in the table of effects.
+        if effect.state == DEAD:
+            description = gettext("dead-lettered")
+        elif effect.step.startswith(":deaths"):
+            description = gettext("started but not finished by {count} of its processes", count=effect.attempts)
+        elif effect.step.startswith(":attempts"):
+            description = gettext("attempt {number} failed", number=effect.attempts)
+        else:
+            description = gettext(
+                "effect {step}: {state} (attempt {number})",
+                step=effect.step,
+                state=effect.state,
+                number=effect.attempts,
             )
-        )
-    for done in found.replays:
-        verb = next((one for one in (BURIED, REQUEUED) if done.reason.startswith(one)), "replayed: ")
-        what = f"{verb.rstrip(': ')} for {to.get(done.destination_no)} by {done.replayed_by}"
-        past.append(
-            Step(done.replayed_at, place, what, f"{done.reason.removeprefix(verb)} (was: {done.error})", "person")
-        )
-    added = Step(event.recorded_at, place, f"{event.event_type} added and committed, row {event.id}")
-    return [added, *_by_time(past), *(_state(one, place) for one in found.deliveries)]
+        outcome: StepOutcome = "bad" if effect.error else "good" if effect.state == "done" else "open"
+        yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
+    for source, letter in consumer.dead_letters:
+        description = gettext("in its dead letters from {source}, at {position}", source=source, position=letter.place)
+        yield Step(letter.at, consumer.name, description, letter.reason, "bad")
+    if consumer.applied_at:
+        yield Step(consumer.applied_at, consumer.name, gettext("applied"))
+    else:
+        yield Step(None, consumer.name, gettext("no inbox record"), mood="open")
 
 
-def _state(one: DeliveryState, place: str) -> Step:
-    if one.state == "SENT":
-        return Step(one.at, place, f"sent to {_position(one)} (relay {one.relay})")
-    due = f", due {one.due_at:%Y-%m-%d %H:%M:%S}" if one.due_at else ""
-    since = one.at if one.state in ("DEAD", "HELD") else None
-    return Step(
-        since,
-        place,
-        f"{one.state} for {one.destination.name}{due}",
-        one.error or "",
-        "bad" if one.state in ("DEAD", "ORPHAN") else "open",
-    )
+def _format_position(delivery: DeliveryState) -> str:
+    numbers = "/".join(str(number) for number in (delivery.partition, delivery.offset) if number is not None)
+    return f"{delivery.destination.name} {numbers}".strip()
 
 
-def _at_consumer(one: AtConsumer) -> Iterator[Step]:
-    for effect in one.effects:
-        what = f"effect {effect.step}: {effect.state} (attempt {effect.attempts})"
-        if effect.step.startswith(":deaths"):
-            what = f"begun and not finished by {effect.attempts} of its processes"
-        if effect.step.startswith(":attempts"):  # a consumer keeps this count among its effects
-            what = f"attempt {effect.attempts} failed"
-        yield Step(
-            effect.started_at,
-            one.name,
-            "set aside" if effect.state == DEAD else what,
-            effect.error or "",
-            "bad" if effect.error else "good" if effect.state == "done" else "open",
-        )
-    for source, letter in one.dead_letters:
-        yield Step(letter.at, one.name, f"among its dead letters of {source}, at {letter.place}", letter.reason, "bad")
-    yield (
-        Step(one.applied_at, one.name, "applied")
-        if one.applied_at
-        else Step(None, one.name, "no mark in its inbox", mood="open")
-    )
-
-
-def _position(one: DeliveryState) -> str:
-    numbers = "/".join(str(number) for number in (one.partition, one.offset) if number is not None)
-    return f"{one.destination.name} {numbers}".strip()
-
-
-def _by_time(steps: Iterable[Step]) -> list[Step]:
-    return sorted(steps, key=lambda one: one.at.timestamp() if one.at else float("inf"))
+def _sort_by_time(steps: Iterable[Step]) -> list[Step]:
+    return sorted(steps, key=lambda step: step.at.timestamp() if step.at else float("inf"))

@@ -140,7 +140,7 @@ def report(connection: Connection, lost: Landmark, by: str) -> None:
     gone = f"has read event {lost.event_id} from row {lost.row}, where it is no more"
     notes.write(
         connection,
-        notes.WENT_BACK,
+        notes.DATABASE_REWOUND,
         by=by,
         subject=clock.aware(last.recorded_at).isoformat() if last else "",
         body=gone

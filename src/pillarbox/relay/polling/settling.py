@@ -117,13 +117,13 @@ class Settling:
             self.statements.find(connection, HOLDS, sorted(tuple(ordering_key) for ordering_key in ordering_keys))
 
     def _skipped(self, connection: Connection, batch: _Batch) -> set[Key]:
-        """Parked rows that failed, and that an operator buried while they were tried: they stay buried."""
+        """Parked rows that failed, and that an operator discarded while they were tried: they stay discarded."""
         keys = {_parked_key(one.key, one.ordering_key.key_hash) for one in batch.parked_again}
         if not keys:
             return set()
-        self.statements.find(connection, PARKED, sorted(keys))  # locked, so that nobody buries them from here on
+        self.statements.find(connection, PARKED, sorted(keys))  # locked, so that nobody discards them from here on
         hint = " FORCE INDEX (outbox_parked_state)" if self.dialect in {"mysql", "mariadb"} else ""
-        sql = f"SELECT partition_no, key_hash, id, destination_no FROM outbox_parked{hint} WHERE state = 'BURIED'"
+        sql = f"SELECT partition_no, key_hash, id, destination_no FROM outbox_parked{hint} WHERE state = 'DISCARDED'"
         return _by_ids(connection, sql, [one.key for one in batch.parked_again]) & keys
 
     def _lost(self, connection: Connection, progress: Sequence[Progress]) -> list[Lease]:

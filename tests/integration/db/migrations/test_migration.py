@@ -283,7 +283,7 @@ def parked_in_every_way(engine: Engine) -> None:
         ("retry", "RETRY", later),
         ("held", "HELD", "NULL"),
         ("scheduled", "SCHEDULED", later),
-        ("buried", "BURIED", "NULL"),
+        ("discarded", "DISCARDED", "NULL"),
         ("dead", "DEAD", "NULL"),
     ):
         park_as(engine, name, state, due)
@@ -330,7 +330,7 @@ def test_the_way_back_makes_retries_of_what_the_first_schema_does_not_know(engin
         "retry": "RETRY",
         "held": "RETRY",
         "scheduled": "RETRY",
-        "buried": "DEAD",
+        "discarded": "DEAD",
         "dead": "DEAD",
     }
     assert not set(inspect(engine).get_table_names()) & {"outbox_partition", "outbox_hold", "outbox_relay"}

@@ -74,7 +74,7 @@ class Algorithm:
             s2 = s._replace(dead=s.dead & ~bit, operators=s.operators - 1, holds=with_mode(s.holds, key, "r"))
             claims = (*s.claims[:number], 0, *s.claims[number + 1 :])
             yield f"{number} is replayed", s2._replace(retry=s.retry | bit, claims=claims)
-            yield f"{number} is buried", s2._replace(buried=s.buried | bit)
+            yield f"{number} is discarded", s2._replace(discarded=s.discarded | bit)
 
     # Relays -------------------------------------------------------------------------------------------------------
 
@@ -244,14 +244,14 @@ class Algorithm:
 
 
 def _arrived(s: State, number: int) -> State:
-    """The broker has it now. First occurrences of a stream come in id order, all but those that were buried."""
+    """The broker has it now. First occurrences of a stream come in id order, all but those that were discarded."""
     bit = 1 << number
     if s.seen & bit:
         return s
     earlier = mask_of(s, s.keys[number]) & (bit - 1) & s.committed
-    if missing := earlier & ~s.seen & ~s.buried:
+    if missing := earlier & ~s.seen & ~s.discarded:
         raise Wrong(f"{number} arrives before {bits(missing)}")
-    if mask_of(s, s.keys[number]) & s.seen & -bit and not s.buried & bit:
+    if mask_of(s, s.keys[number]) & s.seen & -bit and not s.discarded & bit:
         raise Wrong(f"{number} arrives after a later one")
     return s._replace(seen=s.seen | bit)
 
@@ -273,7 +273,7 @@ class Check:
     failures: bool
 
     def __call__(self, s: State) -> str:
-        there = s.ready | s.held | s.retry | s.dead | s.buried | s.seen
+        there = s.ready | s.held | s.retry | s.dead | s.discarded | s.seen
         if lost := s.committed & ~there:
             return f"lost: {bits(lost)}"
         if s.deaths > self.max_deaths:

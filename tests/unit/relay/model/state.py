@@ -46,7 +46,7 @@ class State(NamedTuple):
     held: int = 0
     retry: int = 0
     dead: int = 0
-    buried: int = 0
+    discarded: int = 0
     holds: str = "--"
     claims: tuple[int, ...] = (0, 0, 0)
     released: bool = True  # nobody owns the partition

@@ -87,7 +87,7 @@ def upgrade(op: Operations) -> None:
 
 
 def downgrade(op: Operations) -> None:
-    """Back to what a row lease of the first schema knows: held events may go at once, buried ones are dead again."""
+    """Back to what a row lease of the first schema knows: held events may go at once, discarded ones are dead again."""
     if _has_check(op):
         kind = "CHECK" if op.get_context().dialect.name == "mysql" and not _is_mariadb(op) else "CONSTRAINT"
         op.execute(f"ALTER TABLE outbox_ready DROP {kind} {_CHECK}")
@@ -95,7 +95,7 @@ def downgrade(op: Operations) -> None:
     # By state, which is indexed; error_at is when it was parked, so that a HELD one is due at once.
     op.execute("UPDATE outbox_parked SET state = 'RETRY', due_at = error_at WHERE state = 'HELD'")
     op.execute("UPDATE outbox_parked SET state = 'RETRY' WHERE state = 'SCHEDULED'")
-    op.execute("UPDATE outbox_parked SET state = 'DEAD' WHERE state = 'BURIED'")
+    op.execute("UPDATE outbox_parked SET state = 'DEAD' WHERE state = 'DISCARDED'")
     for table in ("outbox_relay", "outbox_hold", "outbox_partition"):
         op.drop_table(table, if_exists=True)
     _drop_column(op, "outbox_parked", "claims")

@@ -89,7 +89,10 @@ class Admin(TransactionTestCase):
             queued = outbox.add(Event({}, type="order.placed"))
         relay_for(engines.standalone_engine("default"), Refusing()).run(until_empty=True)
         client, user = Client(enforce_csrf_checks=True), User.objects.create(username="ada", is_staff=True)
-        dead, bury = "/pillarbox/overview/default/dead", f"/pillarbox/overview/default/bury?id={queued.id}&to=orders"
+        dead, discard = (
+            "/pillarbox/overview/default/dead",
+            f"/pillarbox/overview/default/discard?id={queued.id}&to=orders",
+        )
 
         assert client.get(dead).url.startswith("/login/")
         client.force_login(user)
@@ -97,12 +100,12 @@ class Admin(TransactionTestCase):
         user.user_permissions.add(Permission.objects.get(codename="view_overview"))
         self.assertContains(client.get("/"), "/pillarbox/overview/")
         self.assertContains(client.get("/pillarbox/overview/", follow=True), "far too large")
-        assert client.get(bury).status_code == 403
+        assert client.get(discard).status_code == 403
         assert client.get(dead, HTTP_HOST="evil.example").status_code == 400
 
         user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
-        ticket = re.search(r'name="ticket" value="(.*?)"', client.get(bury).content.decode())[1]
+        ticket = re.search(r'name="ticket" value="(.*?)"', client.get(discard).content.decode())[1]
         form = "application/x-www-form-urlencoded"
-        assert client.post(bury, "reason=test&number=1", form).status_code == 403
-        assert client.post(bury, f"reason=test&number=1&ticket={ticket}", form).status_code == 303
+        assert client.post(discard, "reason=test&number=1", form).status_code == 403
+        assert client.post(discard, f"reason=test&number=1&ticket={ticket}", form).status_code == 303
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]

@@ -1,0 +1,157 @@
+"""Findings for outboxes that are published from the transaction log, by a relay or by Debezium."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Final
+
+from pillarbox.i18n import gettext
+from pillarbox.ops.facts import Facts, Finding
+
+WAL_WARNING_BYTES: Final = 1 << 30
+"""Warn when a replication slot retains this much WAL. Ten times as much is critical."""
+
+CDC_ERROR: Final = re.compile(r"PB-10[123]")
+"""Matches the relay errors that the findings in this module explain."""
+
+
+def check_position_lost(facts: Facts) -> Iterator[Finding]:
+    """Report a lost log position. Nothing is published until a relay or `init` has recovered from it."""
+    if facts.log is not None and facts.log.lost:
+        yield Finding(
+            "log-lost",
+            "critical",
+            gettext("The position in the transaction log is lost"),
+            gettext(
+                "All events are still in the table. A running relay recovers automatically."
+                " If it cannot, run this command."
+            ),
+            commands=["pillarbox init --source log"],
+            evidence=[facts.log.lost],
+            since=facts.now - timedelta(seconds=facts.log.age),
+            events=facts.count("READY"),
+        )
+
+
+def check_log_unreadable(facts: Facts) -> Iterator[Finding]:
+    """Report a log that cannot be read because of settings, privileges, a wrong `--source` or a lagging standby."""
+    relays = [relay for relay in facts.active_relays() if re.search("PB-10[13]", relay.reason)]
+    if relays:
+        yield Finding(
+            "log-unreadable",
+            "critical",
+            gettext("A relay cannot read its source"),
+            gettext("Follow the instructions in the relay's error. It then resumes automatically. No event is lost."),
+            commands=["pillarbox status --watch 2"],
+            evidence=[f"relay {relay.relay_id}: {relay.reason}" for relay in relays[:3]],
+            since=min(relay.state_since for relay in relays),
+            events=facts.count("READY"),
+        )
+    elif facts.log is not None and facts.log.withheld:
+        yield Finding(
+            "log-unreadable",
+            "critical",
+            gettext("The server withholds its log from the relay until a standby has received it"),
+            gettext("Start that standby, or remove its slot from the setting. No event is lost."),
+            commands=["pillarbox runbook log-unreadable"],
+            evidence=[facts.log.withheld],
+            events=facts.count("READY"),
+        )
+
+
+def check_log_retention(facts: Facts) -> Iterator[Finding]:
+    """Warn before the disk fills up or the server drops the log, that is, at half of the server's retention limit."""
+    log = facts.log
+    if log is None:
+        return
+    lag_seconds = max(log.age, *(facts.age(partition.oldest) for partition in facts.partitions), 0.0)
+    evidence = [f"the position was last stored {log.age:,.0f} s ago"]
+    if log.slot and (log.behind >= WAL_WARNING_BYTES or (log.room is not None and log.room < log.behind)):
+        title = gettext("Replication slot {slot} retains {size:,} MiB of WAL", slot=log.slot, size=log.behind >> 20)
+        limit = "is not set: the disk is the limit" if log.room is None else f"leaves {log.room >> 20:,} MiB"
+        evidence.append(f"max_slot_wal_keep_size {limit}")
+    elif log.expires is not None and lag_seconds > log.expires / 2 and not log.lost:
+        title = gettext("The binary log may be purged before it is read")
+        evidence.append(f"the server keeps its files for {log.expires:,.0f} s")
+    else:
+        return
+    yield Finding(
+        "log-retention",
+        "critical" if log.behind >= 10 * WAL_WARNING_BYTES else "warning",
+        title,
+        gettext("Get a relay publishing again. If that takes too long, switch to polling, which does not use the log."),
+        commands=["pillarbox relay", "pillarbox init --source polling"],
+        evidence=evidence,
+        since=facts.now - timedelta(seconds=lag_seconds),
+        events=facts.count("READY"),
+    )
+
+
+def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
+    """Report events that were missing from the log, until an operator closes the finding. They may be out of order."""
+    if incidents := facts.open_incidents("log-incomplete"):
+        yield Finding(
+            "log-incomplete",
+            "warning",
+            gettext("Some events were missing from the transaction log"),
+            gettext(
+                "They were published late, possibly after later events with the same key."
+                " Find out why they were not logged, then close this finding."
+            ),
+            commands=["pillarbox ack log-incomplete --settled --reason TEXT"],
+            evidence=[
+                f"relay {incident.reported_by} found some in rows {incident.first_id:,} to {incident.last_id:,}"
+                for incident in incidents[:3]
+            ],
+            since=min(incident.reported_at for incident in incidents),
+            events=sum(int(incident.subject) for incident in incidents),
+        )
+
+
+def check_position_recovered(facts: Facts) -> Iterator[Finding]:
+    """Report the latest automatic recovery for one day. Publishing has resumed, so this is only a notice."""
+    for incident in facts.notes:
+        if incident.kind == "log-recovered" and facts.now - incident.reported_at < timedelta(days=1):
+            yield Finding(
+                "log-recovered",
+                "notice",
+                gettext("A relay recovered from a lost log position"),
+                gettext("It queued the unpublished events from the table. If this happens repeatedly, fix the cause."),
+                commands=["pillarbox runbook log-recovered"],
+                evidence=[f"relay {incident.reported_by}: {incident.body}"],
+                since=incident.reported_at,
+                events=int(incident.subject),
+            )
+
+
+def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
+    """Report skipped events until `cdc settle` finds them in Kafka, or the outbox is switched back to relays."""
+    for incident in facts.notes:
+        if incident.kind == "cdc-skipped" and facts.mode == "cdc":
+            yield Finding(
+                "cdc-skipped",
+                "critical",
+                gettext("Debezium skipped events that are not in Kafka"),
+                gettext("The events are still in the outbox. Fix the cause, then publish them with a snapshot."),
+                commands=["pillarbox cdc register --snapshot --connect URL", "pillarbox cdc settle --connect URL"],
+                evidence=[f"the events are in rows {incident.first_id:,} to {incident.last_id:,}"],
+                since=incident.reported_at,
+                events=int(incident.subject),
+            )
+
+
+def check_failover_safety(facts: Facts) -> Iterator[Finding]:
+    """Point out that a failover would lose the log position. Nothing has failed yet."""
+    if facts.log is not None and facts.log.failover:
+        yield Finding(
+            "log-failover",
+            "notice",
+            gettext("The log position may be lost in a failover"),
+            gettext(
+                "After a failover, publishing pauses while the relay recovers. The runbook explains how to avoid that."
+            ),
+            commands=["pillarbox runbook log-failover"],
+            evidence=[facts.log.failover],
+        )
