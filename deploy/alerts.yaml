@@ -1,4 +1,4 @@
-# Prometheus alerts; docs/metrics.md has the metrics. Load it by `rule_files`, and scrape one `pillarbox watch` beside the
+# Prometheus alerts; docs/metrics.md has the metrics. Load it by `rule_files`, and scrape one `pillarbox metrics` beside the
 # relays: it goes on telling when they are all dead. After a change: promtool test rules alerts.test.yaml
 groups:
   - name: pillarbox

@@ -85,7 +85,7 @@ def _timed(options: argparse.Namespace, *, held: bool) -> tuple[list[float], flo
 
 
 def _replay(url: str) -> None:
-    """What ``pillarbox dead replay`` does."""
+    """What ``pillarbox dead-letters replay`` does."""
     engine = relay_engine(url)
     try:
         tables = Transactions(engine)

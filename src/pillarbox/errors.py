@@ -585,7 +585,7 @@ class EffectNotFoundError(OperationError, code="PB-047"):
 class DeadLetterNotFoundError(OperationError, code="PB-050"):
     """No dead letter has this event ID."""
 
-    fix = "Run `pillarbox dead list` to see the dead letters."
+    fix = "Run `pillarbox dead-letters list` to see the dead letters."
 
 
 class PruneLockedError(OperationError, code="PB-070"):
@@ -612,7 +612,7 @@ class UnsupportedPartitioningError(OperationError, code="PB-072"):
 class DeadlineExceededError(OperationError, code="PB-075"):
     """The doctor reached its deadline before it had checked every server."""
 
-    fix = "Raise --deadline, or run fewer checks with --only."
+    fix = "Raise --timeout, or run fewer checks with --only."
 
 
 class CheckCrashedError(OperationError, code="PB-158"):

@@ -58,7 +58,7 @@ class World:
 
     def relay(self) -> None:
         done = self.run("relay", "--until-empty", "--timeout", "3000", "--json")
-        assert done.json["left"] == 0, done.err
+        assert done.json["remaining"] == 0, done.err
 
     @contextmanager
     def consuming(self) -> Iterator[Consumer]:

@@ -1,6 +1,8 @@
 """Version, help, settings and usage errors of the real command."""
 
+import importlib.metadata
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -16,9 +18,9 @@ COMMANDS = (
     ["relay"],
     ["consume"],
     ["status"],
-    ["dead", "list"],
-    ["dead", "show"],
-    ["dead", "replay"],
+    ["dead-letters", "list"],
+    ["dead-letters", "show"],
+    ["dead-letters", "replay"],
     ["demo"],
     ["config", "show"],
 )
@@ -34,6 +36,23 @@ def test_help_lists_the_commands_and_loads_no_database_or_broker_client(cli: Cli
     assert all(command[0] in shown.out for command in COMMANDS)
     for heavy in ("sqlalchemy", "pydantic", "alembic", "confluent_kafka", "pika", "pymysql", "psycopg"):
         assert f"| {heavy}\n" not in shown.err.replace("|  ", "| "), heavy
+
+
+def test_help_groups_the_commands_and_gives_each_a_one_line_summary(inline: Inline) -> None:
+    shown = inline.run("--help", env={"COLUMNS": "80"}).out
+    sections = dict(re.findall(r"^(\w[\w ]*):\n((?:  .*\n)+)", shown, re.MULTILINE))
+    del sections["Options"]
+    assert list(sections) == ["Run", "Inspect", "Repair", "Set up", "Try out and test"]
+    for line in "".join(sections.values()).splitlines():
+        assert re.fullmatch(r"  [a-z-]+ +[A-Z].*\.", line)
+
+
+@pytest.mark.parametrize("command", [["demo"], ["lab", "run", "--rounds", "3"], ["lab", "--help"]], ids=" ".join)
+def test_lab_commands_explain_how_to_install_the_lab(
+    inline: Inline, monkeypatch: pytest.MonkeyPatch, command: list[str]
+) -> None:
+    monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: importlib.metadata.EntryPoints())
+    assert inline.run(*command).says("[PB-003]", "pip install 'pillarbox[lab]'").code == 3
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
@@ -63,7 +82,7 @@ def test_config_show_says_where_each_value_came_from_and_masks_passwords(inline:
 
 def test_an_unknown_key_in_the_file_stops_every_command_that_reads_it(inline: Inline, tmp_path: Path) -> None:
     (tmp_path / "other.toml").write_text("[relay]\nbacth = 5\n", encoding="utf-8")
-    for command in (["status"], ["relay"], ["init"], ["config", "show"], ["dead", "list"], ["consume", "a:b"]):
+    for command in (["status"], ["relay"], ["init"], ["config", "show"], ["dead-letters", "list"], ["consume", "a:b"]):
         refused = inline.run(*command, "--config", "other.toml")
         assert refused.code == 3
         refused.says("[PB-001] relay.bacth in other.toml", "Did you mean relay.batch?")

@@ -1,4 +1,4 @@
-"""`pillarbox dead`: look at what was given up, and send it again under the same event id, on the record."""
+"""`pillarbox dead-letters`: look at what was given up, and send it again under the same event id, on the record."""
 
 import os
 import subprocess
@@ -25,8 +25,8 @@ def graves(shop: Shop) -> Graves:
 
 def test_dead_letters_are_listed_in_pages_with_their_reason(inline: Inline, graves: Graves) -> None:
     shop, ids = graves
-    first = inline.run("dead", "list", "--limit", "8", "--json", env=shop.env).json
-    second = inline.run("dead", "list", "--limit", "8", "--after", first["next"], "--json", env=shop.env).json
+    first = inline.run("dead-letters", "list", "--limit", "8", "--json", env=shop.env).json
+    second = inline.run("dead-letters", "list", "--limit", "8", "--after", first["next"], "--json", env=shop.env).json
     letters = first["dead_letters"] + second["dead_letters"]
     assert [one["event_id"] for one in letters] == [event_id for group in ids.values() for event_id in group]
     assert second["next"] is None
@@ -34,41 +34,45 @@ def test_dead_letters_are_listed_in_pages_with_their_reason(inline: Inline, grav
     assert letters[0]["destination"] == "to-order.created"
     assert (letters[0]["attempts"], letters[0]["replays"]) == (3, 0)
 
-    table = inline.run("dead", "list", "--type", "order.paid", env=shop.env).out
+    table = inline.run("dead-letters", "list", "--type", "order.paid", env=shop.env).out
     assert table.count("order.paid") >= 4
     assert "mail.sent" not in table
     assert "unroutable: [bold] no such exchange" in table
-    assert inline.run("dead", "list", "--error", "nonsense", env=shop.env).out == "No dead letters.\n"
+    assert inline.run("dead-letters", "list", "--error", "nonsense", env=shop.env).out == "No dead letters.\n"
 
 
 def test_show_prints_the_payload_and_the_history(inline: Inline, graves: Graves) -> None:
     shop, ids = graves
     one = ids["mail.sent"][2]
-    assert inline.run("dead", "replay", one, "--by", "anna", "--reason", "exchange made", env=shop.env).code == 0
+    assert (
+        inline.run("dead-letters", "replay", one, "--by", "anna", "--reason", "exchange made", env=shop.env).code == 0
+    )
     shop.kill_all("unroutable: still not there")
 
-    shown = inline.run("dead", "show", one, "--json", env=shop.env).json
+    shown = inline.run("dead-letters", "show", one, "--json", env=shop.env).json
     assert shown["message"]["payload"] == '{"n":2}'
-    assert shown["letters"][0]["replays"] == 1
-    assert shown["letters"][0]["error"] == "unroutable: still not there"
+    assert shown["dead_letters"][0]["replays"] == 1
+    assert shown["dead_letters"][0]["error"] == "unroutable: still not there"
     assert shown["replays"][0]["replayed_by"] == "anna"
     assert shown["replays"][0]["error"] == "unroutable: [bold] no such exchange"
 
-    text = inline.run("dead", "show", one, env=shop.env).out
+    text = inline.run("dead-letters", "show", one, env=shop.env).out
     assert all(part in text for part in (one, '{"n":2}', "anna", "exchange made", "[bold]"))
 
-    refused = inline.run("dead", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
+    refused = inline.run("dead-letters", "show", "0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e", env=shop.env)
     assert refused.code == 1
-    refused.says("[PB-050]", "pillarbox dead list")
+    refused.says("[PB-050]", "pillarbox dead-letters list")
 
 
 def test_replaying_one_type_of_many_keeps_ids_and_leaves_the_others(inline: Inline, graves: Graves) -> None:
     """C071: list, count first, replay by filter, audit entry, attempts reset."""
     shop, ids = graves
-    counted = inline.run("dead", "replay", "--type", "order.paid", "--dry-run", "--json", env=shop.env)
+    counted = inline.run("dead-letters", "replay", "--type", "order.paid", "--dry-run", "--json", env=shop.env)
     assert counted.json.items() >= {"matched": 4, "replayed": 0, "dry_run": True, "not_dead": []}.items()
 
-    done = inline.run("dead", "replay", "--type", "order.paid", "--yes", "--reason", "route fixed", env=shop.env)
+    done = inline.run(
+        "dead-letters", "replay", "--type", "order.paid", "--yes", "--reason", "route fixed", env=shop.env
+    )
     assert done.code == 0
     assert done.out == "4 of 4 dead letters will be sent again.\n"
 
@@ -84,7 +88,7 @@ def test_a_choice_is_confirmed_and_where_nobody_can_answer_that_is_a_usage_error
     inline: Inline, graves: Graves
 ) -> None:
     shop, _ = graves
-    refused = inline.run("dead", "replay", "--all", env=shop.env)
+    refused = inline.run("dead-letters", "replay", "--all", env=shop.env)
     assert refused.code == 2
     refused.says("12 dead letters match", "--yes")
     assert shop.rows("SELECT 1 FROM outbox_replay") == []
@@ -94,25 +98,25 @@ def test_a_choice_is_confirmed_and_where_nobody_can_answer_that_is_a_usage_error
 def test_ids_filters_and_all_are_three_different_ways_to_choose(
     inline: Inline, shop: Shop, arguments: list[str]
 ) -> None:
-    assert inline.run("dead", "replay", *arguments, env=shop.env).code == 2
+    assert inline.run("dead-letters", "replay", *arguments, env=shop.env).code == 2
 
 
 def test_ids_that_are_not_dead_are_named_and_the_others_replayed(inline: Inline, graves: Graves) -> None:
     shop, ids = graves
     one = ids["order.paid"][0]
-    done = inline.run("dead", "replay", one, one, "not-an-id", env=shop.env)
+    done = inline.run("dead-letters", "replay", one, one, "not-an-id", env=shop.env)
     assert done.code == 1
     assert done.out == "1 of 1 dead letter will be sent again.\n"
-    done.says("not dead: not-an-id (no such event)")
+    done.says("not a dead letter: not-an-id (no such event)")
 
 
 def test_a_second_replay_says_what_became_of_the_first(inline: Inline, graves: Graves) -> None:
     shop, ids = graves
     one = ids["order.paid"][0]
-    inline.run("dead", "replay", one, env=shop.env)
-    inline.run("dead", "replay", one, env=shop.env).says(f"not dead: {one} (retry)")
+    inline.run("dead-letters", "replay", one, env=shop.env)
+    inline.run("dead-letters", "replay", one, env=shop.env).says(f"not a dead letter: {one} (retry)")
     shop.send_all()
-    inline.run("dead", "replay", one, env=shop.env).says(f"not dead: {one} (sent)")
+    inline.run("dead-letters", "replay", one, env=shop.env).says(f"not a dead letter: {one} (sent)")
 
 
 def test_letters_without_an_event_can_only_be_buried_and_events_without_work_are_sent_again(
@@ -124,18 +128,19 @@ def test_letters_without_an_event_can_only_be_buried_and_events_without_work_are
     shop.execute(f"DELETE FROM outbox_event WHERE event_id = '{lost}'")
     shop.execute(f"DELETE FROM outbox_parked WHERE id = (SELECT id FROM outbox_event WHERE event_id = '{kept}')")
     name = f"row:{number}"
-    refused = inline.run("dead", "replay", name, env=shop.env)
+    refused = inline.run("dead-letters", "replay", name, env=shop.env)
     assert refused.code == 1
     refused.says(f"can only be discarded: {name}")
-    inline.run("dead", "show", name, env=shop.env).says("PB-050", "is gone", f"dead discard {name}")
-    assert inline.run("dead", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
+    inline.run("dead-letters", "show", name, env=shop.env).says("PB-050", "is gone", f"dead-letters discard {name}")
+    assert inline.run("dead-letters", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
     assert (
-        inline.run("dead", "discard", name, "--reason", "deleted", env=shop.env).out == "1 dead letter is discarded.\n"
+        inline.run("dead-letters", "discard", name, "--reason", "deleted", env=shop.env).out
+        == "Discarded 1 dead letter.\n"
     )
 
 
 def test_when_nothing_matches_the_answer_is_no(inline: Inline, shop: Shop) -> None:
-    done = inline.run("dead", "replay", "--all", "--yes", env=shop.env)
+    done = inline.run("dead-letters", "replay", "--all", "--yes", env=shop.env)
     assert (done.code, done.out) == (1, "No dead letter matches.\n")
 
 
@@ -145,9 +150,11 @@ def test_replayed_letters_are_sent_by_the_next_relay_on_each_server(inline: Inli
     shop = Shop.made(database_url, f"embedded:///{inline.folder / 'log.db'}")
     shop.place(300)
     shop.kill_all()
-    assert inline.run("dead", "replay", "--error", "nobody wants", "--yes", "--rate", "0", env=shop.env).code == 0
+    assert (
+        inline.run("dead-letters", "replay", "--error", "nobody wants", "--yes", "--rate", "0", env=shop.env).code == 0
+    )
     drained = inline.run("relay", "--until-empty", "--json", env=shop.env)
-    assert (drained.code, drained.json["sent"], drained.json["left"]) == (0, 300, 0), drained.err
+    assert (drained.code, drained.json["sent"], drained.json["remaining"]) == (0, 300, 0), drained.err
 
 
 @pytest.mark.skipif(not hasattr(os, "openpty"), reason="pseudo-terminals: POSIX only")
@@ -158,7 +165,11 @@ def test_on_a_terminal_it_asks_first_and_shows_its_progress(
     shop, _ = graves
     ours, theirs = os.openpty()
     with subprocess.Popen(
-        [*COMMAND, "dead", "replay", "--all"], stdin=theirs, stdout=theirs, stderr=theirs, env=environment(shop.env)
+        [*COMMAND, "dead-letters", "replay", "--all"],
+        stdin=theirs,
+        stdout=theirs,
+        stderr=theirs,
+        env=environment(shop.env),
     ) as process:
         os.close(theirs)
         os.write(ours, answer)

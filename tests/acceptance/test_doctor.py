@@ -66,7 +66,7 @@ def test_a_lab_run_counts_unless_it_is_old_or_surprised(inline: Inline, shop: Sh
         ("--lab-report", "nowhere", 3),
         ("--broker", "pigeon://roof", 3),
         ("--inbox", "no url", 3),
-        ("--deadline", "nan", 2),
+        ("--timeout", "nan", 2),
     ],
 )
 def test_bad_input_is_refused(inline: Inline, shop: Shop, option: str, value: str, code: int) -> None:
@@ -106,7 +106,7 @@ def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "code"), [("--deadline=1e-9", "PB-075"), ("--prometheus=http://127.0.0.1:1", "PB-076")]
+    ("option", "code"), [("--timeout=1e-9", "PB-075"), ("--prometheus=http://127.0.0.1:1", "PB-076")]
 )
 def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, option: str, code: str) -> None:
     done = inline.run("doctor", "--only", "backlog", option, "--json", env=shop.env)

@@ -1,4 +1,4 @@
-"""`pillarbox inbox prune` as a user meets it."""
+"""`pillarbox prune --part inbox` as a user meets it."""
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.inbox.sql.inbox import mark_many
@@ -16,27 +16,30 @@ def marks(shop: Shop, count: int) -> None:
 
 def test_a_dry_run_counts_and_prune_removes(shop: Shop, inline: Inline) -> None:
     marks(shop, 30)
-    assert "30 marks and 0 effects would be removed" in inline.run("inbox", "prune", "--dry-run", env=shop.env).out
+    assert (
+        "30 inbox records and 0 effects would be removed"
+        in inline.run("prune", "--part", "inbox", "--dry-run", env=shop.env).out
+    )
     assert shop.rows("SELECT COUNT(*) FROM inbox_event") == [(30,)]
-    done = inline.run("inbox", "prune", "--batch", "20", "--rate", "10000/s", "--json", env=shop.env)
+    done = inline.run("prune", "--part", "inbox", "--batch", "20", "--rate", "10000/s", "--json", env=shop.env)
     assert (done.code, done.json["removed"], done.json["consumers"], done.json["finished"]) == (
         0,
         30,
         {"stock": 30},
         True,
     )
-    assert "0 marks and 0 effects removed" in inline.run("inbox", "prune", env=shop.env).out
+    assert "0 inbox records and 0 effects removed" in inline.run("prune", "--part", "inbox", env=shop.env).out
 
 
 def test_a_time_below_the_floor_and_one_that_is_none_are_refused(shop: Shop, inline: Inline) -> None:
-    refused = inline.run("inbox", "prune", "--keep", "5d", env=shop.env)
+    refused = inline.run("prune", "--part", "inbox", "--keep", "5d", env=shop.env)
     assert refused.code == 3
     assert "may deliver an event again for 7 days" in refused.err
-    assert inline.run("inbox", "prune", "--keep", "5d", "--horizon", "2d", env=shop.env).code == 0
-    assert inline.run("inbox", "prune", "--keep", "soon", env=shop.env).code == 2
+    assert inline.run("prune", "--part", "inbox", "--keep", "5d", "--redelivery-window", "2d", env=shop.env).code == 0
+    assert inline.run("prune", "--part", "inbox", "--keep", "soon", env=shop.env).code == 2
 
 
 def test_a_database_without_inbox_is_told(shop: Shop, inline: Inline) -> None:
     shop.execute("DROP TABLE inbox_event")
-    refused = inline.run("inbox", "prune", env=shop.env)
+    refused = inline.run("prune", "--part", "inbox", env=shop.env)
     assert "PB-006" in refused.err

@@ -45,7 +45,7 @@ def test_it_is_named_rings_and_is_cured(
         took, finding = time.monotonic() - began, findings(incident.says)[0]
         shown = inline.run("status", env=scene.shop.env).out
 
-        watch = scene.start("watch", *ANYWHERE)
+        watch = scene.start("metrics", *ANYWHERE)
         watch.wait_for(incident.cause, 60)
         assert incident.cause in get(watch, "/ready")[1]
         assert_rings(get(watch, "/metrics")[1], [incident.cause], cli.folder)

@@ -42,7 +42,7 @@ def test_each_planted_fault_is_found_and_the_file_repairs_once(world: World) -> 
 
     requeue = ("requeue", "--file", "found", "--unapplied", "--json")
     assert world.run(*requeue).json["requeued"] == 4
-    assert world.run("dead", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
+    assert world.run("dead-letters", "replay", "--file", "found", "--yes", "--json").json["replayed"] == 1
     world.relay()
     assert world.run(*requeue).json["requeued"] == 0
     assert not {"orphan", "dead", "lost"} & world.run(*ALL, "--json").json["found"].keys()
@@ -53,7 +53,7 @@ def test_each_planted_fault_is_found_and_the_file_repairs_once(world: World) -> 
 @pytest.mark.parametrize("world", [KAFKA, RABBITMQ], indirect=True)
 def test_they_are_found_among_a_million_in_little_memory_and_across_a_kill(world: World, cli: Cli) -> None:
     planted, work = world.plant(1_000_000), cli.folder / "found.work"
-    arguments, began = (*ALL, "--deadline", "600", "--json"), time.monotonic()
+    arguments, began = (*ALL, "--timeout", "600", "--json"), time.monotonic()
     with cli.started(*arguments, env=world.shop.env) as killed:
         killed.until(lambda: work.exists() and work.stat().st_size > 10_000_000, timeout=600)
         killed.process.kill()
@@ -136,7 +136,7 @@ def test_what_retention_has_removed_is_not_lost(world: World, kafka_admin: Admin
         removed.result(60)
     done = world.run("reconcile", "--json")
     assert (done.code, done.json["excused"]) == (0, {"expired": 3})
-    assert "removed by retention" in world.run("trace", ids[0], "--deadline", "30").out
+    assert "removed by retention" in world.run("trace", ids[0], "--timeout", "30").out
 
 
 def test_a_place_that_is_away_is_named_nothing_is_guessed_and_it_is_asked_again(world: World) -> None:

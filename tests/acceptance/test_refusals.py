@@ -15,7 +15,7 @@ from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
 
 NOBODY = "127.0.0.1:1"
-NEEDS_TABLES = (["status"], ["relay", "--until-empty"], ["dead", "list"], ["dead", "replay", "--all"])
+NEEDS_TABLES = (["status"], ["relay", "--until-empty"], ["dead-letters", "list"], ["dead-letters", "replay", "--all"])
 NEEDS_DATABASE = (*NEEDS_TABLES, ["init"])
 Without = Callable[..., dict[str, str]]
 
@@ -204,7 +204,7 @@ def test_a_relay_that_is_started_before_its_tables_and_their_migration_waits_for
 @pytest.mark.parametrize("database_name", ["mysql", "mysql57", "mariadb", "postgres"], indirect=True)
 def test_missing_tables_and_another_version_on_each_server(inline: Inline, database_url: str) -> None:
     env = with_database(database_url)
-    refused = inline.run("dead", "list", env=env)
+    refused = inline.run("dead-letters", "list", env=env)
     assert refused.code == 5
     refused.says("error [PB-006]", "pillarbox init")
 

@@ -113,11 +113,11 @@ def test_databases_of_one_mysql_server_are_outboxes_of_their_own(
         relay.until(lambda: all(sent(shop) == 10 for shop in shops.values()))
 
 
-def test_processes_and_outboxes_go_together(cli: Cli, tmp_path: Path) -> None:
+def test_each_outbox_has_its_own_relay_and_metrics(cli: Cli, tmp_path: Path) -> None:
     one, two = sqlite_shop(tmp_path, "one"), sqlite_shop(tmp_path, "two")
-    with cli.started(*served(cli, one=one, two=two), "--processes", "2") as relay:
+    with cli.started(*served(cli, one=one, two=two)) as relay:
         relay.until(lambda: get(relay, "/ready")[0] == 200)
-        assert get(relay, "/metrics")[1].count("pillarbox_relay_live{") == 4
+        assert get(relay, "/metrics")[1].count("pillarbox_relay_live{") == 2
         one.place(10)
         two.place(10)
         relay.until(lambda: (sent(one), sent(two)) == (10, 10))
@@ -129,7 +129,7 @@ def test_draining_several_ends_with_what_is_left_of_all(cli: Cli, tmp_path: Path
     two.place(4)
     command = served(cli, one=one, two=two)
     ended = cli.run(command[0], "--until-empty", "--json")
-    assert (ended.code, ended.json["sent"], ended.json["left"]) == (0, 7, 0)
+    assert (ended.code, ended.json["sent"], ended.json["remaining"]) == (0, 7, 0)
 
 
 @pytest.mark.parametrize(

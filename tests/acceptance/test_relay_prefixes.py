@@ -114,16 +114,16 @@ def test_each_command_works_on_the_outbox_that_is_named(inline: Inline, tmp_path
     assert run("init", "--part", "outbox")["done"] == ["The outbox is up to date (revision 1)."]
     assert "two_outbox_event" in str(run("init", "--sql")["sql"])
     shops[1].kill_all()
-    ids = [one["event_id"] for one in run("dead", "list")["dead_letters"]]  # type: ignore[attr-defined]
+    ids = [one["event_id"] for one in run("dead-letters", "list")["dead_letters"]]  # type: ignore[attr-defined]
     assert len(ids) == 3
-    assert run("dead", "show", ids[0])
-    assert run("dead", "discard", ids[0], "--reason", "none")["discarded"] == 1
-    assert run("dead", "replay", ids[1])["replayed"] == 1
-    assert run("held", "list")["total"] == 0
+    assert run("dead-letters", "show", ids[0])
+    assert run("dead-letters", "discard", ids[0], "--reason", "none")["discarded"] == 1
+    assert run("dead-letters", "replay", ids[1])["replayed"] == 1
+    assert run("holds", "list")["total"] == 0
     assert run("relay", "--until-empty")["sent"] == 1
     assert run("prune", "--keep", "0s")["removed"] == 1
     assert inline.run("status", "--json", "--outbox", "one").json["counts"]["SENT"] == 0
-    for missing in (("held", "release", "k"), ("held", "skip", "k", "--reason", "none")):
+    for missing in (("holds", "release", "k"), ("holds", "skip", "k", "--reason", "none")):
         assert inline.run(*missing, "--outbox", "two").code == 1
 
 
@@ -131,7 +131,11 @@ def test_each_command_works_on_the_outbox_that_is_named(inline: Inline, tmp_path
     ("arguments", "code", "said"),
     [
         (("status",), 3, "Say which with --outbox: one, two"),
-        (("dead", "list", "--outbox", "three"), 3, "no outbox 'three' in the settings. fix: Say which with --outbox:"),
+        (
+            ("dead-letters", "list", "--outbox", "three"),
+            3,
+            "no outbox 'three' in the settings. fix: Say which with --outbox:",
+        ),
         (("relay", "--outbox", "three"), 3, "Say which with --outbox: one, two"),
         (("prune", "--outbox", "one", "--database", "sqlite:///x.db"), 2, "not together with --database or --table"),
         (("relay", "--outbox", "one", "--table-prefix", "x_"), 2, "not together with --database or --table"),

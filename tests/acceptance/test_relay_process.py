@@ -17,7 +17,7 @@ def test_until_empty_sends_everything_reports_it_and_ends(cli: Cli, shop: Shop) 
     drained = cli.run("relay", "--until-empty", "--relay-id", "r1", "--batch", "100", "--json", env=shop.env)
     assert drained.code == 0, drained.err
     assert drained.json["relay"] == "r1"
-    assert (drained.json["sent"], drained.json["left"]) == (500, 0)
+    assert (drained.json["sent"], drained.json["remaining"]) == (500, 0)
     assert shop.rows("SELECT COUNT(*), COUNT(DISTINCT relay) FROM outbox_receipt") == [(500, 1)]
 
 
@@ -72,7 +72,7 @@ def test_draining_ends_at_its_timeout_when_the_broker_stays_away(cli: Cli, shop:
         "relay", "--until-empty", "--timeout", "1", "--broker", "amqp://127.0.0.1:1", "--json", env=shop.env
     )
     assert ended.code == 4, ended.err
-    assert ended.json["left"] == 3
+    assert ended.json["remaining"] == 3
 
 
 def test_draining_says_no_when_an_event_died(cli: Cli, shop: Shop, rabbitmq_url: str) -> None:

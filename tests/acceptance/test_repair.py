@@ -33,7 +33,7 @@ def test_a_file_that_is_damaged_further_down_changes_nothing(inline: Inline, sho
     shop.execute("DELETE FROM outbox_ready")
     (inline.folder / "found").write_text("\n".join([*lines, '{"kind":"orph']))
     inline.run("requeue", "--file", "found", env=shop.env).says("PB-078", "Line 251")
-    inline.run("dead", "replay", "--file", "nothing", env=shop.env).says("PB-078", "cannot be read")
+    inline.run("dead-letters", "replay", "--file", "nothing", env=shop.env).says("PB-078", "cannot be read")
     assert states(shop) == {"ORPHAN": 250}
 
 
@@ -41,14 +41,16 @@ def test_errors_that_differ_in_numbers_are_one_reason(inline: Inline, shop: Shop
     for error in ("permanent: 1,048,577 bytes", "permanent: 2000 bytes", "unknown: timed out"):
         shop.place(2)
         shop.kill_all(error)
-    found = inline.run("dead", "list", "--by", "reason", "--json", env=shop.env).json
+    found = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
     assert [(one["count"], one["common"]) for one in found["reasons"]] == [
         (4, "permanent: "),
         (2, "unknown: timed out"),
     ]
-    assert "1,048,577 bytes" in inline.run("dead", "list", "--by", "reason", env=shop.env).out
-    assert len(inline.run("dead", "list", "--key", "1", "--json", env=shop.env).json["dead_letters"]) == 3
-    done = inline.run("dead", "replay", "--key", "1", "--yes", env=shop.env).says("1 dead letter may have arrived")
+    assert "1,048,577 bytes" in inline.run("dead-letters", "list", "--group-by", "reason", env=shop.env).out
+    assert len(inline.run("dead-letters", "list", "--key", "1", "--json", env=shop.env).json["dead_letters"]) == 3
+    done = inline.run("dead-letters", "replay", "--key", "1", "--yes", env=shop.env).says(
+        "1 dead letter may have arrived"
+    )
     assert done.out.startswith("3 of 3")
 
 
@@ -56,7 +58,7 @@ def test_all_letters_whose_event_is_gone_are_buried_at_once(inline: Inline, shop
     shop.place(5)
     shop.kill_all()
     shop.execute("DELETE FROM outbox_event WHERE id <= 3")
-    discard = ("dead", "discard", "--without-event", "--reason", "deleted")
+    discard = ("dead-letters", "discard", "--without-event", "--reason", "deleted")
     inline.run(*discard, env=shop.env).says("3 dead letters match", "--yes")
     assert inline.run(*discard, "--yes", env=shop.env).code == 0
     assert states(shop) == {"DISCARDED": 3, "DEAD": 2}
@@ -68,31 +70,31 @@ def test_a_payload_is_cut_between_two_characters(inline: Inline, shop: Shop) -> 
         one = str(Outbox(bind=engine).add(connection, Event({"a": "€" * 2_000}, type="long"), to="t").id)
     engine.dispose()
     shop.kill_all()
-    message = inline.run("dead", "show", one, "--json", env=shop.env).json["message"]
-    assert (message["payload"].count("€"), message["payload_cut"], message["payload_bytes"]) == (680, True, 6_008)
-    assert "--full" in inline.run("dead", "show", one, env=shop.env).out
-    assert inline.run("dead", "show", one, "--full", env=shop.env).out.count("€") == 2_000
+    message = inline.run("dead-letters", "show", one, "--json", env=shop.env).json["message"]
+    assert (message["payload"].count("€"), message["payload_truncated"], message["payload_bytes"]) == (680, True, 6_008)
+    assert "--full" in inline.run("dead-letters", "show", one, env=shop.env).out
+    assert inline.run("dead-letters", "show", one, "--full", env=shop.env).out.count("€") == 2_000
 
 
 def test_the_rest_follows_only_once_the_first_is_sent(inline: Inline, shop: Shop) -> None:
     shop.place(5)
     shop.kill_all()
-    replay = ("dead", "replay", "--all", "--yes", "--one-first")
-    stopped = inline.run(*replay, "--wait", "0.01", env=shop.env)
+    replay = ("dead-letters", "replay", "--all", "--yes", "--canary")
+    stopped = inline.run(*replay, "--canary-timeout", "0.01", env=shop.env)
     assert (stopped.code, states(shop)) == (1, {"RETRY": 1, "DEAD": 4})
     assert "4 more stay dead" in stopped.out
     with relay_for(shop.database, shop.broker).started():
-        assert inline.run(*replay, "--wait", "60", env=shop.env).out.startswith("4 of 4")
+        assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("4 of 4")
 
 
 def test_a_killed_replay_goes_on_with_the_rest_of_what_it_counted(cli: Cli, inline: Inline, shop: Shop) -> None:
     shop.place(20)
     shop.kill_all()
-    replay = ("dead", "replay", "--all", "--yes")
+    replay = ("dead-letters", "replay", "--all", "--yes")
     with cli.started(*replay, "--rate", "0.01", env=shop.env) as slow:
         slow.until(lambda: shop.rows("SELECT 1 FROM outbox_replay"), timeout=60)
         slow.process.kill()
-        (hint,) = re.findall(r"--died-by \S+", slow.ended().err)
+        (hint,) = re.findall(r"--failed-before \S+", slow.ended().err)
     shop.place(3)
     shop.kill_all("the one that was replayed, and three new ones")
     assert inline.run(*replay, *hint.split(), env=shop.env).out.startswith("19 of 19")

@@ -91,7 +91,13 @@ def test_commands_escape_keys_payloads_and_errors(shop: Shop, inline: Inline) ->
     event_id = add_forged_event(shop)
     shop.kill_all(f"{FORGED} nats://{SECRET}@h")
 
-    commands = [["dead", "list"], ["dead", "list", "--by", "reason"], ["dead", "show", event_id], ["status"], ["find"]]
+    commands = [
+        ["dead-letters", "list"],
+        ["dead-letters", "list", "--group-by", "reason"],
+        ["dead-letters", "show", event_id],
+        ["status"],
+        ["find"],
+    ]
     for command in commands:
         assert_escaped(inline.run(*command, env=shop.env).out)
         assert_escaped(inline.run(*command, "--json", env=shop.env).out)

@@ -48,5 +48,5 @@ def test_looking_at_a_database_takes_no_write_lock(inline: Inline, shop: Shop) -
     engine = relay_engine(shop.database)
     with engine.begin():  # SQLite: holds the write lock
         assert inline.run("status", env=shop.env).code == 0
-        assert inline.run("dead", "list", env=shop.env).code == 0
+        assert inline.run("dead-letters", "list", env=shop.env).code == 0
     engine.dispose()

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from pillarbox.cli.signals import run_until_signalled
+from pillarbox.cli.signals import run_until_signaled
 
 HANGING = """
 import logging, sys, threading
-from pillarbox.cli.signals import run_until_signalled
+from pillarbox.cli.signals import run_until_signaled
 logging.basicConfig(level="INFO", stream=sys.stderr, format="%(message)s")
 never = threading.Event()
-run_until_signalled(lambda: (print("working", flush=True), never.wait()), lambda: None, {deadline})
+run_until_signaled(lambda: (print("working", flush=True), never.wait()), lambda: None, {deadline})
 """
 
 
@@ -69,5 +69,5 @@ def test_what_the_work_raises_comes_out_and_the_handlers_before_are_back() -> No
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        run_until_signalled(fail, lambda: None, 1)
+        run_until_signaled(fail, lambda: None, 1)
     assert signal.getsignal(signal.SIGTERM) is before

@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 @pytest.mark.parametrize("world", PAIRS, indirect=True)
 def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_further(world: World) -> None:
     (one,) = world.order(1)
-    trace = ("trace", one, "--consumer", f"stock={world.source}", "--deadline", "30")
+    trace = ("trace", one, "--consumer", f"stock={world.source}", "--timeout", "30")
 
     def verdict_is(name: str) -> list[str]:
         found = world.run(*trace, "--json").json
@@ -51,7 +51,7 @@ def test_attempts_are_in_the_timeline_and_older_tables_without_them_are_named(in
     shop.kill_all()
     assert "no answer from orders (relay r1)" in inline.run("trace", one, env=shop.env).out
     assert one in inline.run("find", "--error", "timed out", env=shop.env).out
-    inline.run("dead", "replay", one, "--dry-run", env=shop.env).says("may have arrived")
+    inline.run("dead-letters", "replay", one, "--dry-run", env=shop.env).says("may have arrived")
     shop.execute("DROP VIEW outbox_status")
     shop.execute("DROP TABLE outbox_attempt")
     assert "run `pillarbox init`" in inline.run("trace", one, env=shop.env).out
@@ -64,7 +64,7 @@ def test_servers_that_say_nothing_are_named_and_the_others_still_answer(inline: 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         places = ("--broker", f"kafka://{address}", "--inbox", "mysql://u:secret@127.0.0.1:1/stock")
-        done = inline.run("trace", one, *places, "--consumer", "stock", "--deadline", "2", env=shop.env)
+        done = inline.run("trace", one, *places, "--consumer", "stock", "--timeout", "2", env=shop.env)
     assert done.code == 4
     assert done.out.startswith("Not known: no answer from broker, inbox mysql")
     assert "sent to orders" in done.out

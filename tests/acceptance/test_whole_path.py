@@ -40,7 +40,7 @@ def whole_path(cli: Cli, database: str, broker: str, topic: str, source: str) ->
     shop = Shop(database, broker)
     shop.place(EVENTS, to=topic)
     sent = cli.run("relay", "--until-empty", "--timeout", "60", "--json", env=env)
-    assert (sent.code, sent.json["sent"], sent.json["left"]) == (0, EVENTS, 0), sent.err
+    assert (sent.code, sent.json["sent"], sent.json["remaining"]) == (0, EVENTS, 0), sent.err
     text = MODULE.format(database=database, broker=broker, source=source)
     (cli.folder / "stock.py").write_text(textwrap.dedent(text), encoding="utf-8")
     with cli.started("consume", "stock:consumer", "--json") as consumer:

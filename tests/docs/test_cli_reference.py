@@ -55,14 +55,16 @@ def test_the_help_shows_every_text_as_it_is_written(name: str) -> None:
 
 
 def test_the_help_of_relay_names_the_defaults_of_its_settings() -> None:
-    settings = {"lease", "broker_deadline", "stop_deadline", "processes", "on_failure"}
+    settings = {"lease", "broker_deadline", "stop_deadline", "on_failure"}
     helps = {parameter.name.removeprefix("relay__"): parameter.help for parameter in COMMANDS["pillarbox relay"].params}
     for name in settings:
         default = getattr(RelayConfig(), name)
         shown = f"{default:g}" if isinstance(default, float) else str(default)
         assert re.search(rf"\bdefault {shown}\b|\b{shown}\b.*\(default\)", helps[name]), name
     usual = RelaySettings(batch=RelayConfig().batch)
-    assert f"default {usual.batch_size('polling')}; {usual.batch_size('log')} from the log" in helps["batch"]
+    assert (
+        f"default {usual.batch_size('polling')}; {usual.batch_size('log')} from the transaction log" in helps["batch"]
+    )
 
 
 def test_no_section_describes_a_command_or_option_that_is_gone() -> None:

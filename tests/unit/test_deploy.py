@@ -14,7 +14,6 @@ import yaml
 
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.relays.supervisor import _GRACE
 from pillarbox.config import RelayConfig
 from pillarbox.telemetry.server import ListenAddress, _pages
 from tests.paths import ROOT
@@ -41,7 +40,7 @@ def test_the_units_command_and_times_fit_the_program() -> None:
     settings = dict(re.findall(r"^(\w+)=(.*)$", UNIT, re.MULTILINE))
     command = shlex.split(settings["ExecStart"])
     ListenAddress.parse(check_command(["pillarbox", *command[1:]])["--http"])
-    assert int(settings["TimeoutStopSec"]) > RelayConfig().stop_deadline + _GRACE
+    assert int(settings["TimeoutStopSec"]) > RelayConfig().stop_deadline
     hopeless = {ExitCode.USAGE, ExitCode.CONFIG}
     assert set(map(int, settings["RestartPreventExitStatus"].split())) == hopeless
 
@@ -82,4 +81,4 @@ def test_the_probes_meet_the_endpoints() -> None:
 
 
 def test_a_pod_has_time_to_finish() -> None:
-    assert POD["terminationGracePeriodSeconds"] > RelayConfig().stop_deadline + _GRACE
+    assert POD["terminationGracePeriodSeconds"] > RelayConfig().stop_deadline

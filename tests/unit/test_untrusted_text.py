@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pillarbox.cli.logs import JsonLines
+from pillarbox.cli.logs import JsonFormatter
 from pillarbox.cli.output import print_lines, table
 from pillarbox.consumer.decisions import MAX_REASON, reason_of
 from pillarbox.dashboard import language
@@ -89,7 +89,7 @@ def test_a_log_record_is_one_bounded_line_and_its_traceback_is_marked(text: str)
 
     message, *traceback = logging.Formatter().format(record).split("\n")
 
-    assert all(line.isprintable() for line in (message, *traceback, JsonLines().format(record)))
+    assert all(line.isprintable() for line in (message, *traceback, JsonFormatter().format(record)))
     assert len(message) <= 10 * MAX_TEXT + 1  # the longest escape sequence has 10 characters
     assert traceback
     assert all(line.startswith("  | ") for line in traceback)

@@ -1,4 +1,4 @@
-"""The command line: the argument tree in ``app.py``, one file per command, exit codes in ``exit_codes.py``."""
+"""The `pillarbox` command line. `app.py` lists the commands, and `commands/` implements them."""
 
 from __future__ import annotations
 
@@ -18,36 +18,45 @@ __all__ = ["main"]
 def main(
     arguments: Sequence[str] | None = None, application: Application | None = None, name: str | None = None
 ) -> None:
-    """Entry point of ``pillarbox``. Every PillarboxError ends as one sentence with code and fix, without traceback."""
-    from pillarbox.cli.exit_codes import ExitCode, report
-    from pillarbox.cli.output import check_streams, forget_output, is_about_output
+    """Run a command and exit with its exit code.
+
+    A `PillarboxError` is printed with its code and suggested fix, without a traceback.
+
+    Args:
+        arguments: The command line, without the program name. Defaults to `sys.argv[1:]`.
+        application: Settings and consumers provided by the host application, such as a Django project.
+        name: The program name to show in help texts.
+    """
+    from pillarbox.cli.exit_codes import ExitCode, report_error
+    from pillarbox.cli.output import discard_stdout, is_disk_full_on_stdout, prepare_streams
     from pillarbox.errors import PillarboxError
 
     arguments = list(sys.argv[1:] if arguments is None else arguments)
-    check_streams()
+    prepare_streams()
     if sys.argv[1:2] == ["status"]:
-        # Probes run it all day, and a quarter of its time would go into searching what it has imported for garbage.
+        # Health probes run `status` often. Garbage collection during imports would take a quarter of its run time.
         gc.set_threshold(300_000)
         atexit.register(gc.freeze)
-        os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # or it reads the metadata of each installed package
+        # Pydantic's search for plugins reads the metadata of every installed package.
+        os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
     try:
         from pillarbox.cli.app import make_app
 
         try:
             make_app(next(iter(arguments), None))(arguments, prog_name=name, obj=application)
         finally:
-            sys.stdout.flush()  # what Python still has of the result, while a failure can be told
-    except BrokenPipeError:  # the reader had enough, as in `| head`
-        forget_output()
+            sys.stdout.flush()  # Flush here, where a write error can still be reported.
+    except BrokenPipeError:  # The reader closed the pipe, as `| head` does.
+        discard_stdout()
         sys.exit(ExitCode.FAILED)
     except OSError as error:
-        if not is_about_output(error):
+        if not is_disk_full_on_stdout(error):
             raise
-        forget_output()
+        discard_stdout()
         print(f"error: the output cannot be written: {error.strerror}", file=sys.stderr)
         sys.exit(ExitCode.FAILED)
     except PillarboxError as error:
-        sys.exit(report(error, as_json="--json" in arguments))
+        sys.exit(report_error(error, as_json="--json" in arguments))
     except KeyboardInterrupt:
         sys.exit(ExitCode.INTERRUPTED)
     except Exception as error:  # noqa: BLE001 - Python would print the exception's message unescaped

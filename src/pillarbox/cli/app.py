@@ -1,63 +1,130 @@
-"""The argument tree."""
+"""The list of commands, their sections in `pillarbox --help`, and the global options."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from importlib import import_module
-from importlib.metadata import entry_points
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
-from pillarbox.cli.command import CommandGroup
+from pillarbox.cli.command import Application, CommandGroup
+from pillarbox.errors import MissingDependencyError, ObjectImportError
 
-COMMANDS: Final = (
-    *("init", "relay", "consume", "status", "dead", "held", "prune"),
-    *("find", "trace", "reconcile", "requeue", "watch", "ack", "runbook", "web"),
-    *("inbox", "effects", "dead-letters", "doctor", "switch-broker", "cdc", "config"),
-)
-"""In the order of the help. Each is a file in ``commands/``, with a function of its name or a group called ``app``."""
+SECTIONS: Final = {
+    "Run": {
+        "relay": "relay:relay",
+        "consume": "consume:consume",
+        "dashboard": "monitoring:dashboard",
+        "metrics": "monitoring:metrics",
+        "prune": "prune:prune",
+    },
+    "Inspect": {
+        "status": "status:status",
+        "find": "trace:find",
+        "trace": "trace:trace",
+        "reconcile": "reconcile:reconcile",
+        "doctor": "doctor:doctor",
+        "runbook": "status:runbook",
+    },
+    "Repair": {
+        "dead-letters": "dead_letters:app",
+        "holds": "holds:app",
+        "requeue": "reconcile:requeue",
+        "effects": "effects:app",
+        "ack": "status:ack",
+    },
+    "Set up": {
+        "init": "setup:init",
+        "config": "setup:config_app",
+        "switch-broker": "setup:switch_broker",
+        "cdc": "cdc:app",
+    },
+}
+"""The built-in commands of each help section, as `module:attribute` in `pillarbox.cli.commands`."""
+
+_BUILT_IN_COMMANDS: Final = {name: path for section in SECTIONS.values() for name, path in section.items()}
+_PLUGIN_SECTION: Final = "Try out and test"
+_LAB_COMMANDS: Final = ("demo", "lab")
 
 
-def make_app(wanted: str | None = None) -> typer.Typer:
-    """The tree; where ``wanted`` is a command, with that one only: loading the others takes longer than most run."""
+class _RootGroup(CommandGroup):
+    """The top-level group, whose help lists the commands in sections."""
+
+    def help_sections(self) -> Mapping[str, list[str]]:
+        plugins = sorted(name for name in self.commands if name not in _BUILT_IN_COMMANDS)
+        return {title: list(names) for title, names in SECTIONS.items()} | {_PLUGIN_SECTION: plugins}
+
+
+def make_app(requested: str | None = None) -> typer.Typer:
+    """Build the Typer application.
+
+    If `requested` names a built-in command, only that command is loaded. Loading all commands takes longer than
+    most of them need to run.
+    """
     app = typer.Typer(
         name="pillarbox",
-        cls=CommandGroup,
-        help="A transactional outbox: bring committed events to a broker, apply them once, and see how it goes.",
-        epilog="Settings: pillarbox.toml < PILLARBOX_… < options; `pillarbox config show` prints them with their"
-        " source.",
+        cls=_RootGroup,
+        help="A transactional outbox: publish committed events to a broker and process each of them once.",
+        epilog="Options override PILLARBOX_* environment variables, which override pillarbox.toml."
+        " Run `pillarbox config show` to see the resulting settings.",
         no_args_is_help=True,
         add_completion=False,
-        rich_markup_mode=None,  # Rich would read [outboxes.NAME] in a help text as a style, and leave it out
-        pretty_exceptions_enable=False,  # its tracebacks print local variables, passwords included
+        rich_markup_mode=None,  # Rich would treat [outboxes.NAME] in a help text as markup and drop it.
+        pretty_exceptions_enable=False,  # Typer's tracebacks print local variables, including passwords.
     )
-    app.callback()(main)
-    for name in (one for one in COMMANDS if wanted not in COMMANDS or one == wanted):
-        file = name.replace("-", "_")
-        module = import_module(f".commands.{file}", __package__)
-        if hasattr(module, "app"):
-            app.add_typer(module.app, name=name)
-        else:
-            app.command(name)(getattr(module, file))
-    if wanted not in COMMANDS:
-        for entry_point in entry_points(group="pillarbox.commands"):
-            command = entry_point.load()
-            if isinstance(command, typer.Typer):
-                app.add_typer(command, name=entry_point.name)
-            else:
-                app.command(entry_point.name)(command)
+    app.callback()(_global_options)
+    if requested in _BUILT_IN_COMMANDS:
+        _add_command(app, requested, _load_built_in(requested))
+        return app
+    for name in _BUILT_IN_COMMANDS:
+        _add_command(app, name, _load_built_in(name))
+    _add_plugin_commands(app)
     return app
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _load_built_in(name: str) -> Any:
+    module, _, attribute = _BUILT_IN_COMMANDS[name].partition(":")
+    return getattr(import_module(f"pillarbox.cli.commands.{module}"), attribute)
+
+
+def _add_command(app: typer.Typer, name: str, command: typer.Typer | Callable[..., None]) -> None:
+    if isinstance(command, typer.Typer):
+        app.add_typer(command, name=name)
+    else:
+        app.command(name)(command)
+
+
+def _add_plugin_commands(app: typer.Typer) -> None:
+    """Add the commands of the `pillarbox.commands` entry points, and placeholders if the lab is not installed."""
+    from importlib.metadata import entry_points
+
+    plugins = entry_points(group="pillarbox.commands")
+    for plugin in plugins:
+        _add_command(app, plugin.name, plugin.load())
+    for name in _LAB_COMMANDS:
+        if name not in plugins.names:
+            accept_any_arguments = {"allow_extra_args": True, "ignore_unknown_options": True}
+            app.command(name, context_settings=accept_any_arguments, add_help_option=False)(_require_lab)
+
+
+def _require_lab(context: typer.Context) -> None:
+    """Not installed. Run: pip install 'pillarbox[lab]'."""
+    raise MissingDependencyError(
+        f"`pillarbox {context.info_name}` needs the package 'pillarbox-lab', which is not installed.",
+        fix="pip install 'pillarbox[lab]'",
+    )
+
+
+def _print_version(requested: bool) -> None:
+    if requested:
         from pillarbox import __version__
 
         print(f"pillarbox {__version__}")
         raise typer.Exit
 
 
-def main(
+def _global_options(
     context: typer.Context,
     app: Annotated[
         str | None,
@@ -65,15 +132,23 @@ def main(
             "--app",
             metavar="MODULE:PILLARBOX",
             envvar="PILLARBOX_APP",
-            help="Take database, broker and consumers from your application's Pillarbox object.",
+            help="Use the database, broker and consumers of your application's Pillarbox object.",
         ),
     ] = None,
     version: Annotated[
         bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
-    """A transactional outbox: bring committed events to a broker, apply them once, and see how it goes."""
     if app:
-        from pillarbox.cli.loading import load_application
+        context.obj = _load_application(app)
 
-        context.obj = load_application(app)
+
+def _load_application(path: str) -> Application:
+    """Import the `Pillarbox` object at `module:attribute` and return its settings and consumers."""
+    from pillarbox.application import Pillarbox
+    from pillarbox.config.named import load_named
+
+    pillarbox = load_named(path)
+    if not isinstance(pillarbox, Pillarbox):
+        raise ObjectImportError(f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.")
+    return Application(pillarbox.command_settings(path), lambda: pillarbox.consumers)

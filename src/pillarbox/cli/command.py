@@ -1,4 +1,4 @@
-"""What every command does: take the shared options, read the settings, print a result, end with a code."""
+"""The `@command` decorator, which adds the shared options to a command, loads its settings and prints its result."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typer.core import TyperGroup
 
 from pillarbox.cli import options
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.output import print_lines, show
+from pillarbox.cli.output import print_json, print_lines
 from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
@@ -27,170 +27,206 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 
-_SHARED: Final[Mapping[str, object]] = {
+_SHARED_OPTIONS: Final[Mapping[str, object]] = {
     "database": options.Database,
     "broker": options.Broker,
     "outbox": options.OutboxName,
     "table_prefix": options.TablePrefix,
-    **options.LOG,
-    **options.RELAY,
-    **options.RETENTION,
+    **options.LOG_OPTIONS,
+    **options.RELAY_OPTIONS,
+    **options.RETENTION_OPTIONS,
     "config": options.ConfigFile,
     "json": options.AsJson,
 }
-ONE_OUTBOX: Final = ("database", "outbox", "table_prefix")
-"""The shared options of a command that works on one outbox."""
+OUTBOX_OPTIONS: Final = ("database", "outbox", "table_prefix")
+"""The shared options that select an outbox."""
 
 
 class CommandGroup(TyperGroup):
-    """A group whose help says all about each command in a sentence or two; Click would cut that to a line."""
+    """A group whose help shows the complete summary of each command. Click's default would truncate it."""
+
+    def help_sections(self) -> Mapping[str, list[str]]:
+        """Return the command names to list under each heading."""
+        return {"Commands": list(self.commands)}
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _beginning(one.help)) for name, one in commands.items() if one is not None])
+        width = max(map(len, self.commands))
+        for title, names in self.help_sections().items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), _summary(self.commands[name].help)) for name in names])
 
 
-def _beginning(text: str | None) -> str:
-    return " ".join((text or "").split("\n\n")[0].split())
+def _summary(help_text: str | None) -> str:
+    first_paragraph = (help_text or "").split("\n\n")[0]
+    return " ".join(first_paragraph.split())
 
 
-def group(summary: str) -> typer.Typer:
-    """Commands below a common word. ``summary`` is its help."""
-    return typer.Typer(cls=CommandGroup, help=summary, no_args_is_help=True)
+def group(help_text: str) -> typer.Typer:
+    """Create a command that has subcommands."""
+    return typer.Typer(cls=CommandGroup, help=help_text, no_args_is_help=True)
 
 
 class Result(NamedTuple):
-    """What a command found: ``value`` for ``--json``, ``people`` makes what is shown else (see ``print_lines``).
+    """The outcome of a command.
 
-    ``people`` None: the log has told them all. ``note`` goes to stderr, for people only.
+    Attributes:
+        data: The value to print with `--json`.
+        render: Returns the output to print without `--json`, in a form that `print_lines` accepts. None if the
+            command has already printed or logged its output.
+        code: The exit code.
+        note: A message for stderr. It is not printed with `--json`.
     """
 
-    value: object
-    people: Callable[[], object] | None
+    data: object
+    render: Callable[[], object] | None
     code: ExitCode = ExitCode.OK
     note: str | list[str] = ""
 
 
 class Application(NamedTuple):
-    """What an application tells the commands: ``settings`` like those of the file, and its consumers by name."""
+    """The settings and consumers that a host application provides to the commands.
+
+    Attributes:
+        settings: Settings in the same structure as the configuration file.
+        consumers: Returns the application's consumers by name.
+    """
 
     settings: Mapping[str, Any]
     consumers: Callable[[], Mapping[str, Consumer]]
 
 
-class Given:
-    """What the shared options of a command say."""
+class CommandContext:
+    """The values of a command's shared options, and access to the settings and databases that they select."""
 
-    def __init__(self, said: Mapping[str, Any], application: Application | None = None) -> None:
+    def __init__(self, values: dict[str, Any], application: Application | None = None) -> None:
         self.application = application
-        self._said = said
-        self.json: bool = said["json"]
-        self.database: str | None = said.get("database")
-        self.outbox: str | None = said.get("outbox")
+        self.values = values
+        self.json: bool = values["json"]
+        self.database: str | None = values.get("database")
+        self.outbox: str | None = values.get("outbox")
 
     def load(self) -> Loaded:
-        """Merge file, environment and options, configure logging, and warn about names that have no effect."""
-        from pillarbox.cli import logs
+        """Merge the configuration file, environment and options. Also configure logging and log any warnings."""
+        from pillarbox.cli.logs import configure_logging
         from pillarbox.config import load
 
-        if self.outbox is not None and (self.database, self._said["table_prefix"]) != (None, None):
-            raise typer.BadParameter("not together with --database or --table-prefix", param_hint="--outbox")
-        no_settings = ("outbox", "config", "json")
-        flags = {name.replace("__", "."): value for name, value in self._said.items() if name not in no_settings}
-        own = self.application.settings if self.application else None
-        loaded = load(flags, os.environ, file=self._said["config"], application=own)
-        logs.configure(loaded.config.log, keep_handlers=self.application is not None)
+        if self.outbox is not None and (self.database, self.values["table_prefix"]) != (None, None):
+            raise typer.BadParameter("cannot be used with --database or --table-prefix", param_hint="--outbox")
+        not_settings = ("outbox", "config", "json")
+        flags = {name.replace("__", "."): value for name, value in self.values.items() if name not in not_settings}
+        application_settings = self.application.settings if self.application else None
+        loaded = load(flags, os.environ, file=self.values["config"], application=application_settings)
+        configure_logging(loaded.config.log, keep_handlers=self.application is not None)
         for warning in loaded.warnings:
             get_logger("pillarbox.config").warning(warning)
         return loaded
 
-    def settings(self) -> Config:
-        """The settings; of a command on one outbox, as that one sees them: the one that is named, or the only one.
+    def settings(self, *, require_outbox: bool = True) -> Config:
+        """Return the settings of the outbox that the options select, or of the only configured outbox.
 
-        Raises ConfigError (PB-001) that lists the outboxes when that leaves a choice.
+        Args:
+            require_outbox: If false, return the top-level settings when `--outbox` was not given.
+
+        Raises:
+            ConfigError: Several outboxes are configured and the options do not select one (PB-001).
         """
         from pillarbox.config import of_outbox, only_outbox
 
-        found = self.load().config
-        if "outbox" not in self._said or self.database is not None:
-            return found
-        return only_outbox(found) if self.outbox is None else of_outbox(found, self.outbox)
+        config = self.load().config
+        if self.outbox is not None:
+            return of_outbox(config, self.outbox)
+        return only_outbox(config) if require_outbox and self.database is None else config
 
-    def each_outbox(self) -> dict[str, Config]:
-        """The settings of each outbox by its name, for a command that looks at all unless one is chosen."""
+    def settings_by_outbox(self) -> dict[str, Config]:
+        """Return the settings of every configured outbox by name, or only of the outbox that the options select."""
         from pillarbox.config.outboxes import each_outbox
 
         if self.outbox is None and self.database is None:
             return each_outbox(self.load().config)
         return {self.outbox or "outbox": self.settings()}
 
-    def outbox_tables(self) -> AbstractContextManager[Transactions]:
-        """The tables of the outbox that was chosen."""
+    def open_outbox(self) -> AbstractContextManager[Transactions]:
+        """Connect to the database of the selected outbox."""
         from pillarbox.relay_factory import open_tables
 
         return open_tables(self.settings())
 
     @contextmanager
-    def inbox_engine(self, *, lock: int = 5) -> Iterator[Engine]:
-        """The database of an inbox: it may be another one than the outbox's, and needs no outbox.
+    def open_inbox(self, *, lock_timeout: int = 5) -> Iterator[Engine]:
+        """Connect to a database that has an inbox. The database does not need to have an outbox.
 
-        ``lock``: seconds that it waits for a lock. TablesMissingError (PB-006) when there is no inbox.
+        Args:
+            lock_timeout: How long a statement may wait for a lock, in seconds.
+
+        Raises:
+            TablesMissingError: The database has no inbox (PB-006).
         """
         from pillarbox.db.engines import Timeouts
         from pillarbox.db.inspection import check_schema
         from pillarbox.db.transactions import Transactions
         from pillarbox.relay_factory import open_engine
 
-        with open_engine(self.settings(), pool_size=2, timeouts=Timeouts(lock=lock)) as engine:
+        config = self.settings(require_outbox=False)
+        with open_engine(config, pool_size=2, timeouts=Timeouts(lock=lock_timeout)) as engine:
             Transactions(engine).read(lambda connection: check_schema(connection, "inbox"))
             yield engine
 
 
-def command(*shared: str) -> Callable[[Callable[Concatenate[Given, P], Result | None]], Callable[..., None]]:
-    """Make a function a command with ``--json``, and with the ``shared`` options if it reads settings.
+def command(
+    *shared_options: str,
+) -> Callable[[Callable[Concatenate[CommandContext, P], Result | None]], Callable[..., None]]:
+    """Turn a function into a command that accepts `--json` and the named shared options.
 
-    It gets them as its first argument, and returns a Result, or None when it has printed all itself.
+    A command with shared options also accepts `--config`. The function receives the values of all these options in
+    a `CommandContext`, as its first argument. It returns a `Result`, or None if it prints its own output.
     """
-    names = (*shared, "config", "json") if shared else ("json",)
+    names = (*shared_options, "config", "json") if shared_options else ("json",)
+    keyword_only = inspect.Parameter.KEYWORD_ONLY
 
-    def decorate(function: Callable[Concatenate[Given, P], Result | None]) -> Callable[..., None]:
-        _, *own = inspect.signature(function, eval_str=True).parameters.values()
-        common = [
-            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=_SHARED[name])
-            for name in names
-        ]
-        common[-1] = common[-1].replace(default=False)
-        context = inspect.Parameter("_context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context)
-        parameters = [context, *(one.replace(kind=inspect.Parameter.KEYWORD_ONLY) for one in own), *common]
+    def decorate(function: Callable[Concatenate[CommandContext, P], Result | None]) -> Callable[..., None]:
+        _, *own_parameters = inspect.signature(function, eval_str=True).parameters.values()
+        parameters = [inspect.Parameter("_context", keyword_only, annotation=typer.Context)]
+        parameters += [parameter.replace(kind=keyword_only) for parameter in own_parameters]
+        for name in names:
+            default = False if name == "json" else None
+            parameters.append(inspect.Parameter(name, keyword_only, default=default, annotation=_SHARED_OPTIONS[name]))
 
         @functools.wraps(function)
         def run(**values: Any) -> None:
-            given = Given({name: values.pop(name) for name in names}, values.pop("_context").obj)
-            result = function(given, **values)  # type: ignore[call-arg]
+            context = CommandContext({name: values.pop(name) for name in names}, values.pop("_context").obj)
+            result = function(context, **values)  # type: ignore[call-arg]
             if result is not None:
-                _finish(result, json=given.json)
+                _print_and_exit(result, as_json=context.json)
 
-        # Typer makes the options from these.
+        # Typer derives the command's options from the signature and the annotations.
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-        run.__annotations__ = {one.name: one.annotation for one in parameters}
+        run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
         return run
 
     return decorate
 
 
-def _finish(result: Result, *, json: bool) -> None:
-    if json or result.people is not None:
-        show(result.value, json_wanted=json, people=result.people or str)
-    if result.note and not json:
+def _print_and_exit(result: Result, *, as_json: bool) -> None:
+    if as_json:
+        print_json(result.data)
+    elif result.render is not None:
+        print_lines(result.render())
+    if result.note and not as_json:
         print_lines(result.note, stderr=True)
     if result.code is not ExitCode.OK:
         raise typer.Exit(result.code)
 
 
-def confirm(question: str, otherwise: str, *, quiet: bool) -> None:
-    """Ask on the terminal. Where nobody can answer that is a usage error, and ``otherwise`` says what to do."""
-    if quiet or not sys.stdin.isatty():
-        raise typer.BadParameter(otherwise)
+def confirm(context: CommandContext, question: str, usage_error: str) -> None:
+    """Ask for confirmation, and exit if the user declines. Without a terminal, or with `--json`, fail instead."""
+    if context.json or not sys.stdin.isatty():
+        raise typer.BadParameter(usage_error)
     if not typer.confirm(question, err=True):
         raise typer.Exit(ExitCode.FAILED)
+
+
+def reject_options(values: Mapping[str, object], reason: str) -> None:
+    """Raise a usage error if any of these options was given. `values` maps each option's name to its value."""
+    for name, value in values.items():
+        if value is not None and value is not False:
+            raise typer.BadParameter(reason, param_hint=name)

@@ -7,8 +7,8 @@ from typing import Final
 
 from rich.text import Text
 
-from pillarbox.cli.output import printable
 from pillarbox.doctor import Evidence, Report, Result, Verdict
+from pillarbox.masking import printable
 
 _STYLES: Final = {
     Verdict.FAIL: "bold red",

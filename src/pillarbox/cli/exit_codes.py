@@ -1,41 +1,41 @@
-"""How a failed command says so, and what the exit code of every command means; ``docs/cli.md`` has the table."""
+"""Exit codes, and how a failed command reports its error. `docs/cli.md` lists the codes."""
 
 from __future__ import annotations
 
-import json
 import sys
 from enum import IntEnum
 from typing import Final
 
 from pillarbox import errors
-from pillarbox.cli.output import only_ascii
+from pillarbox.cli.output import print_json
 from pillarbox.logs import get_logger
-from pillarbox.masking import printable, printable_json
+from pillarbox.masking import printable
 
 
 class ExitCode(IntEnum):
-    """The meaning of each exit code. Scripts and supervisors may rely on it."""
+    """The exit codes of all commands. Scripts and process supervisors can rely on them."""
 
     OK = 0
-    """Done, or the answer is yes."""
+    """The command succeeded."""
     FAILED = 1
-    """It could not be done, or the answer is no (nothing matched, events left unsent)."""
+    """The command failed or had a negative result: for example, nothing matched or events remain unpublished."""
     USAGE = 2
-    """The command line itself is wrong."""
+    """The command line is invalid."""
     CONFIG = 3
-    """A setting, URL, driver or consumer name is wrong: trying again will not help."""
+    """A setting, URL, driver or consumer name is invalid. Retrying will not help."""
     UNAVAILABLE = 4
-    """A database or broker is away, a port is taken, or another `init` or `prune` is at work: try again later."""
+    """A database or broker is unavailable, a port is in use, or another `init` or `prune` is running. Retry later."""
     TABLES = 5
-    """The tables are missing or of another version: run `pillarbox init`."""
+    """The tables are missing or have a different version. Run `pillarbox init`."""
     REFUSED = 6
-    """User, password or permission was refused."""
+    """Authentication failed, or the user lacks a privilege."""
     WARNED = 7
-    """`doctor`: no check fails, and one warns."""
+    """`doctor` or `cdc check` reported warnings, but no failures."""
     INTERRUPTED = 130
-    """Ended by Ctrl-C."""
+    """The command was interrupted with Ctrl-C."""
 
 
+# The first match wins, so subclasses must come before their base classes.
 _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.ConfigError: ExitCode.CONFIG,
     errors.InvalidUrlError: ExitCode.CONFIG,
@@ -48,7 +48,6 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
     errors.InvalidConsumerError: ExitCode.CONFIG,
     errors.ObjectImportError: ExitCode.CONFIG,
     errors.UnsupportedPartitioningError: ExitCode.CONFIG,
-    # Before what they are kinds of.
     errors.TablesMissingError: ExitCode.TABLES,
     errors.SchemaMismatchError: ExitCode.TABLES,
     errors.AccessDeniedError: ExitCode.REFUSED,
@@ -67,18 +66,17 @@ _BY_ERROR: Final[dict[type[errors.PillarboxError], ExitCode]] = {
 
 
 def exit_code(error: errors.PillarboxError) -> ExitCode:
-    """The exit code of a command that ended with ``error``."""
-    return next((code for kind, code in _BY_ERROR.items() if isinstance(error, kind)), ExitCode.FAILED)
+    """Return the exit code for an error."""
+    return next((code for error_class, code in _BY_ERROR.items() if isinstance(error, error_class)), ExitCode.FAILED)
 
 
-def report(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
-    """Print one sentence with code and fix on stderr; returns the exit code. At log level debug the traceback, too."""
+def report_error(error: errors.PillarboxError, *, as_json: bool) -> ExitCode:
+    """Print an error with its code and fix on stderr, and return its exit code. The traceback is logged at DEBUG."""
     get_logger("pillarbox.cli").debug("%s", error, exc_info=error)
-    message, fix = error.message, error.how_to_fix
     if as_json:
-        text = json.dumps({"code": error.code, "message": message, "fix": fix}, ensure_ascii=only_ascii(sys.stderr))
-        text = printable_json(text)
+        print_json({"code": error.code, "message": error.message, "fix": error.how_to_fix}, stderr=True)
     else:
-        text = f"error [{error.code}] {printable(message)}" + (f"\n  fix: {printable(fix)}" if fix else "")
-    print(text, file=sys.stderr)
+        print(f"error [{error.code}] {printable(error.message)}", file=sys.stderr)
+        if error.how_to_fix:
+            print(f"  fix: {printable(error.how_to_fix)}", file=sys.stderr)
     return exit_code(error)

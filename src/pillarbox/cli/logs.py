@@ -1,4 +1,4 @@
-"""Logging of the command line: text or JSON lines on stderr. The library itself never configures logging."""
+"""Logging setup for the command line: text or JSON lines on stderr. The library never configures logging itself."""
 
 from __future__ import annotations
 
@@ -12,28 +12,30 @@ from pillarbox.config import LogConfig
 from pillarbox.logs import sanitize
 from pillarbox.masking import mask_url, printable_json
 
-_STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
-def configure(settings: LogConfig, *, keep_handlers: bool = False) -> None:
-    """Send everything from ``pillarbox.*`` at the chosen level, and other loggers' warnings, to stderr.
+def configure_logging(settings: LogConfig, *, keep_handlers: bool = False) -> None:
+    """Log to stderr. Pillarbox's loggers use the configured level, and all other loggers use WARNING.
 
-    ``keep_handlers``: where an application has set up logging, to its handlers instead, unless JSON is asked for.
+    Args:
+        settings: The log level and format.
+        keep_handlers: Keep the handlers that the application has installed, if any, unless JSON logs are requested.
     """
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines() if settings.json_lines else Text())
-    handler.addFilter(sanitize)  # for the records of the application and of other libraries
+    handler.setFormatter(JsonFormatter() if settings.json_lines else TextFormatter())
+    handler.addFilter(sanitize)  # Also sanitize the records of the application and of other libraries.
     root = logging.getLogger()
     if settings.json_lines or not (keep_handlers and root.handlers):
         root.handlers[:] = [handler]
         root.setLevel(logging.WARNING)
     logging.getLogger("pillarbox").setLevel(settings.level.upper())
-    # pika tells of every failed reconnect with tracebacks; our own publisher and consumer say it once, in a sentence.
+    # pika logs a traceback for every failed reconnect. Pillarbox already logs each outage once.
     logging.getLogger("pika").setLevel(logging.CRITICAL)
 
 
-class Text(logging.Formatter):
-    """``2026-11-30 18:40:01 INFO relay: message``, in UTC."""
+class TextFormatter(logging.Formatter):
+    """Formats records like `2026-11-30 18:40:01 INFO pillarbox.relay: message`, in UTC."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s", "%Y-%m-%d %H:%M:%S")
@@ -42,8 +44,8 @@ class Text(logging.Formatter):
         return datetime.fromtimestamp(record.created, UTC).strftime(datefmt or "%Y-%m-%d %H:%M:%S")
 
 
-class JsonLines(logging.Formatter):
-    """One JSON object a line: time, level, logger, message, and whatever was passed as ``extra``."""
+class JsonFormatter(logging.Formatter):
+    """Formats each record as one line of JSON, with its time, level, logger, message and `extra` fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         entry: dict[str, object] = {
@@ -53,7 +55,7 @@ class JsonLines(logging.Formatter):
             "message": record.getMessage(),
         }
         for name, value in vars(record).items():
-            if name not in _STANDARD:
+            if name not in _STANDARD_ATTRIBUTES:
                 entry[name] = mask_url(value) if isinstance(value, str) else value
         if record.exc_text:
             entry["exception"] = record.exc_text

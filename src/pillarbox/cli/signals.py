@@ -1,4 +1,4 @@
-"""Ending long-running work on SIGTERM or SIGINT: finish or give back within a deadline, then go, whatever hangs."""
+"""Graceful shutdown on SIGTERM and SIGINT, with a timeout after which the process exits anyway."""
 
 from __future__ import annotations
 
@@ -17,98 +17,87 @@ from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.cli")
 
-_LOOK = 0.1  # seconds between looks at the signal's flag
+_POLL_INTERVAL: Final = 0.1  # seconds
 
-SAME: Final = 1.0
-"""Seconds in which a further signal counts as the same one: a terminal signals the whole group and a parent passes it
-on, supervisors send to group and leader."""
+_DUPLICATE_WINDOW: Final = 1.0
+"""Signals that arrive within this many seconds of the first signal are ignored.
+
+One Ctrl-C can arrive twice: the terminal signals the whole process group, and a parent process forwards its copy.
+"""
 
 
-class ReceivedSignal(NamedTuple):
-    """A signal, and when it came by the monotonic clock."""
-
+class _ReceivedSignal(NamedTuple):
     number: int
-    at: float
+    received_at: float  # time.monotonic()
 
 
-def run_until_signalled(
-    work: Callable[[], None],
-    stop: Callable[[], None],
-    deadline: float,
-    *,
-    leaving: Callable[[int], None] | None = None,
-) -> None:
-    """Run ``work`` on a thread; on the first signal call ``stop``, on a second, or after ``deadline`` seconds, leave.
+def run_until_signaled(work: Callable[[], object], stop: Callable[[], None], timeout: float) -> None:
+    """Run `work` until it returns, and call `stop` on the first SIGTERM or SIGINT.
 
-    A second signal is one that comes more than ``SAME`` seconds after the first. Raises what ``work`` raised. Leaving
-    early exits the process at once, after ``leaving`` was told the signal's number: what was in flight is not settled
-    and comes again when its lease ends, which costs duplicates and loses nothing.
+    The process exits immediately on a second signal, or if `work` is still running `timeout` seconds after the first.
+    Events that are in flight at that point are published again when their lease expires, so a forced exit can cause
+    duplicates but loses nothing. An exception from `work` is raised in the calling thread.
 
-    The handlers only note the signal. Setting an Event in a handler can deadlock with a wait on the same Event in the
-    thread that was interrupted, so the work runs elsewhere and this thread does nothing but look.
+    `work` runs in a separate thread, while the calling thread polls for signals. Calling `stop` from the signal handler
+    is not safe: setting an `Event` there can deadlock if the interrupted thread is waiting on the same `Event`.
     """
-    failure: list[BaseException] = []
+    errors: list[BaseException] = []
 
-    def guarded() -> None:
+    def run_work() -> None:
         try:
             work()
-        except BaseException as error:  # noqa: BLE001 - handed to the caller's thread below
-            failure.append(error)
+        except BaseException as error:  # noqa: BLE001 - raised in the calling thread below
+            errors.append(error)
 
-    with _noted_signals() as received:
-        thread = threading.Thread(target=guarded, name="pillarbox-work", daemon=True)
+    with _record_signals() as signals:
+        thread = threading.Thread(target=run_work, name="pillarbox-work", daemon=True)
         thread.start()
-        _watch(thread, received, stop, deadline, leaving or (lambda _number: None))
-    if failure:
-        raise failure[0]
+        _wait_for_thread(thread, signals, stop, timeout)
+    if errors:
+        raise errors[0]
 
 
-def _watch(
-    thread: threading.Thread,
-    received: list[ReceivedSignal],
-    stop: Callable[[], None],
-    deadline: float,
-    leaving: Callable[[int], None],
+def _wait_for_thread(
+    thread: threading.Thread, signals: list[_ReceivedSignal], stop: Callable[[], None], timeout: float
 ) -> None:
-    leave_at: float | None = None
+    deadline: float | None = None
     while thread.is_alive():
-        if received and leave_at is None:
-            name = signal.Signals(received[0].number).name
-            log.info("%s: finishing what is in flight, at most %g s", name, deadline)
-            leave_at = time.monotonic() + deadline
+        if signals and deadline is None:
+            name = signal.Signals(signals[0].number).name
+            log.info("%s: finishing the work in flight, for at most %g s", name, timeout)
+            deadline = time.monotonic() + timeout
             stop()
-        second = next((one for one in received if one.at > received[0].at + SAME), None)
-        if second is not None:
-            leaving(second.number)
-            _leave("second signal: leaving at once", 128 + second.number)
-        if leave_at is not None and time.monotonic() >= leave_at:
-            leaving(signal.SIGKILL)
-            _leave(f"not finished after {deadline:g} s: leaving", ExitCode.FAILED)
-        thread.join(_LOOK)
+        for received in signals:
+            if received.received_at > signals[0].received_at + _DUPLICATE_WINDOW:
+                _force_exit("second signal: exiting immediately", 128 + received.number)
+        if deadline is not None and time.monotonic() >= deadline:
+            _force_exit(f"not finished after {timeout:g} s: exiting", ExitCode.FAILED)
+        thread.join(_POLL_INTERVAL)
 
 
 @contextmanager
-def _noted_signals() -> Iterator[list[ReceivedSignal]]:
-    """SIGTERM and SIGINT are appended to the list; the handlers before are back afterwards, if none came.
+def _record_signals() -> Iterator[list[_ReceivedSignal]]:
+    """Yield a list to which each SIGTERM and SIGINT is appended.
 
-    After one, the process is ending: the same signal, passed on late by a parent, must not cut that short. (Python puts
-    its own handlers back to the default while it ends, but not what is ignored.)
+    The previous handlers are restored only if no signal arrived. Otherwise the process is shutting down, and a late
+    duplicate of the signal must not interrupt that, so both signals are ignored from then on. A no-op handler would
+    not be enough, because Python removes its handlers during interpreter shutdown.
     """
-    received: list[ReceivedSignal] = []
+    signals: list[_ReceivedSignal] = []
 
-    def note(number: int, _frame: FrameType | None) -> None:
-        received.append(ReceivedSignal(number, time.monotonic()))
+    def record(number: int, _frame: FrameType | None) -> None:
+        signals.append(_ReceivedSignal(number, time.monotonic()))
 
-    before = {number: signal.signal(number, note) for number in (signal.SIGTERM, signal.SIGINT)}
+    previous_handlers = {number: signal.signal(number, record) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
-        yield received
+        yield signals
     finally:
-        for number, handler in before.items():
-            signal.signal(number, signal.SIG_IGN if received else handler)
+        for number, handler in previous_handlers.items():
+            signal.signal(number, signal.SIG_IGN if signals else handler)
 
 
-def _leave(why: str, code: int) -> None:
-    log.error("%s; what is in flight comes again when its lease ends", why)
+def _force_exit(reason: str, code: int) -> None:
+    log.error("%s; events in flight will be published again when their lease expires", reason)
     logging.shutdown()
-    # Not sys.exit: the interpreter would wait for client threads that may hang on the network.
+    # sys.exit() would wait for the threads of broker clients, which may be blocked on the network.
     os._exit(code)

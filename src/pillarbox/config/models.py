@@ -38,7 +38,6 @@ FLAGS: Final = {
     "relay.batch": "--batch",
     "relay.stop_deadline": "--stop-deadline",
     "relay.http": "--http",
-    "relay.processes": "--processes",
     "relay.listen": "--listen",
     "retention.keep": "--keep",
     "retention.keep_dead": "--keep-dead",
@@ -128,7 +127,6 @@ class RelayConfig(_Section):
     probe_interval: Seconds = 1.0
     stop_deadline: Seconds = 25.0
     http: Annotated[str, Field(min_length=1, max_length=300)] | None = None
-    processes: Annotated[int, Field(ge=1, le=64)] = 1
     listen: bool = False
     retry: RetryConfig = RetryConfig()
 

@@ -112,7 +112,7 @@ class HandlerWatchdog:
         self._count = count
         self._calls: dict[int, RunningHandler] = {}
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._main, name=f"pillarbox-watch-{consumer}", daemon=True)
+        self._thread = threading.Thread(target=self._main, name=f"pillarbox-metrics-{consumer}", daemon=True)
 
     @contextmanager
     def running(self) -> Iterator[None]:

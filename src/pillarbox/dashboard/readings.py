@@ -48,7 +48,7 @@ class Question(Generic[T]):
     def start(self, read: Callable[[], T], fresh: float) -> None:
         self.idle.clear()
         self._asked_at = time.monotonic()
-        threading.Thread(target=self._ask, args=(read, fresh), name="pillarbox-web", daemon=True).start()
+        threading.Thread(target=self._ask, args=(read, fresh), name="pillarbox-dashboard", daemon=True).start()
 
     def reading(self, patience: float | None = None) -> Reading[T]:
         """Patience counts from the question: a server that hangs delays the first who asks, and nobody after."""

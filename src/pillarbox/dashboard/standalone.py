@@ -100,7 +100,7 @@ def running(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
         proxy_headers=False, timeout_graceful_shutdown=10,
     )  # fmt: skip
     server = uvicorn.Server(settings)
-    thread = threading.Thread(target=server.run, args=([listener],), name="pillarbox-web", daemon=True)
+    thread = threading.Thread(target=server.run, args=([listener],), name="pillarbox-dashboard", daemon=True)
     thread.start()
     try:
         yield

@@ -61,14 +61,14 @@ def start(**_: Any) -> None:
 
 
 def _start(alias: str, running: ExitStack) -> Relay:
-    from pillarbox.cli.relays.pruning import PrunedCount, pruning
+    from pillarbox.cli.pruning import BackgroundPruner
     from pillarbox.config import load
 
     config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
     relay = running.enter_context(build_relay(config))
     if config.relay.listen and connections[alias].vendor == "postgresql":
         running.enter_context(listening(engines.standalone_engine(alias), relay.wake))
-    running.enter_context(pruning(config, PrunedCount()))
+    running.enter_context(BackgroundPruner(config).running())
     return running.enter_context(relay.started())
 
 

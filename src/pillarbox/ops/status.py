@@ -48,8 +48,8 @@ WHY: Final = {
     "PROCESSING": "may be on their way, under a relay's lease",
     "RETRY": "failed, tried again by themselves",
     "SCHEDULED": "not to be sent before their time",
-    "HELD": "wait behind another event of their key or destination: pillarbox held list",
-    "DEAD": "given up, and wait for you: pillarbox dead list",
+    "HELD": "wait behind another event of their key or destination: pillarbox holds list",
+    "DEAD": "given up, and wait for you: pillarbox dead-letters list",
     "MISPLACED": "in a wrong partition: written with another hash, or another number of partitions",
     "DISCARDED": "given up for good, kept for the record",
 }

@@ -56,7 +56,7 @@ class InboxRules:
             raise ConfigError(
                 f"Marks would be kept for {self.keep / DAY:g} days, and the broker may deliver an event again for "
                 f"{self.horizon / DAY:g} days.",
-                fix="Keep them longer than that; or say that the broker forgets sooner (--horizon), if it does.",
+                fix="Keep them longer than that; or say that the broker forgets sooner (--redelivery-window), if it does.",
             )
         if self.batch > MAX_BATCH:
             raise ConfigError(f"A batch has at most {MAX_BATCH} marks, got {self.batch}.", fix="Take fewer.")

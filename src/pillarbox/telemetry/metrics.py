@@ -129,7 +129,7 @@ def names() -> list[str]:
 
 # Exposition -------------------------------------------------------------------------------------------------------
 
-_RELAY = ("outbox", "process")
+_RELAY = ("outbox",)
 _BY: dict[str, tuple[str, tuple[str, ...]]] = {
     "deliveries": ("state", STATES),
     "holds": ("reason", HOLDS),
@@ -256,7 +256,7 @@ def _figures(seen: BacklogReading, known: Sequence[str]) -> Mapping[str, Mapping
 
 
 def _labels(snapshot: Snapshot) -> list[str]:
-    return [snapshot.outbox, str(snapshot.process)]
+    return [snapshot.outbox]
 
 
 Values = Sequence[tuple[Sequence[str], float]]

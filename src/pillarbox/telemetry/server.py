@@ -126,10 +126,7 @@ def _findings(observed: Observed) -> list[dict[str, Any]]:
 def _verdict(snapshots: Sequence[Snapshot], is_well: Callable[[Snapshot], bool], **more: object) -> Answer:
     """200 when it holds of every relay, else 503; the body says why."""
     well = all(map(is_well, snapshots))
-    relays = [
-        {"relay": s.relay, "outbox": s.outbox, "process": s.process, **s.health._asdict(), "restarts": s.restarts}
-        for s in snapshots
-    ]
+    relays = [{"relay": s.relay, "outbox": s.outbox, **s.health._asdict(), "restarts": s.restarts} for s in snapshots]
     return verdict_of(well, relays=relays, **more)
 
 

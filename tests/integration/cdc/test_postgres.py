@@ -63,7 +63,7 @@ def test_a_slot_near_the_servers_limit_is_a_warning_before_it_is_a_loss(world: W
     world.add(2)
     world.sql(*NEXT_SEGMENT * 2)
     assert "max_slot_wal_keep_size leaves" in findings(world)["log-retention"]
-    with Cli(tmp_path).started("watch", *ANYWHERE, "--database", world.url) as watch:
+    with Cli(tmp_path).started("metrics", *ANYWHERE, "--database", world.url) as watch:
         watch.until(lambda: metric(watch, "pillarbox_outbox_log_retained_bytes") > 16 << 20)
 
     world.sql(*NEXT_SEGMENT * 2, "CHECKPOINT")

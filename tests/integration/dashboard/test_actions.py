@@ -51,7 +51,7 @@ def test_burying_takes_one_reason_and_needs_the_number(office: Office) -> None:
 def test_skip_and_release_say_what_overtakes_and_spare_an_event_that_nobody_saw(office: Office, inline: Inline) -> None:
     office.block("a", "a", "a", behind=1)
     old = office.open("waiting").click("Skip…").says("5 events that waited")
-    inline.run("held", "skip", "a", "--by", "cy", "--reason", "by command", env=office.shop.env)
+    inline.run("holds", "skip", "a", "--by", "cy", "--reason", "by command", env=office.shop.env)
     office.relay(100).run(until_empty=True)
 
     now = old.send(number="1").says("Nothing was done")

@@ -192,7 +192,7 @@ def test_an_incident_is_seen_and_cured(
         scene, page = Scene(request, database, cli, stack), new_page()
         incident = play(scene)
         stack.callback(lambda: print(page.inner_text("body")))
-        web = scene.start("web", *ANYWHERE, "--inbox", scene.inbox, "--by", "ann")
+        web = scene.start("dashboard", *ANYWHERE, "--inbox", scene.inbox, "--by", "ann")
         web.until(lambda: "token=" in web.out, 90)
         page.goto(web.out.split()[-1])
         card = f"#{incident.cause}-1"

@@ -116,7 +116,7 @@ def test_the_standalone_dashboard_answers_only_to_loopback_host_names(office: Of
 
 
 def test_nothing_is_open_by_default(office: Office, inline: Inline) -> None:
-    inline.run("web", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
+    inline.run("dashboard", "--http", "0.0.0.0:9470", env=office.shop.env).says("PB-082", "ssh -L")
     with pytest.raises(AuthenticationRequiredError):
         Dashboard(office.engine, login=None, secret=SECRET)
     with pytest.raises(ConfigError):

@@ -190,10 +190,10 @@ def test_commands_use_the_options_of_each_database_in_each_process(
     assert "manage.py migrate --database second-one" in project.manage("check")
     project.migrate("--database=second-one")
     project.manage(*PLACE_THREE)
-    project.manage("pillarbox", "relay", "--until-empty", "--processes=2", "--settings", "case_settings")
+    project.manage("pillarbox", "relay", "--until-empty", "--settings", "case_settings")
     assert count(postgres_url, "shop.outbox_receipt") == 3
     project.manage("pillarbox", "status", "--database", "second-one")
-    assert "Name one: stock" in project.manage("pillarbox", "consume", "stok", status=3)
+    assert "Choose one of: stock" in project.manage("pillarbox", "consume", "stok", status=3)
 
 
 def test_a_database_without_transactions_is_named(mariadb_url: str, tmp_path: Path) -> None:

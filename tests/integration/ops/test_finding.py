@@ -102,7 +102,7 @@ def test_a_held_event_shows_its_head_and_goes_on_when_that_is_requeued(outbox: S
     head, behind = relay.read()
     relay.settle(parked=[park(head, "DEAD"), park(behind, "HELD")], holds=[hold_on(head, "dead")])
     found = trace(Places((OutboxPlace("outbox", tables),)), behind.message.event_id)
-    assert found.verdict.command == "pillarbox held list --key 'a b'"
+    assert found.verdict.command == "pillarbox holds list --key 'a b'"
     assert [one.state for one in found.facts.outbox.neighbours] == ["DEAD", "HELD"]
     assert found.facts.outbox.content.payload == behind.message.payload
     with outbox.engine.connect() as connection:

@@ -24,7 +24,7 @@ class Shown:
         self.health = health
 
     def snapshots(self) -> list[Snapshot]:
-        return [Snapshot(0, "default", "r1", {"sent": 3}, self.health)]
+        return [Snapshot("default", "r1", {"sent": 3}, self.health)]
 
     def backlogs(self, *, wait: bool = True) -> dict[str, BacklogReading]:
         return {}
@@ -65,7 +65,7 @@ def test_a_relay_that_is_alive_but_not_ready_is_told_apart(shown: Shown, address
 def test_metrics_are_prometheus_text(address: ListenAddress) -> None:
     status, body = get(address, "/metrics")
     assert status == 200
-    assert b'pillarbox_relay_sent_total{outbox="default",process="0"} 3.0' in body
+    assert b'pillarbox_relay_sent_total{outbox="default"} 3.0' in body
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from pillarbox.cli.output import printable
 from pillarbox.db.incidents import Incident
+from pillarbox.masking import printable
 from pillarbox.ops.diagnose import diagnose
 from pillarbox.ops.facts import Backlog, Facts, HoldFacts, Lock, Minute, PartitionFacts, RelayFacts
 
@@ -90,4 +90,4 @@ def test_an_acknowledgement_from_before_a_finding_began_is_not_its_own(age: int,
 
 def test_a_hostile_name_steers_neither_shell_nor_terminal() -> None:
     (finding,) = diagnose(refusing("no", "$(reboot)\x1b[2J"))
-    assert printable(finding.commands[0]) == "pillarbox held list --destination '$(reboot)\\x1b[2J'"
+    assert printable(finding.commands[0]) == "pillarbox holds list --destination '$(reboot)\\x1b[2J'"

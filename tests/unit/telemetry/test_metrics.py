@@ -15,7 +15,7 @@ from pillarbox.relay import RelayStats
 from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
 from pillarbox.telemetry.metrics import NO_COUNTERS, RELAY_COUNTERS, make_renderer, names
-from pillarbox.telemetry.snapshot import Snapshot, not_running
+from pillarbox.telemetry.snapshot import Snapshot
 from tests.paths import ROOT
 from tests.waiting import wait_until
 
@@ -44,12 +44,12 @@ def values(*snapshots: Snapshot, **backlogs: BacklogReading) -> dict[tuple[str, 
     }
 
 
-def test_counters_and_gauges_come_with_outbox_and_process() -> None:
-    found = values(Snapshot(1, "shop", "r1", {"sent": 7}, WELL, restarts=2))
-    assert found["pillarbox_relay_sent_total", "shop", "1"] == 7
-    assert found["pillarbox_relay_restarts_total", "shop", "1"] == 2
-    assert found["pillarbox_relay_ready", "shop", "1"] == 1
-    assert found["pillarbox_relay_partitions_owned", "shop", "1"] == 4
+def test_counters_and_gauges_come_with_the_outbox() -> None:
+    found = values(Snapshot("shop", "r1", {"sent": 7}, WELL, restarts=2))
+    assert found["pillarbox_relay_sent_total", "shop"] == 7
+    assert found["pillarbox_relay_restarts_total", "shop"] == 2
+    assert found["pillarbox_relay_ready", "shop"] == 1
+    assert found["pillarbox_relay_partitions_owned", "shop"] == 4
     assert not [key for key in found if key[0] == "pillarbox_relay_partitions_entitled"]
 
 
@@ -69,13 +69,8 @@ def test_without_a_look_that_worked_there_is_no_backlog_rather_than_a_zero() -> 
 
 
 def test_a_relay_that_is_being_started_again_is_shown_as_not_ready() -> None:
-    found = values(not_running(0, "default", "r1", "waits to be started again", 1))
-    assert (found["pillarbox_relay_live", "default", "0"], found["pillarbox_relay_ready", "default", "0"]) == (1, 0)
-
-
-def test_a_snapshot_survives_the_way_between_processes() -> None:
-    snapshot = Snapshot(1, "shop", "r1", {"sent": 7}, WELL, restarts=2)
-    assert Snapshot.from_dict(snapshot.as_dict()) == snapshot
+    found = values(Snapshot("default", "r1", {}, Health(True, False, ("waits to be started again",)), 1))
+    assert (found["pillarbox_relay_live", "default"], found["pillarbox_relay_ready", "default"]) == (1, 0)
 
 
 def test_each_counter_of_a_relay_has_its_help() -> None:
@@ -101,7 +96,7 @@ def test_the_alerts_ask_for_metrics_that_exist_and_are_documented() -> None:
 
 def test_every_metric_that_is_exported_is_a_documented_one() -> None:
     backlog = Backlog({}, {}, None, relays=0, unowned=0)
-    everything = Snapshot(0, "shop", "r1", dict.fromkeys(RELAY_COUNTERS, 1), WELL)
+    everything = Snapshot("shop", "r1", dict.fromkeys(RELAY_COUNTERS, 1), WELL)
     found = {key[0] for key in values(everything, shop=BacklogReading(backlog, 0, 0, 0))}
     assert {name for name in found if name.startswith("pillarbox")} <= set(names())
 

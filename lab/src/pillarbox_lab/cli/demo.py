@@ -32,7 +32,7 @@ def demo(
     web: Annotated[bool, option("--web", "Instead: a shop in which things go wrong, and the page.")] = False,
     json: AsJson = False,
 ) -> None:
-    """Run an order and a stock service while their processes are killed; count ghosts, losses and duplicates.
+    """Run a demo shop while its processes are killed.
 
     Needs no server. Neither file nor environment is read, so that no real database is ever met by accident.
     """

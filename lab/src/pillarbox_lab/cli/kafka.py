@@ -7,14 +7,14 @@ from typing import Annotated
 
 import typer
 
-from pillarbox.cli.command import Given, Result, command
+from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option
 
 
 @command()
 def kafka(
-    given: Given,
+    context: CommandContext,
     broker: Annotated[
         str | None, option("--broker URL", "kafka://host:port,…: the cluster for retries and sessions.")
     ] = None,
@@ -36,7 +36,7 @@ def kafka(
     from pillarbox_lab.results import make
 
     def tell(trial: Trial) -> None:
-        if trial.ran and not given.json:
+        if trial.ran and not context.json:
             typer.echo(f"{trial.id} {trial.title}: {trial.sentence}", err=True)
 
     if out is not None:

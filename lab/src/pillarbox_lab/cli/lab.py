@@ -8,18 +8,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import Given, Result, command, group
+from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import KafkaVia, LabBroker, LabDatabase, option
+from pillarbox.cli.options import option
 from pillarbox_lab.cli import kafka as lab_kafka
 from pillarbox_lab.cli import mistakes as lab_mistakes
 from pillarbox_lab.cli import soak as lab_soak
+from pillarbox_lab.cli.options import KafkaVia, LabBroker, LabDatabase
 
 if TYPE_CHECKING:
     from pillarbox_lab.matrix.schedule import LabOptions
     from pillarbox_lab.model import Run
 
-app = group("The fault lab: strike between database and broker, count what is left behind, write a report.")
+app = group("Inject faults and count lost and duplicated messages.")
 
 Windows = Annotated[list[str] | None, option("--window ID", "Only this window (W1, B2, …); may be given again.")]
 RocketMQ = Annotated[str | None, option("--rocketmq URL", "rocketmq://proxy:8081?broker=host:10911, for S7.")]
@@ -35,7 +36,7 @@ Strategies = Annotated[
 @app.command("run")
 @command()
 def run(
-    given: Given,
+    context: CommandContext,
     window: Windows = None,
     strategy: Strategies = None,
     database: LabDatabase = None,
@@ -94,7 +95,7 @@ def run(
 @app.command("list")
 @command()
 def list_cells(
-    given: Given,
+    context: CommandContext,
     database: LabDatabase = None,
     broker: LabBroker = None,
     rocketmq: RocketMQ = None,
@@ -118,7 +119,7 @@ def list_cells(
 @app.command("report")
 @command()
 def report(
-    given: Given,
+    context: CommandContext,
     folder: Annotated[Path, typer.Argument(metavar="DIR", help="The folder of a run, finished or not.")],
 ) -> Result:
     """Write the reports of a run again from what it kept, and print its table."""

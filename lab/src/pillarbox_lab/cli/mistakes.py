@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from pillarbox.cli.command import Given, Result, command
+from pillarbox.cli.command import CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import LabDatabase, option
+from pillarbox.cli.options import option
 from pillarbox.cli.output import table
+from pillarbox_lab.cli.options import LabDatabase
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 @command()
 def mistakes(
-    given: Given,
+    context: CommandContext,
     names: Annotated[
         list[str] | None,
         typer.Argument(metavar="NAME", help="ddl, other-database, new-ids, swallow or huge (default: all)."),

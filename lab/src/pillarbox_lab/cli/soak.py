@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import Given, Result, command
-from pillarbox.cli.commands.init import Source
+from pillarbox.cli.command import CommandContext, Result, command
+from pillarbox.cli.commands.setup import Source
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import KafkaVia, LabBroker, LabDatabase, option
+from pillarbox.cli.options import option
 from pillarbox.cli.output import console
 from pillarbox.masking import mask_url, mask_whole_url
+from pillarbox_lab.cli.options import KafkaVia, LabBroker, LabDatabase
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 @command()
 def soak(
-    given: Given,
+    context: CommandContext,
     minutes: Annotated[float, option("--minutes N", "How long the storm lasts.", min=0.02, max=1440)] = 10.0,
     kill_every: Annotated[
         str, option("--kill-every TIME", "Mean time between two kills, over all roles: 2s, 500ms.")
@@ -89,7 +90,7 @@ def soak(
     )
     for one in options.disturb:
         split(one)
-    screen = console(stderr=given.json)
+    screen = console(stderr=context.json)
     # A URL is masked before it is quoted: its password may have a space.
     words = [_mask_argument(argument) for argument in sys.argv[1:]]
     command_line = shlex.join(["pillarbox", *words])

@@ -1,4 +1,4 @@
-"""`pillarbox cdc …`: Debezium on Kafka Connect sends the outbox, in place of a relay."""
+"""`pillarbox cdc`: manage a Debezium connector on Kafka Connect, which publishes the outbox instead of a relay."""
 
 from __future__ import annotations
 
@@ -11,33 +11,41 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command, group
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.cli.options import option, positive_seconds
-from pillarbox.cli.output import counted, table
+from pillarbox.cli.output import table
+from pillarbox.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.consuming import TopicReader
     from pillarbox.cdc.debezium.capture import Capture
     from pillarbox.cdc.debezium.settings import Choices
 
-app = group("Change data capture: let Debezium on Kafka Connect send the events, in place of a relay.")
+app = group("Publish events with Debezium instead of a relay.")
 
-ConnectUrl = Annotated[str, option("--connect URL", "Kafka Connect's REST interface, e.g. http://connect:8083.")]
-Name = Annotated[str | None, option("--name NAME", "Of connector and slot (default: made of the database's name).")]
-Untuned = Annotated[bool, option("--untuned", "Keep Debezium's own poll interval, batch and queue sizes.")]
-NoPlugin = Annotated[bool, option("--no-plugin", "For workers without our transform: headers differ in form.")]
-Overrides = Annotated[list[str] | None, option("--set KEY=VALUE", "A setting of the connector; may be given again.")]
+ConnectUrl = Annotated[str, option("--connect URL", "URL of the Kafka Connect REST API, e.g. http://connect:8083.")]
+Name = Annotated[
+    str | None, option("--name NAME", "Name of the connector and its slot (default: derived from the database name).")
+]
+NoTuning = Annotated[bool, option("--no-tuning", "Keep Debezium's default poll interval, batch size and queue size.")]
+NoPlugin = Annotated[
+    bool, option("--no-plugin", "Do not use the Pillarbox transform. Headers will differ from those of a relay.")
+]
+Overrides = Annotated[list[str] | None, option("--set KEY=VALUE", "Override a connector setting. Repeatable.")]
 
 
 @app.command("plugin")
 @command()
 def build_plugin(
-    given: Given,
-    libs: Annotated[Path, option("--libs DIR", "Kafka's jars, e.g. /opt/kafka/libs.")],
-    out: Annotated[Path, option("--out DIR", "A folder of the workers' plugin.path.")],
+    context: CommandContext,
+    libs: Annotated[Path, option("--libs DIR", "Directory with Kafka's JAR files, e.g. /opt/kafka/libs.")],
+    out: Annotated[Path, option("--out DIR", "A directory on the workers' plugin.path.")],
 ) -> Result:
-    """Compile the transform that makes Debezium's headers those of the relay; needs a JDK."""
+    """Compile the Pillarbox transform for Kafka Connect.
+
+    The transform gives Debezium's records the same headers as those of a relay. Compiling it requires a JDK.
+    """
     from pillarbox.cdc.debezium.plugin import build
 
     jar = build(libs, out)
@@ -45,122 +53,143 @@ def build_plugin(
 
 
 @app.command("config")
-@command(*ONE_OUTBOX, "broker")
+@command(*OUTBOX_OPTIONS, "broker")
 def print_config(
-    given: Given, name: Name = None, untuned: Untuned = False, no_plugin: NoPlugin = False, overrides: Overrides = None
+    context: CommandContext,
+    name: Name = None,
+    no_tuning: NoTuning = False,
+    no_plugin: NoPlugin = False,
+    overrides: Overrides = None,
 ) -> Result:
-    """Print the connector's settings as Kafka Connect takes them, secrets masked; changes nothing."""
+    """Print the connector configuration, with secrets masked."""
     from pillarbox.cdc.debezium.capture import identify
     from pillarbox.cdc.debezium.settings import connector_settings, masked
     from pillarbox.relay_factory import broker_url, open_checked_engine
 
-    choices, config = _choices(untuned, no_plugin, overrides), given.settings()
+    options, config = _connector_options(no_tuning, no_plugin, overrides), context.settings()
     with open_checked_engine(config) as engine, engine.connect() as connection:
         events, name = identify(connection, name)
-    found = {"name": name, "config": masked(connector_settings(name, events, engine.url, broker_url(config), choices))}
-    return Result(found, json.dumps(found, indent=2).splitlines)
+    data = {"name": name, "config": masked(connector_settings(name, events, engine.url, broker_url(config), options))}
+    return Result(data, json.dumps(data, indent=2).splitlines)
 
 
 @app.command("register")
-@command(*ONE_OUTBOX, "broker")
+@command(*OUTBOX_OPTIONS, "broker")
 def register(
-    given: Given,
+    context: CommandContext,
     connect: ConnectUrl,
     name: Name = None,
-    untuned: Untuned = False,
+    no_tuning: NoTuning = False,
     no_plugin: NoPlugin = False,
     overrides: Overrides = None,
-    snapshot: Annotated[bool, option("--snapshot", "Give up the position; send all that has no receipt.")] = False,
+    snapshot: Annotated[
+        bool, option("--snapshot", "Reset the log position and publish every event that has no receipt.")
+    ] = False,
 ) -> Result:
-    """Start or restart the connector and hand the outbox over to it: relays stand by, `add` writes the event alone."""
+    """Start or restart the connector, and switch the outbox to it.
+
+    Afterwards, relays stay idle, and `Outbox.add` writes only the event row.
+    """
     from pillarbox.relay_factory import broker_url
 
-    choices = _choices(untuned, no_plugin, overrides)
-    with _capture(given, connect, name) as capture:
-        capture.register(broker_url(given.settings()), choices, snapshot=snapshot)
-    said = f"The connector {capture.name} runs; running applications follow within a minute."
-    return Result({"name": capture.name}, lambda: said)
+    options = _connector_options(no_tuning, no_plugin, overrides)
+    with _open_connector(context, connect, name) as connector:
+        connector.register(broker_url(context.settings()), options, snapshot=snapshot)
+    message = f"The connector {connector.name} is running. Running applications switch to it within a minute."
+    return Result({"name": connector.name}, lambda: message)
 
 
 @app.command("status")
-@command(*ONE_OUTBOX)
-def status(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
-    """Show the connector's state, its offset, and how much of the log it still needs."""
-    with _capture(given, connect, name) as capture:
-        found = capture.status()
-    state = found.state
+@command(*OUTBOX_OPTIONS)
+def show_status(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Result:
+    """Show the connector's state, offset and lag."""
+    with _open_connector(context, connect, name) as connector:
+        status = connector.status()
+    state = status.state
     rows = {
-        "connector": found.name,
+        "connector": status.name,
         "state": f"{state.connector}, task {state.task or 'missing'}, on {state.worker}" if state else "not registered",
-        "outbox mode": found.mode,
-        "offset": found.offset and json.dumps(found.offset),
-        "bytes of log needed": found.log.lost or found.log.behind,
-        "ids not settled": found.unsettled,
+        "outbox mode": status.mode,
+        "offset": status.offset and json.dumps(status.offset),
+        "bytes of log needed": status.log.lost or status.log.behind,
+        "ids not settled": status.unsettled,
     }
-    return Result(asdict(found), lambda: table((), rows.items()))
+    return Result(asdict(status), lambda: table((), rows.items()))
 
 
 @app.command("check")
-@command(*ONE_OUTBOX, "broker")
-def check(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
-    """Check Connect, the database and Kafka, and say what to do. Exit 1 if events do not flow, 7 for warnings."""
-    with _capture(given, connect, name) as capture, closing(_open_browser(given)) as browser:
-        found = capture.check(browser)
-    lines = [line for one in found for line in (f"{one.cause}: {one.message}", f"  fix: {one.fix}")]
-    code = ExitCode.OK if not found else ExitCode.FAILED if found[0].fatal else ExitCode.WARNED
-    return Result({"problems": [asdict(one) for one in found]}, lambda: lines or "No problems found.", code)
+@command(*OUTBOX_OPTIONS, "broker")
+def check(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Result:
+    """Check Kafka Connect, the database and Kafka for problems.
+
+    The exit code is 1 if events are not being published, and 7 if there are only warnings.
+    """
+    with _open_connector(context, connect, name) as connector, closing(_open_topic_reader(context)) as reader:
+        problems = connector.check(reader)
+    lines = [line for problem in problems for line in (f"{problem.cause}: {problem.message}", f"  fix: {problem.fix}")]
+    code = ExitCode.OK if not problems else ExitCode.FAILED if problems[0].fatal else ExitCode.WARNED
+    return Result({"problems": [*map(asdict, problems)]}, lambda: lines or "No problems found.", code)
 
 
 @app.command("settle")
-@command(*ONE_OUTBOX, "broker")
+@command(*OUTBOX_OPTIONS, "broker")
 def settle(
-    given: Given,
+    context: CommandContext,
     connect: ConnectUrl,
-    timeout: Annotated[float, option("--timeout SECONDS", "For it to catch up.", callback=positive_seconds)] = 180,
+    timeout: Annotated[
+        float, option("--timeout SECONDS", "How long to wait for the connector to catch up.", callback=positive_seconds)
+    ] = 180,
 ) -> Result:
-    """Write receipts for the events that are found in Kafka, so that they can be pruned. Exit 1 if any is missing."""
-    with _capture(given, connect) as capture, closing(_open_browser(given)) as browser:
-        settled = capture.settle(browser, timeout)
+    """Write receipts for the events that have reached Kafka.
+
+    Only events with a receipt can be pruned. The exit code is 1 if an event is missing from Kafka.
+    """
+    with _open_connector(context, connect) as connector, closing(_open_topic_reader(context)) as reader:
+        settled = connector.settle(reader, timeout)
     return Result({"settled": settled}, lambda: f"Settled {counted(settled, 'event')}.")
 
 
 @app.command("remove")
-@command(*ONE_OUTBOX)
-def remove(given: Given, connect: ConnectUrl, name: Name = None) -> Result:
-    """Delete the connector with its offset and slot, and go back to polling. What is not settled is sent again."""
-    with _capture(given, connect, name) as capture:
-        done = capture.remove()
-    return Result({"done": done}, lambda: list(done))
+@command(*OUTBOX_OPTIONS)
+def remove(context: CommandContext, connect: ConnectUrl, name: Name = None) -> Result:
+    """Delete the connector and switch back to polling.
+
+    The connector's offset and replication slot are deleted too. Relays publish events without a receipt again.
+    """
+    with _open_connector(context, connect, name) as connector:
+        actions = connector.remove()
+    return Result({"done": actions}, lambda: list(actions))
 
 
 @contextmanager
-def _capture(given: Given, url: str, name: str | None = None) -> Iterator[Capture]:
+def _open_connector(context: CommandContext, url: str, name: str | None = None) -> Iterator[Capture]:
     from pillarbox.cdc.debezium.capture import Capture
     from pillarbox.cdc.debezium.connect import Connect
     from pillarbox.db.engines import Timeouts
     from pillarbox.relay_factory import open_checked_engine
 
     connect = Connect(url)
-    with open_checked_engine(given.settings(), timeouts=Timeouts(lock=1)) as engine:  # writers may queue behind it
+    # Keep the lock timeout short, because writers queue behind a waiting lock request.
+    with open_checked_engine(context.settings(), timeouts=Timeouts(lock=1)) as engine:
         yield Capture(engine, connect, name)
 
 
-def _open_browser(given: Given) -> TopicReader:
+def _open_topic_reader(context: CommandContext) -> TopicReader:
     from pillarbox.brokers.registry import topic_reader_class
     from pillarbox.cdc.debezium.settings import bootstrap_servers
     from pillarbox.relay_factory import broker_url
 
-    url = broker_url(given.settings())
-    bootstrap_servers(url)  # refuses brokers other than Kafka
-    browser = topic_reader_class(url)
-    assert browser is not None
-    return browser(url, deadline=30.0)
+    url = broker_url(context.settings())
+    bootstrap_servers(url)  # Rejects brokers other than Kafka.
+    reader_class = topic_reader_class(url)
+    assert reader_class is not None
+    return reader_class(url, deadline=30.0)
 
 
-def _choices(untuned: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:
+def _connector_options(no_tuning: bool, no_plugin: bool, overrides: list[str] | None) -> Choices:
     from pillarbox.cdc.debezium.settings import Choices
 
-    pairs = [one.partition("=") for one in overrides or ()]
+    pairs = [override.partition("=") for override in overrides or ()]
     if not all(key and equals for key, equals, _ in pairs):
-        raise typer.BadParameter("write KEY=VALUE", param_hint="--set")
-    return Choices(not untuned, not no_plugin, {key: value for key, _, value in pairs})
+        raise typer.BadParameter("expected KEY=VALUE", param_hint="--set")
+    return Choices(not no_tuning, not no_plugin, {key: value for key, _, value in pairs})

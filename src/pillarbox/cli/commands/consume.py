@@ -1,4 +1,4 @@
-"""`pillarbox consume package.module:consumer`: run a consumer until told to stop."""
+"""`pillarbox consume`: run a consumer."""
 
 from __future__ import annotations
 
@@ -10,76 +10,109 @@ import time
 from collections.abc import Set as AbstractSet
 from contextlib import nullcontext
 from dataclasses import asdict
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from pillarbox.cli.command import Given, command
+from pillarbox.cli.command import Application, CommandContext, command
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import LOG, option
+from pillarbox.cli.options import LOG_OPTIONS, option
 from pillarbox.cli.output import print_json
+from pillarbox.errors import ObjectImportError
 from pillarbox.logs import get_logger
+
+if TYPE_CHECKING:
+    from pillarbox.consumer import Consumer
 
 log = get_logger("pillarbox.consumer")
 
 _WAIT_FOR_THREADS: Final = 5.0
-"""Seconds for threads that handlers started and left, once everything is acknowledged."""
+"""How many seconds to wait, after the consumer has stopped, for threads that handlers have started."""
 
 
-@command(*LOG)
+@command(*LOG_OPTIONS)
 def consume(
-    given: Given,
-    consumer: Annotated[
+    context: CommandContext,
+    name: Annotated[
         str | None,
         typer.Argument(
             metavar="MODULE:CONSUMER",
-            help="Where the Consumer is, as package.module:attribute; under --app or manage.py, its name.",
+            help="Import path of the Consumer. With --app or manage.py, the consumer's name is enough.",
         ),
     ] = None,
-    http: Annotated[str | None, option("--http HOST:PORT", "Answer /health, /ready and /metrics there.")] = None,
+    http: Annotated[
+        str | None, option("--http HOST:PORT", "Serve /health, /ready and /metrics on this address.")
+    ] = None,
 ) -> None:
-    """Apply events once. Database, broker, sources and drain time are the Consumer's own arguments, in your code.
+    """Run a consumer, which processes each event once.
 
-    SIGTERM or Ctrl-C: the handler that runs is finished, what is done is acknowledged, then it ends.
+    The database, broker, sources and shutdown timeout are arguments of the Consumer in your code. On SIGTERM or Ctrl-C,
+    the consumer finishes the running handler, acknowledges the processed events and exits.
     """
-    from pillarbox.cli.loading import load_consumer
     from pillarbox.consumer.endpoints import serving
     from pillarbox.consumer.lifecycle import DrainInterrupted
     from pillarbox.telemetry.server import ListenAddress
 
-    given.load()
+    context.load()
     address = None if http is None else ListenAddress.parse(http)
-    found = load_consumer(consumer, given.application)
-    log.info("consumer %s: reading %s", found.name, ", ".join(found.sources))
-    interrupted = False
-    before = set(threading.enumerate())
+    consumer = _load_consumer(name, context.application)
+    log.info("consumer %s: reading %s", consumer.name, ", ".join(consumer.sources))
+    code = ExitCode.OK
+    existing_threads = set(threading.enumerate())
     try:
-        with serving(address, found) if address else nullcontext():
-            found.run()
+        with serving(address, consumer) if address else nullcontext():
+            consumer.run()
     except DrainInterrupted:
-        interrupted = True
-        log.error("consumer %s: a handler was not done in time; it is rolled back, its event comes again", found.name)
-    counts = asdict(found.stats)
-    log.info(
-        "consumer %s ended: %s", found.name, ", ".join(f"{k} {n}" for k, n in counts.items() if n) or "nothing came"
-    )
-    if given.json:
-        print_json({"consumer": found.name, **counts})
-    code = ExitCode.FAILED if interrupted else ExitCode.OK
-    _leave_threads_behind(before, code)
+        code = ExitCode.FAILED
+        log.error(
+            "consumer %s: a handler did not finish in time and was rolled back; its event will be redelivered",
+            consumer.name,
+        )
+    counters = asdict(consumer.stats)
+    summary = ", ".join(f"{counter} {count}" for counter, count in counters.items() if count)
+    log.info("consumer %s stopped: %s", consumer.name, summary or "no messages received")
+    if context.json:
+        print_json({"consumer": consumer.name, **counters})
+    _exit_if_threads_remain(existing_threads, code)
     if code is not ExitCode.OK:
         raise typer.Exit(code)
 
 
-def _leave_threads_behind(before: AbstractSet[threading.Thread], code: ExitCode) -> None:
-    """End the process here when a thread of a handler would keep it alive: a stop has its time, and this is over."""
-    until = time.monotonic() + _WAIT_FOR_THREADS
-    ours = [thread for thread in threading.enumerate() if not thread.daemon and thread not in before]
-    for thread in ours:
-        thread.join(max(0.0, until - time.monotonic()))
-    running = [thread.name for thread in ours if thread.is_alive()]
-    if running:
-        log.warning("threads that handlers started still run and are left: %s", ", ".join(running))
+def _load_consumer(name: str | None, application: Application | None) -> Consumer:
+    """Return a consumer by its import path or by its name in the application.
+
+    The name may be None if the application has exactly one consumer.
+    """
+    from pillarbox.config.named import load_named
+    from pillarbox.consumer import Consumer
+
+    if application is not None and ":" not in (name or ""):
+        consumers = application.consumers()
+        if name in consumers or (name is None and len(consumers) == 1):
+            return consumers[name or next(iter(consumers))]
+        problem = f"no consumer {name!r}" if name else f"{len(consumers)} consumers"
+        raise ObjectImportError(
+            f"The application has {problem}.",
+            fix=f"Choose one of: {', '.join(sorted(consumers))}."
+            if consumers
+            else "Define a consumer in a module that the application imports (in Django, an app's consumers.py).",
+        )
+    if name is None:
+        raise typer.BadParameter("specify which consumer to run", param_hint="MODULE:CONSUMER")
+    consumer = load_named(name)
+    if not isinstance(consumer, Consumer):
+        raise ObjectImportError(f"{name} is a {type(consumer).__name__}, not a Consumer.")
+    return consumer
+
+
+def _exit_if_threads_remain(existing_threads: AbstractSet[threading.Thread], code: ExitCode) -> None:
+    """Force the process to exit if a thread that a handler started would otherwise keep it running."""
+    deadline = time.monotonic() + _WAIT_FOR_THREADS
+    threads = [thread for thread in threading.enumerate() if not thread.daemon and thread not in existing_threads]
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    if running := [thread.name for thread in threads if thread.is_alive()]:
+        log.warning("exiting while threads that handlers started are still running: %s", ", ".join(running))
         logging.shutdown()
         sys.stdout.flush()
         os._exit(code)

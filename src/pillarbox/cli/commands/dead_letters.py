@@ -1,100 +1,455 @@
-"""`pillarbox dead-letters list|replay`: what a consumer gave up, in its dead-letter topic or queue."""
+"""`pillarbox dead-letters`: list, show, replay and discard dead letters.
+
+There are two kinds. Events that a relay could not publish stay in the outbox's tables. Messages that a consumer could
+not process are in its dead-letter topic or queue, and `--consumer` selects those.
+"""
 
 from __future__ import annotations
 
+import base64
+import codecs
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from pillarbox.cli.command import Given, Result, command, confirm, group
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, confirm, group, reject_options
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import LOG, By, DryRun, ErrorText, EventType, Limit, Reason, Yes, option
-from pillarbox.cli.output import counted, table
+from pillarbox.cli.options import (
+    LOG_OPTIONS,
+    By,
+    Destination,
+    DryRun,
+    ErrorText,
+    EventType,
+    Key,
+    Limit,
+    Reason,
+    ReconcileFile,
+    Yes,
+    option,
+    parse_time,
+    positive_seconds,
+)
+from pillarbox.cli.output import progress, table
+from pillarbox.wording import counted
 
-app = group("What a consumer gave up, in its dead-letter topic or queue (what a relay gave up: `dead`).")
+if TYPE_CHECKING:
+    from rich.table import Table
 
-Consumer = Annotated[str, option("--consumer NAME", "The consumer's name.")]
-Source = Annotated[str, option("--source NAME", "The topic or queue that it reads.")]
+    from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterQueue
+    from pillarbox.db.transactions import Transactions
+    from pillarbox.ops.dead_letters import DeadLetter, DeadLetterDetails, DeadLetterPage, DeadReasons
+    from pillarbox.ops.replay import Counted
+
+app = group(
+    "List, replay or discard events that failed.\n\n"
+    "By default, these commands work on the events that a relay could not publish. With --consumer and --source, "
+    "`list` and `replay` work on the messages that a consumer could not process."
+)
+
+_PAYLOAD_PREVIEW_BYTES: Final = 2_048
+_COUNT_TIMEOUT: Final = 10.0  # seconds
+_NO_MATCH: Final = "No dead letter matches."
+
+EventIds = Annotated[
+    list[str] | None, typer.Argument(metavar="EVENT_ID", help="Event IDs. Omit them to select events with options.")
+]
+Consumer = Annotated[
+    str | None, option("--consumer NAME", "Use this consumer's dead-letter topic or queue instead of the outbox.")
+]
+Source = Annotated[str | None, option("--source NAME", "With --consumer: the topic or queue that the consumer reads.")]
 
 
 @app.command("list")
-@command("broker")
-def list_letters(
-    given: Given,
-    consumer: Consumer,
-    source: Source,
-    type_: EventType = None,
+@command(*OUTBOX_OPTIONS, "broker")
+def list_dead_letters(
+    context: CommandContext,
+    consumer: Consumer = None,
+    source: Source = None,
+    event_type: EventType = None,
+    destination: Destination = None,
     error: ErrorText = None,
+    key: Key = None,
+    group_by: Annotated[
+        str | None, option("--group-by reason", "Show one line per error, event type and destination.")
+    ] = None,
     limit: Limit = 50,
+    after: Annotated[str | None, option("--after ID", "Show the page that follows this event.")] = None,
 ) -> Result:
-    """List what the consumer gave up and nobody has replayed, the oldest first. Changes nothing."""
-    from pillarbox.brokers.dead_letters import DeadLetterFilter, select_dead_letters
-    from pillarbox.brokers.registry import open_dead_letters
-    from pillarbox.events.ids import escape_invalid_bytes
-    from pillarbox.relay_factory import broker_to_read, broker_url
+    """List dead letters, oldest first."""
+    if consumer is not None:
+        from pillarbox.brokers.dead_letters import DeadLetterFilter
 
-    choice = DeadLetterFilter(event_type=type_, reason=error, limit=limit)
-    with open_dead_letters(broker_to_read(broker_url(given.settings())), consumer, source) as queue:
-        letters = [
-            {
-                "event_id": one.event_id or None,
-                "place": one.location,
-                "event_type": one.event_type or None,
-                "key": one.key,
-                "bytes": one.size,
-                "attempts": one.attempts,
-                "dead_lettered_at": one.dead_lettered_at,
-                "reason": one.reason,
-                "position": one.position,
-                "headers": {name: escape_invalid_bytes(value) for name, value in one.headers.items()},
-            }
-            for one in select_dead_letters(queue, choice)
-        ]
-    heads = ("event id", "place", "type", "key", "bytes", "attempts", "given up at", "reason")
-    rows = [list(one.values())[: len(heads)] for one in letters]
-    return Result({"dead_letters": letters}, lambda: table(heads, rows) if rows else "No dead letters.")
+        outbox_only = {"--destination": destination, "--key": key, "--group-by": group_by, "--after": after}
+        reject_options(outbox_only, "cannot be used with --consumer")
+        return _list_for_consumer(
+            context, consumer, source, DeadLetterFilter(event_type=event_type, reason=error, limit=limit)
+        )
+    reject_options({"--source": source}, "requires --consumer")
+    if group_by not in (None, "reason") or (group_by and after):
+        raise typer.BadParameter("must be `reason`, and cannot be used with --after", param_hint="--group-by")
+    from pillarbox.ops.dead_letters import DeadFilter, by_reason, page
+
+    filters = DeadFilter(event_type, destination, error, key)
+    with context.open_outbox() as tables:
+        if group_by:
+            reasons = tables.read(lambda connection: by_reason(connection, filters, seconds=_COUNT_TIMEOUT))
+            return Result(asdict(reasons), lambda: _render_reasons(reasons, limit))
+        listing = tables.read(lambda connection: page(connection, filters, limit=limit, after=after))
+    data = {"dead_letters": [letter._asdict() for letter in listing.letters], "next": listing.next}
+    return Result(data, lambda: _render_page(listing))
+
+
+@app.command("show")
+@command(*OUTBOX_OPTIONS)
+def show_dead_letter(
+    context: CommandContext,
+    event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's ID, as shown by `list`.")],
+    full: Annotated[bool, option("--full", "Show the whole payload instead of the first 2 KiB.")] = False,
+) -> Result:
+    """Show a dead letter's error, payload and replay history."""
+    from pillarbox.ops.dead_letters import details
+
+    with context.open_outbox() as tables:
+        event = tables.read(lambda connection: details(connection, event_id))
+    size = len(event.message.payload)
+    payload = event.message.payload[: None if full else _PAYLOAD_PREVIEW_BYTES]
+    truncated = len(payload) < size
+    text = _decode_payload(payload, truncated=truncated)
+    message = event.message._asdict() | {"payload": text, "payload_bytes": size, "payload_truncated": truncated}
+    if text is None:
+        message["payload_base64"] = base64.b64encode(payload).decode("ascii")
+    data = {
+        "message": message,
+        "dead_letters": [letter._asdict() for letter in event.letters],
+        "replays": [replay._asdict() for replay in event.replays],
+    }
+    return Result(data, lambda: _render_details(event, text, truncated))
 
 
 @app.command("replay")
-@command("broker", *LOG)
-def replay_letters(
-    given: Given,
-    consumer: Consumer,
-    source: Source,
-    event_ids: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="EVENT_ID", help="These events, or places for what has no id; or by the options."),
-    ] = None,
-    type_: EventType = None,
+@command(*OUTBOX_OPTIONS, "broker", *LOG_OPTIONS)
+def replay_dead_letters(
+    context: CommandContext,
+    event_ids: EventIds = None,
+    consumer: Consumer = None,
+    source: Source = None,
+    event_type: EventType = None,
+    destination: Destination = None,
     error: ErrorText = None,
-    everything: Annotated[bool, option("--all", "Every dead letter of this source.")] = False,
-    limit: Annotated[int | None, option("--limit N", "At most so many, the oldest first.", min=1)] = None,
+    key: Key = None,
+    select_all: Annotated[bool, option("--all", "Select all dead letters.")] = False,
+    file: ReconcileFile = None,
+    failed_before: Annotated[
+        str | None, option("--failed-before TIME", "Only events that had become dead letters by this time.")
+    ] = None,
+    limit: Annotated[int | None, option("--limit N", "With --consumer: replay only the oldest N.", min=1)] = None,
+    canary: Annotated[bool, option("--canary", "Replay one event, and the rest only if it is published.")] = False,
+    canary_timeout: Annotated[
+        float, option("--canary-timeout SECONDS", "How long to wait for that event.", callback=positive_seconds)
+    ] = 30.0,
+    rate: Annotated[float | None, option("--rate N", "Events per second (default 500; 0: no limit).", min=0)] = None,
     dry_run: DryRun = False,
     yes: Yes = False,
     by: By = "",
     reason: Reason = "not given",
 ) -> Result:
-    """Send what a consumer gave up to it again, and to no other, under the same event id. Each is noted in the log."""
-    if bool(event_ids) + ((type_, error) != (None, None)) + everything != 1:
-        raise typer.BadParameter("name event ids, or choose by --type, --error, or take --all")
-    settings = given.settings()
-    from pillarbox.brokers.dead_letters import DeadLetterFilter, ReplayRequest, replay
+    """Retry dead letters, keeping their event IDs.
+
+    Each replay is recorded with your name and reason. With --consumer, only that consumer receives the messages again.
+    """
+    has_filter = (event_type, destination, error, key) != (None, None, None, None)
+    if bool(event_ids) + has_filter + select_all + (file is not None) != 1:
+        raise typer.BadParameter(
+            "select dead letters in exactly one way: event IDs, --file, --all,"
+            " or the filters --type, --destination, --error and --key"
+        )
+    ask = not (yes or event_ids)
+    if consumer is not None:
+        from pillarbox.brokers.dead_letters import DeadLetterFilter
+
+        outbox_only = {"--destination": destination, "--key": key, "--file": file, "--failed-before": failed_before}
+        reject_options({**outbox_only, "--canary": canary, "--rate": rate}, "cannot be used with --consumer")
+        filters = DeadLetterFilter(frozenset(event_ids or ()), event_type, error, limit)
+        return _replay_for_consumer(context, consumer, source, filters, by=by, reason=reason, dry_run=dry_run, ask=ask)
+    reject_options({"--source": source, "--limit": limit}, "requires --consumer")
+    from pillarbox.ops import replay, requeue
+    from pillarbox.ops.dead_letters import DeadFilter, look_up
+    from pillarbox.ops.discrepancies import Discrepancy, Kind, read_file
+    from pillarbox.ops.find import moment_of
+
+    ids = _normalize_ids(event_ids)
+    with context.open_outbox() as tables:
+        lookup = tables.read(lambda connection: look_up(connection, ids))
+        selection: list[str] | DeadFilter = DeadFilter(event_type, destination, error, key)
+        if ids:
+            selection = [event_id for event_id in ids if event_id not in lookup.without_event]
+        elif file is not None:
+            selection = _normalize_ids([entry.event_id for entry in read_file(file) if entry.kind is Kind.DEAD])
+        cutoff = None if failed_before is None else moment_of(tables, parse_time(failed_before, "--failed-before"))
+        letters = tables.read(lambda connection: replay.count(connection, selection, died_by=cutoff))
+        orphans = [*requeue.listed(tables, [Discrepancy(Kind.ORPHAN, event_id) for event_id in lookup.without_work])]
+        matched, replayed, canary_error = len(letters) + sum(map(len, orphans)), 0, None
+        if not context.json:
+            _print_replay_hints(letters)
+        if matched and not dry_run:
+            if ask:
+                _confirm_action(context, "replay", matched)
+            timeout = canary_timeout if canary else None
+            replayed, canary_error = _replay(tables, letters, timeout, by, reason, 500.0 if rate is None else rate)
+            if not canary_error:
+                replayed += requeue.requeue(tables, orphans, by=by, reason=reason).requeued
+    data = {
+        "matched": matched,
+        "replayed": replayed,
+        "dry_run": dry_run,
+        "canary_error": canary_error,
+        "failed_before": letters.died_by,
+        "may_have_arrived": letters.may_have_arrived,
+        "not_dead": [*lookup.not_dead],
+        "without_event": lookup.without_event,
+    }
+    message = canary_error or (_describe_dry_run(matched) if dry_run else _describe_replay(replayed, matched))
+    return _action_result(data, message, 0 if canary_error else matched, lookup.not_dead, lookup.without_event)
+
+
+@app.command("discard")
+@command(*OUTBOX_OPTIONS)
+def discard_dead_letters(
+    context: CommandContext,
+    reason: Reason,
+    event_ids: EventIds = None,
+    key: Key = None,
+    without_event: Annotated[bool, option("--without-event", "Select dead letters whose event was deleted.")] = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    by: By = "",
+) -> Result:
+    """Mark dead letters as never to be replayed.
+
+    Discarded events stay in the database for auditing. Later events with the same key are no longer held.
+    """
+    if bool(event_ids) + (key is not None) + without_event != 1:
+        raise typer.BadParameter("select dead letters in exactly one way: event IDs, --key or --without-event")
+    from pillarbox.ops import replay
+    from pillarbox.ops.dead_letters import DeadFilter, discard, look_up
+
+    ids = _normalize_ids(event_ids)
+    selection = ids or DeadFilter(key=key, without_event=without_event)
+    with context.open_outbox() as tables:
+        lookup = tables.read(lambda connection: look_up(connection, ids))
+        letters = tables.read(lambda connection: replay.count(connection, selection))
+        if dry_run:
+            matched = len(letters) + len(lookup.without_work)
+            data = {"matched": matched, "discarded": 0, "not_dead": [*lookup.not_dead]}
+            return _action_result(data, _describe_dry_run(matched), matched, lookup.not_dead)
+        if letters and not (yes or ids):
+            _confirm_action(context, "discard", len(letters))
+        discarded = replay.discard(tables, letters, by=by, reason=reason)
+        discarded += discard(tables, lookup.without_work, by=by, reason=reason)
+    message = f"Discarded {counted(discarded, 'dead letter')}." if discarded else _NO_MATCH
+    return _action_result({"discarded": discarded, "not_dead": [*lookup.not_dead]}, message, discarded, lookup.not_dead)
+
+
+# Dead letters in the outbox
+
+
+def _replay(
+    tables: Transactions, letters: Counted, canary_timeout: float | None, by: str, reason: str, rate: float
+) -> tuple[int, str | None]:
+    """Replay dead letters. Return how many were replayed, and an error message if the canary was not published."""
+    from pillarbox.ops.replay import replay, unsent_first
+
+    replayed, remaining = 0, letters
+    with progress("replaying") as update_progress:
+        if canary_timeout is not None and letters:
+            replayed, remaining = sum(replay(tables, letters[:1], by=by, reason=reason, rate=0)), letters[1:]
+            if canary := unsent_first(tables, letters, canary_timeout):
+                pending = f"is still {canary.state} after {canary_timeout:g} s"
+                outcome = "failed again" if canary.state == "DEAD" else pending
+                outcome += f" (last error: {canary.error})" if canary.error else ""
+                message = f"The first event, {canary.event.event_id}, {outcome}; {len(remaining):,} more not replayed."
+                return replayed, message
+        for count in replay(tables, remaining, by=by, reason=reason, rate=rate):
+            replayed += count
+            update_progress(replayed, len(letters))
+    return replayed, None
+
+
+def _normalize_ids(event_ids: Sequence[str] | None) -> list[str]:
+    return list(dict.fromkeys(event_id.strip().lower() for event_id in event_ids or ()))
+
+
+def _print_replay_hints(letters: Counted) -> None:
+    if letters.may_have_arrived:
+        count = counted(letters.may_have_arrived, "dead letter")
+        print(f"{count} may have arrived before. A consumer without an inbox may process duplicates.", file=sys.stderr)
+    if len(letters) > 1 and letters.died_by:
+        flag = f"--failed-before {letters.died_by:%Y-%m-%dT%H:%M:%S.%f}Z"
+        print(f"To select the same dead letters later, or to resume after an interruption, add {flag}", file=sys.stderr)
+
+
+def _confirm_action(context: CommandContext, verb: str, matched: int) -> None:
+    usage_error = f"{_describe_matches(matched)}; pass --yes to {verb}, or --dry-run to count"
+    confirm(context, f"{verb.capitalize()} {counted(matched, 'dead letter')}?", usage_error)
+
+
+def _describe_matches(matched: int) -> str:
+    return counted(matched, "dead letter matches", "dead letters match")
+
+
+def _describe_dry_run(matched: int) -> str:
+    return f"{_describe_matches(matched)}; nothing was changed."
+
+
+def _describe_replay(replayed: int, matched: int) -> str:
+    if not matched:
+        return _NO_MATCH
+    others = " The others were replayed or discarded in the meantime." if replayed < matched else ""
+    return f"{replayed:,} of {counted(matched, 'dead letter')} will be sent again.{others}"
+
+
+def _action_result(
+    data: object, message: str, count: int, not_dead: Mapping[str, str], without_event: Sequence[str] = ()
+) -> Result:
+    """Build the result of a replay or discard. It is a failure if nothing matched or a requested event was skipped."""
+    notes = []
+    if not_dead:
+        notes.append("not a dead letter: " + ", ".join(f"{event_id} ({state})" for event_id, state in not_dead.items()))
+    if without_event:
+        notes.append(f"can only be discarded, because the event was deleted: {', '.join(without_event)}")
+    return Result(data, lambda: message, ExitCode.OK if count and not notes else ExitCode.FAILED, notes)
+
+
+def _render_reasons(summary: DeadReasons, limit: int) -> list[Table | str]:
+    if not summary.reasons:
+        return ["No dead letters."]
+    columns = ("count", "type", "destination", "first", "last", "example", "error")
+    rows = [
+        (row.count, row.event_type or "(deleted)", row.destination, row.first_at, row.last_at, row.event_id, row.error)
+        for row in summary.reasons
+    ]
+    parts: list[Table | str] = [table(columns, rows[:limit])]
+    if len(rows) > limit:
+        parts.append(f" and {counted(len(rows) - limit, 'more reason')}")
+    if not summary.complete:
+        parts.append(f" These are the oldest {summary.counted:,} dead letters; there are more.")
+    return parts
+
+
+def _render_page(page: DeadLetterPage) -> list[Table | str]:
+    if not page.letters:
+        return ["No dead letters."]
+    return [_dead_letter_table(page.letters), *([f" more: --after {page.next}"] if page.next else [])]
+
+
+def _render_details(event: DeadLetterDetails, payload: str | None, truncated: bool) -> list[Table | str]:
+    hidden = ("payload", "destination", "routing_key")
+    fields = [
+        (name, str(value))
+        for name, value in event.message._asdict().items()
+        if name not in hidden and value is not None
+    ]
+    parts: list[Table | str] = [table((), fields), "", _dead_letter_table(event.letters)]
+    if discarded := [str(letter.destination_no) for letter in event.letters if letter.state == "DISCARDED"]:
+        parts.append(f"discarded, and never replayed: destination {', '.join(discarded)}")
+    if event.replays:
+        columns = ("at", "by", "reason", "destination", "attempts", "error")
+        rows = [
+            (row.replayed_at, row.replayed_by, row.reason, row.destination_no, row.attempts, row.error)
+            for row in event.replays
+        ]
+        parts += ["", table(columns, rows, title="replays and discards")]
+    size = len(event.message.payload)
+    parts += ["", f"<{size} bytes, not text>" if payload is None else payload]
+    if payload is not None and truncated:
+        parts.append(f"<showing 2 KiB of {size:,} bytes; add --full to see all>")
+    return parts
+
+
+def _dead_letter_table(letters: Sequence[DeadLetter]) -> Table:
+    columns = ("event id", "type", "destination", "attempts", "replays", "failed at", "error")
+    rows = [
+        (row.event_id, row.event_type, row.destination, row.attempts, row.replays, row.error_at, row.error)
+        for row in letters
+    ]
+    return table(columns, rows)
+
+
+def _decode_payload(payload: bytes, *, truncated: bool) -> str | None:
+    """Decode UTF-8, or return None for binary data. A truncated payload may end in the middle of a character."""
+    try:
+        return codecs.getincrementaldecoder("utf-8")().decode(payload, final=not truncated)
+    except UnicodeDecodeError:
+        return None
+
+
+# Dead letters of a consumer
+
+
+def _open_queue(context: CommandContext, consumer: str, source: str | None) -> AbstractContextManager[DeadLetterQueue]:
+    if source is None:
+        raise typer.BadParameter("requires --source, the topic or queue that it reads", param_hint="--consumer")
     from pillarbox.brokers.registry import open_dead_letters
     from pillarbox.relay_factory import broker_to_read, broker_url
 
-    choice = DeadLetterFilter(frozenset(event_ids or ()), type_, error, limit)
-    with open_dead_letters(broker_to_read(broker_url(settings)), consumer, source) as queue:
-        if not (dry_run or yes or event_ids):
+    return open_dead_letters(broker_to_read(broker_url(context.settings(require_outbox=False))), consumer, source)
+
+
+def _list_for_consumer(context: CommandContext, consumer: str, source: str | None, filters: DeadLetterFilter) -> Result:
+    from pillarbox.brokers.dead_letters import select_dead_letters
+    from pillarbox.events.ids import escape_invalid_bytes
+
+    with _open_queue(context, consumer, source) as queue:
+        letters = [
+            {
+                "event_id": letter.event_id or None,
+                "location": letter.location,
+                "event_type": letter.event_type or None,
+                "key": letter.key,
+                "bytes": letter.size,
+                "attempts": letter.attempts,
+                "dead_lettered_at": letter.dead_lettered_at,
+                "reason": letter.reason,
+                "position": letter.position,
+                "headers": {name: escape_invalid_bytes(value) for name, value in letter.headers.items()},
+            }
+            for letter in select_dead_letters(queue, filters)
+        ]
+    columns = ("event id", "location", "type", "key", "bytes", "attempts", "failed at", "reason")
+    rows = [list(letter.values())[: len(columns)] for letter in letters]
+    return Result({"dead_letters": letters}, lambda: table(columns, rows) if rows else "No dead letters.")
+
+
+def _replay_for_consumer(
+    context: CommandContext,
+    consumer: str,
+    source: str | None,
+    filters: DeadLetterFilter,
+    *,
+    by: str,
+    reason: str,
+    dry_run: bool,
+    ask: bool,
+) -> Result:
+    from pillarbox.brokers.dead_letters import ReplayRequest, replay
+
+    with _open_queue(context, consumer, source) as queue:
+        if ask and not dry_run:
             question = f"Replay the dead letters of {consumer} on {source}?"
-            confirm(question, "pass --yes to replay them, or --dry-run to count", quiet=given.json)
-        report = replay(queue, choice, ReplayRequest(by, reason, datetime.now(UTC)), dry_run=dry_run)
+            confirm(context, question, "pass --yes to replay them, or --dry-run to count")
+        report = replay(queue, filters, ReplayRequest(by, reason, datetime.now(UTC)), dry_run=dry_run)
     if dry_run:
-        said = f"{counted(report.matched, 'dead letter matches', 'dead letters match')}; nothing was changed."
+        message = _describe_dry_run(report.matched)
     elif report.matched:
-        said = f"{counted(report.replayed, 'dead letter goes', 'dead letters go')} to the consumer again."
+        message = f"{counted(report.replayed, 'dead letter')} will be redelivered to the consumer."
     else:
-        said = "No dead letter matches."
+        message = _NO_MATCH
     code = ExitCode.OK if report.matched and not report.missing else ExitCode.FAILED
-    note = f"no dead letters: {', '.join(report.missing)}" if report.missing else ""
-    return Result({**report._asdict(), "dry_run": dry_run}, lambda: said, code, note)
+    note = f"not a dead letter: {', '.join(report.missing)}" if report.missing else ""
+    return Result({**report._asdict(), "dry_run": dry_run}, lambda: message, code, note)

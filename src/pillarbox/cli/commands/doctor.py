@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode, exit_code
 from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.output import console
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 Several = list[str] | None
 
 
-@command(*ONE_OUTBOX, "broker")
+@command(*OUTBOX_OPTIONS, "broker")
 def doctor(
-    given: Given,
+    context: CommandContext,
     only: Annotated[Several, option("--only CHECK", "Only this check, by name or number; may be given again.")] = None,
     inbox: Annotated[str | None, option("--inbox URL", "The consumers' database, if not the outbox's.")] = None,
     inbox_days: Annotated[
@@ -37,10 +37,10 @@ def doctor(
         float, option("--slow SECONDS", "Too long for a transaction, or a wait.", callback=positive_seconds)
     ] = 5.0,
     deadline: Annotated[
-        float, option("--deadline SECONDS", "Ask no server after this time.", callback=positive_seconds)
+        float, option("--timeout SECONDS", "Ask no server after this time.", callback=positive_seconds)
     ] = 60.0,
 ) -> Result:
-    """Check the set-up, point by point, with evidence from the servers and a fix for each fault. It only reads.
+    """Check that the setup is ready for production.
 
     Exit 1 when a check fails; else 4, 5 or 6 when a server did not answer; else 7 when a check warns.
     """
@@ -60,8 +60,8 @@ def doctor(
         slow=slow,
         deadline=deadline,
     )
-    report = examine(given.settings(), options)
-    if not given.json:
+    report = examine(context.settings(), options)
+    if not context.json:
         console().print(for_people(report), soft_wrap=True)  # a command that Rich has wrapped cannot be pasted
     return Result(_plain(report), None, _exit_code(report))
 

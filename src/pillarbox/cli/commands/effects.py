@@ -1,4 +1,7 @@
-"""`pillarbox effects list|show|resolve`: calls outside whose outcome is not known, and a person's word on them."""
+"""`pillarbox effects`: inspect and resolve external effects whose outcome is unknown.
+
+An external effect is a call from a consumer to another system, such as a payment provider.
+"""
 
 from __future__ import annotations
 
@@ -6,92 +9,112 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import Given, Result, command, group
+from pillarbox.cli.command import CommandContext, Result, command, group
 from pillarbox.cli.options import By, Limit, Reason, option
 from pillarbox.cli.output import table
 
 if TYPE_CHECKING:
-    from rich.console import RenderableType
-
     from pillarbox.ops.effects import EffectDetails
 
-app = group("Effects outside the database that are in doubt.")
+app = group("List or resolve external calls with an unknown outcome.")
 
-EffectId = Annotated[str, typer.Argument(metavar="EFFECT_ID", help="Its id: the idempotency key that was sent.")]
+EffectId = Annotated[str, typer.Argument(metavar="EFFECT_ID", help="The idempotency key that was sent with the call.")]
 
 
 @app.command("list")
 @command("database")
 def list_effects(
-    given: Given,
-    consumer: Annotated[str | None, option("--consumer NAME", "Of this consumer only.")] = None,
-    older_than: Annotated[float, option("--older-than SECONDS", "Begun at least so long ago.", min=0)] = 0.0,
+    context: CommandContext,
+    consumer: Annotated[str | None, option("--consumer NAME", "Only effects of this consumer.")] = None,
+    older_than: Annotated[
+        float, option("--older-than SECONDS", "Only effects that started at least this long ago.", min=0)
+    ] = 0.0,
     limit: Limit = 50,
 ) -> Result:
-    """List calls whose outcome is not known, the oldest first, without answers and error texts."""
+    """List effects with an unknown outcome, oldest first.
+
+    Responses and error messages are omitted, because they may contain personal data.
+    """
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.effects import in_doubt
 
-    with given.inbox_engine() as engine:
-        found = Transactions(engine).read(lambda c: in_doubt(c, consumer=consumer, older_than=older_than, limit=limit))
-    heads = ("effect", "consumer", "event", "step", "state", "attempts", "begun", "error")
-    rows = [(e.id, e.consumer, e.event_id, e.step, e.state, e.attempts, e.started_at, e.error_type) for e in found]
-    value = {"effects": [one._asdict() for one in found]}
-    return Result(value, lambda: table(heads, rows) if rows else "No effect is in doubt.")
+    with context.open_inbox() as engine:
+        effects = Transactions(engine).read(
+            lambda connection: in_doubt(connection, consumer=consumer, older_than=older_than, limit=limit)
+        )
+    columns = ("effect", "consumer", "event", "step", "state", "attempts", "started at", "error")
+    rows = [
+        (row.id, row.consumer, row.event_id, row.step, row.state, row.attempts, row.started_at, row.error_type)
+        for row in effects
+    ]
+    data = {"effects": [effect._asdict() for effect in effects]}
+    return Result(data, lambda: table(columns, rows) if rows else "No effect is in doubt.")
 
 
 @app.command("show")
 @command("database")
-def show_effect(given: Given, effect_id: EffectId) -> Result:
-    """Show one call outside: its last error, its answer, and what people decided about it."""
+def show_effect(context: CommandContext, effect_id: EffectId) -> Result:
+    """Show an effect's last error, response and resolutions."""
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.effects import details
 
-    with given.inbox_engine() as engine:
-        found = Transactions(engine).read(lambda c: details(c, effect_id))
-    value = found._asdict() | {
-        "effect": found.effect._asdict(),
-        "resolutions": [one._asdict() for one in found.resolutions],
+    with context.open_inbox() as engine:
+        record = Transactions(engine).read(lambda connection: details(connection, effect_id))
+    data = record._asdict() | {
+        "effect": record.effect._asdict(),
+        "resolutions": [resolution._asdict() for resolution in record.resolutions],
     }
-    return Result(value, lambda: _facts(found))
+    return Result(data, lambda: _render_details(record))
 
 
 @app.command("resolve")
 @command("database")
 def resolve_effect(
-    given: Given,
+    context: CommandContext,
     effect_id: EffectId,
-    done: Annotated[str | None, option("--done JSON", "It was done, and this is the answer (null for none).")] = None,
+    done: Annotated[
+        str | None, option("--done JSON", "The call succeeded with this response (null if there is none).")
+    ] = None,
     not_done: Annotated[
-        bool, option("--not-done", "It was not done; the next delivery of the event calls again.")
+        bool, option("--not-done", "The call had no effect. Repeat it when the event is redelivered.")
     ] = False,
     refused: Annotated[
-        bool, option("--refused", "It was not done and must not be; what came before it is undone.")
+        bool, option("--refused", "The call had no effect and must not be repeated. Undo the earlier steps.")
     ] = False,
-    started: Annotated[bool, option("--started", "Also if it is `started`: its process is known to be gone.")] = False,
+    force: Annotated[
+        bool, option("--force", "Also resolve an effect in the state `started`. Its process must have stopped.")
+    ] = False,
     by: By = "",
     reason: Reason = "not given",
 ) -> Result:
-    """Say what became of a call in doubt, for the record; then let its event come again."""
+    """Record the actual outcome of an effect.
+
+    Afterwards, replay the event so that the consumer can finish processing it.
+    """
     if (done is not None) + not_done + refused != 1:
-        raise typer.BadParameter("say one of --done JSON, --not-done, --refused")
+        raise typer.BadParameter("specify exactly one of --done JSON, --not-done and --refused")
     from pillarbox.db.transactions import Transactions
     from pillarbox.ops.effects import Decision, resolve
 
     decision = Decision("done" if done is not None else "refused" if refused else "not_done", by, reason, answer=done)
-    with given.inbox_engine() as engine:
-        was = Transactions(engine).write(lambda c: resolve(c, effect_id, decision, started=started))
-    value = {"resolved": effect_id, "was": was.state, "verdict": decision.kind, "event_id": was.event_id}
-    return Result(value, lambda: f"{effect_id}: {decision.kind}. Now let event {was.event_id} come again.")
+    with context.open_inbox() as engine:
+        before = Transactions(engine).write(lambda connection: resolve(connection, effect_id, decision, started=force))
+    data = {
+        "resolved": effect_id,
+        "previous_state": before.state,
+        "verdict": decision.kind,
+        "event_id": before.event_id,
+    }
+    return Result(data, lambda: f"{effect_id}: {decision.kind}. Now replay event {before.event_id}.")
 
 
-def _facts(found: EffectDetails) -> RenderableType:
-    from rich.console import Group
-
-    values = found.effect._asdict() | found._asdict()
-    left_out = ("effect", "resolutions", "error_type")
-    facts = table((), [(k, str(v)) for k, v in values.items() if k not in left_out and v is not None])
-    if not found.resolutions:
-        return facts
-    rows = [(one.resolved_at, one.resolved_by, one.reason, one.was, one.verdict) for one in found.resolutions]
-    return Group(facts, "", table(("decided at", "by", "reason", "was", "verdict"), rows))
+def _render_details(record: EffectDetails) -> object:
+    values = record.effect._asdict() | record._asdict()
+    hidden = ("effect", "resolutions", "error_type")
+    fields = table(
+        (), [(name, str(value)) for name, value in values.items() if name not in hidden and value is not None]
+    )
+    if not record.resolutions:
+        return fields
+    rows = [(row.resolved_at, row.resolved_by, row.reason, row.was, row.verdict) for row in record.resolutions]
+    return [fields, "", table(("resolved at", "by", "reason", "previous state", "verdict"), rows)]

@@ -1,105 +1,97 @@
-"""`pillarbox prune`: remove or archive what was sent long enough ago, gently."""
+"""`pillarbox prune`: delete published events or inbox records after their retention period."""
 
 from __future__ import annotations
 
-import threading
 import time
-from typing import TYPE_CHECKING, Annotated
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
-from pillarbox.cli.options import LOG, RETENTION, DryRun, option
-from pillarbox.cli.output import age, counted
-from pillarbox.logs import get_logger
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, reject_options
+from pillarbox.cli.options import LOG_OPTIONS, RETENTION_OPTIONS, DryRun, option
+from pillarbox.wording import age, counted
 
 if TYPE_CHECKING:
     from rich.console import Group
 
     from pillarbox.config import Config
     from pillarbox.ops.prune_preview import Preview
-    from pillarbox.retention.inbox_pruner import InboxPruner
-    from pillarbox.retention.pruner import Pruner, Step
-
-log = get_logger("pillarbox.prune")
 
 
-@command(*ONE_OUTBOX, *RETENTION, *LOG)
+class Part(StrEnum):
+    """The tables to prune."""
+
+    OUTBOX = "outbox"
+    INBOX = "inbox"
+
+
+@command(*OUTBOX_OPTIONS, *RETENTION_OPTIONS, *LOG_OPTIONS)
 def prune(
-    given: Given,
+    context: CommandContext,
+    part: Annotated[
+        Part, option("--part", "outbox: published events. inbox: inbox records and completed effects.")
+    ] = Part.OUTBOX,
     partitions: Annotated[
-        bool, option("--partitions", "Drop whole partitions (RANGE (id)) instead of deleting rows.")
+        bool, option("--partitions", "Drop whole table partitions (RANGE (id)) instead of deleting rows.")
     ] = False,
-    once: Annotated[
-        bool, option("--once/--until-done", "One batch only; or all that is old enough (default).")
-    ] = False,
+    once: Annotated[bool, option("--once/--until-done", "Stop after one batch, or continue until done.")] = False,
     drop_slot_over: Annotated[
-        int | None, option("--drop-slot-over MIB", "Instead: drop the outbox's slot if it keeps more WAL.", min=0)
+        int | None,
+        option("--drop-slot-over MIB", "Instead of pruning, drop the replication slot if it retains more WAL.", min=0),
+    ] = None,
+    consumer: Annotated[str | None, option("--consumer NAME", "Inbox: only the records of this consumer.")] = None,
+    redelivery_window: Annotated[
+        str | None,
+        option(
+            "--redelivery-window TIME",
+            "Inbox: how long the broker may redeliver an event (default 7d). --keep must be longer.",
+        ),
     ] = None,
     dry_run: DryRun = False,
 ) -> Result:
-    """Remove events that were sent long enough ago. In small batches; nothing that is unsent is ever touched.
+    """Delete old published events or inbox records.
 
-    Only one pruner works on a database at a time: another one ends with exit code 4.
+    Rows are deleted in small batches, and events that are waiting to be published are never deleted. Only one pruner
+    can run on a database at a time. A second one exits with 4.
     """
-    config = given.settings()
+    if part is Part.INBOX:
+        outbox_only = {
+            "--partitions": partitions,
+            "--drop-slot-over": drop_slot_over,
+            "--keep-dead": context.values["retention__keep_dead"],
+            "--archive": context.values["retention__archive"],
+            "--table-prefix": context.values["table_prefix"],
+        }
+        reject_options(outbox_only, "cannot be used with --part inbox")
+        return _prune_inbox(context, consumer, redelivery_window or "7d", once=once, dry_run=dry_run)
+    reject_options({"--consumer": consumer, "--redelivery-window": redelivery_window}, "requires --part inbox")
+    config = context.settings()
     if drop_slot_over is not None:
         return _drop_slot(config, drop_slot_over << 20, dry_run=dry_run)
     if partitions and (config.retention.archive or config.retention.keep_dead is not None or once):
-        raise typer.BadParameter(
-            "drops partitions of sent events only; archive or move them yourself before", param_hint="--partitions"
-        )
+        raise typer.BadParameter("cannot be used with --archive, --keep-dead or --once", param_hint="--partitions")
     if partitions:
         return _drop_partitions(config, dry_run=dry_run)
-    return _preview(config) if dry_run else _prune(config, once=once)
+    return _preview(config) if dry_run else _prune_outbox(config, once=once)
 
 
-def _prune(config: Config, *, once: bool) -> Result:
-    from pillarbox.cli.loading import load_archive
+def _prune_outbox(config: Config, *, once: bool) -> Result:
+    from pillarbox.cli.pruning import load_archive_function, run_pruner
     from pillarbox.relay_factory import open_pruning_engine, prune_rules
     from pillarbox.retention.pruner import Pruner
 
-    rules = prune_rules(config, load_archive(config.retention.archive))
-    began = time.monotonic()
+    rules = prune_rules(config, load_archive_function(config.retention.archive))
+    started_at = time.monotonic()
     with open_pruning_engine(config) as engine:
         pruner = Pruner(engine, rules)
         try:
             finished = run_pruner(pruner, once=once)
         finally:
             pruner.close()
-    removed, seconds = pruner.removed, round(time.monotonic() - began, 3)
-    more = "" if finished else " There may be more."
-    return Result(
-        {"removed": removed, "finished": finished, "seconds": seconds},
-        lambda: f"{counted(removed, 'event')} removed in {seconds} s.{more}",
-    )
-
-
-def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
-    """Step until all is done, or a signal comes; returns whether all is done. PruneLockedError (PB-070)."""
-    from pillarbox.cli.signals import run_until_signalled
-    from pillarbox.errors import PruneLockedError
-
-    stopping = threading.Event()
-    last: list[Step] = []
-
-    def work() -> None:
-        told, removed = time.monotonic(), 0
-        while not stopping.is_set():
-            step = pruner.step()
-            last[:] = [step]
-            removed += step.removed
-            if step.elsewhere:
-                raise PruneLockedError("Another pruner is at work on this database.")
-            if once or step.finished:
-                return
-            if time.monotonic() - told > 10:
-                told = time.monotonic()
-                log.info("%d removed so far", removed)
-            stopping.wait(step.pause)
-
-    run_until_signalled(work, stopping.set, 25.0)
-    return bool(last and last[0].finished)
+    removed, seconds = pruner.removed, round(time.monotonic() - started_at, 3)
+    message = f"{counted(removed, 'event')} removed in {seconds} s.{'' if finished else ' There may be more.'}"
+    return Result({"removed": removed, "finished": finished, "seconds": seconds}, lambda: message)
 
 
 def _preview(config: Config) -> Result:
@@ -109,23 +101,23 @@ def _preview(config: Config) -> Result:
 
     rules = prune_rules(config)
     with open_pruning_engine(config) as engine:
-        found = preview(Transactions(engine), rules.keep, batch=rules.batch)
-    states = {state: one._asdict() for state, one in found.states.items()}
-    value = {"dry_run": True, "states": states, "events": found.events, "batches": found.batches}
-    return Result(value, lambda: _table(found))
+        plan = preview(Transactions(engine), rules.keep, batch=rules.batch)
+    states = {state: counts._asdict() for state, counts in plan.states.items()}
+    data = {"dry_run": True, "states": states, "events": plan.events, "batches": plan.batches}
+    return Result(data, lambda: _render_preview(plan))
 
 
-def _table(found: Preview) -> Group:
+def _render_preview(plan: Preview) -> Group:
     from rich.console import Group
     from rich.table import Table
 
     table = Table("state", box=None)
-    for name in ("deliveries", "oldest", "events that would go"):
+    for name in ("deliveries", "oldest", "events to remove"):
         table.add_column(name, justify="right")
-    for state, one in found.states.items():
-        table.add_row(state, f"{one.deliveries:,}", age(one.oldest_age), f"{one.would_go:,}")
-    events, batches = counted(found.events, "event"), counted(found.batches, "batch", "batches")
-    return Group(table, f" {events} would go, in {batches}; nothing was changed.")
+    for state, counts in plan.states.items():
+        table.add_row(state, f"{counts.deliveries:,}", age(counts.oldest_age), f"{counts.would_go:,}")
+    events, batches = counted(plan.events, "event"), counted(plan.batches, "batch", "batches")
+    return Group(table, f" {events} would be removed, in {batches}; nothing was changed.")
 
 
 def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
@@ -134,16 +126,62 @@ def _drop_partitions(config: Config, *, dry_run: bool) -> Result:
 
     with open_pruning_engine(config) as engine:
         dropped = drop_partitions(engine, prune_rules(config).keep, dry_run=dry_run)
-        names = [f"{one.table}: {one.name}" for one in dropped]
+        names = [f"{partition.table}: {partition.name}" for partition in dropped]
     verb = "would drop" if dry_run else "dropped"
-    lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and all sent."]
+    lines = [f"{verb} {name}" for name in names] or ["No partition is old enough and fully published."]
     return Result({"dry_run": dry_run, "partitions": names}, lambda: lines)
 
 
-def _drop_slot(config: Config, limit: int, *, dry_run: bool) -> Result:
+def _drop_slot(config: Config, max_bytes: int, *, dry_run: bool) -> Result:
     from pillarbox.cdc.sources import drop_slot_over
     from pillarbox.relay_factory import open_checked_engine
 
     with open_checked_engine(config) as engine:
-        said = drop_slot_over(engine, limit, dry_run=dry_run) or "No slot of this outbox is over the limit."
-    return Result({"dry_run": dry_run, "done": [said]}, lambda: said)
+        message = drop_slot_over(engine, max_bytes, dry_run=dry_run) or "No slot of this outbox is over the limit."
+    return Result({"dry_run": dry_run, "done": [message]}, lambda: message)
+
+
+def _prune_inbox(
+    context: CommandContext, consumer: str | None, redelivery_window: str, *, once: bool, dry_run: bool
+) -> Result:
+    from pydantic import PositiveInt
+
+    from pillarbox.cli.pruning import run_pruner
+    from pillarbox.config import KeepTime, Rate
+    from pillarbox.retention.inbox_pruner import InboxPruner, InboxRules
+
+    # The [retention] settings apply to the outbox only, so take these options out before the settings are loaded.
+    keep, batch, rate = (context.values.pop(f"retention__{name}") for name in ("keep", "batch", "rate"))
+    rules = InboxRules(
+        _parse_option(KeepTime, keep or "30d", "--keep"),
+        _parse_option(KeepTime, redelivery_window, "--redelivery-window"),
+        consumer,
+        batch=_parse_option(PositiveInt, 500 if batch is None else batch, "--batch"),
+        rate=_parse_option(Rate, rate or "0", "--rate"),
+    )
+    started_at = time.monotonic()
+    with context.open_inbox(lock_timeout=1) as engine:
+        pruner = InboxPruner(engine, rules, dry=dry_run)
+        finished = run_pruner(pruner, once=once)
+    removed, seconds = sum(pruner.removed.values()), round(time.monotonic() - started_at, 3)
+    data = {
+        "dry_run": dry_run,
+        "removed": removed,
+        "consumers": pruner.removed,
+        "effects": pruner.effects_removed,
+        "finished": finished,
+        "seconds": seconds,
+    }
+    outcome = "would be removed; nothing was changed." if dry_run else f"removed in {seconds} s."
+    message = f"{counted(removed, 'inbox record')} and {counted(pruner.effects_removed, 'effect')} {outcome}"
+    return Result(data, lambda: message if finished else f"{message} There may be more.")
+
+
+def _parse_option(setting_type: Any, value: object, option_name: str) -> Any:
+    """Parse an option in the same way as a setting of the given Pydantic type."""
+    from pydantic import TypeAdapter, ValidationError
+
+    try:
+        return TypeAdapter(setting_type).validate_python(value)
+    except ValidationError as error:
+        raise typer.BadParameter(f"{value!r}: {error.errors()[0]['msg']}", param_hint=option_name) from error

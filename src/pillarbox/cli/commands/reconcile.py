@@ -1,4 +1,4 @@
-"""`pillarbox reconcile`: compare what business, outbox, broker, inboxes and effects hold, by event id."""
+"""`pillarbox reconcile` and `pillarbox requeue`: find lost or duplicated events, and publish lost events again."""
 
 from __future__ import annotations
 
@@ -9,103 +9,201 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
-from pillarbox.cli.commands.trace import Consumers, Deadline, code_of, gap_lines, sources_of
-from pillarbox.cli.options import Inboxes, option, when
-from pillarbox.cli.output import counted, progress
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
+from pillarbox.cli.commands.trace import (
+    Consumers,
+    RequestTimeout,
+    delivery_table,
+    delivery_to_json,
+    exit_code_with_gaps,
+    parse_consumers,
+    render_gaps,
+)
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import By, DryRun, Inboxes, Reason, ReconcileFile, Since, option, parse_time
+from pillarbox.cli.output import progress
+from pillarbox.wording import counted
 
 if TYPE_CHECKING:
     from pillarbox.config import Config
     from pillarbox.ops.reconcile import Report
+    from pillarbox.ops.requeue import Requeued
 
-MEANING: Final = {
-    "no_event": ("a business row, and no event", "add the event from the application"),
-    "no_business_row": ("an event, and no business row", "check that both are written in one transaction"),
-    "orphan": ("neither work nor a receipt", "pillarbox requeue --file {file}"),
-    "dead": ("given up by a relay", "pillarbox dead replay --file {file}"),
-    "lost": ("a receipt, and nothing at the broker", "pillarbox requeue --file {file}"),
-    "ghost": ("at the broker or a consumer, and in no outbox", "redo each in the application, or undo it downstream"),
-    "duplicate": ("at the broker more than once", "nothing, where consumers have an inbox"),
-    "set_aside": ("given up by a consumer", "pillarbox trace {event} prints the command that replays it"),
-    "behind": (
-        "a consumer has not come so far",
-        "start it; if it is idle: pillarbox requeue --unapplied --file {file}",
+# The meaning of each kind of discrepancy, and the suggested next step.
+_DISCREPANCIES: Final = {
+    "no_event": ("a business row has no event", "add the event from the application"),
+    "no_business_row": ("an event has no business row", "check that both are written in one transaction"),
+    "orphan": ("the event is not queued and has no receipt", "pillarbox requeue --file {file}"),
+    "dead": ("a relay dead-lettered the event", "pillarbox dead-letters replay --file {file}"),
+    "lost": ("the event has a receipt, but is not in the broker", "pillarbox requeue --file {file}"),
+    "ghost": (
+        "the broker or a consumer has an event that is in no outbox",
+        "repeat the change in the application, or undo it downstream",
     ),
-    "not_applied": ("a consumer has passed it, without a mark", "pillarbox requeue --unapplied --file {file}"),
-    "applied_twice": ("a consumer has acted more than once", "undo one; check that its handler uses the inbox"),
-    "in_doubt": ("an effect whose outcome is not known", "pillarbox effects list"),
+    "duplicate": ("the event is in the broker more than once", "no action is needed if the consumers use an inbox"),
+    "set_aside": ("a consumer dead-lettered the event", "pillarbox trace {event} prints the command that replays it"),
+    "behind": (
+        "a consumer has not reached the event yet",
+        "start the consumer; if it is idle: pillarbox requeue --unapplied --file {file}",
+    ),
+    "not_applied": (
+        "a consumer has passed the event, but has no inbox record of it",
+        "pillarbox requeue --unapplied --file {file}",
+    ),
+    "applied_twice": (
+        "a consumer has processed the event more than once",
+        "undo the duplicate, and check that the handler uses the inbox",
+    ),
+    "in_doubt": ("the outcome of an external effect is unknown", "pillarbox effects list"),
 }
-_EXCUSES: Final = {
+# The reasons why a mismatch is not counted as a discrepancy.
+_BENIGN_REASONS: Final = {
     "in_flight": "in flight",
     "discarded": "discarded",
-    "foreign": "applied by consumers that know no event of this outbox (if they should: --consumer NAME)",
+    "foreign": "processed by consumers that have no event of this outbox (to check them, add --consumer NAME)",
     "expired": "removed by the broker's retention or compaction",
-    "maybe_pruned": "older than what the outbox keeps, so not judged",
+    "maybe_pruned": "older than the outbox's retention period, so not checked",
 }
 
 
-@command(*ONE_OUTBOX, "broker")
+@command(*OUTBOX_OPTIONS, "broker")
 def reconcile(
-    given: Given,
-    since: Annotated[str, option("--since TIME", "Events recorded since: 90m, 2d, or 2026-03-01T14:00 (UTC).")] = "1h",
+    context: CommandContext,
+    since: Annotated[
+        str, option("--since TIME", "Check events added since this time: 90m, 2d, or 2026-03-01T14:00 (UTC).")
+    ] = "1h",
     inbox: Inboxes = None,
     consumer: Consumers = None,
-    business: Annotated[str | None, option("--business SQL", "Gives the event id of each row since :since.")] = None,
-    applied: Annotated[
-        list[str] | None, option("--applied NAME=SQL", "Gives an event id for each time that this consumer acted.")
+    business: Annotated[
+        str | None, option("--business SQL", "A query that returns the event ID of each business row since :since.")
     ] = None,
-    topic: Annotated[list[str] | None, option("--topic NAME", "Read this topic, too; repeat it for more.")] = None,
-    grace: Annotated[int, option("--grace SECONDS", "How long a consumer may take.", min=0, max=10**7)] = 60,
-    out: Annotated[Path | None, option("--out FILE", "Write each discrepancy there, as a line of JSON.")] = None,
-    resume: Annotated[bool, option("--resume", "Go on where the last run with this --out ended.")] = False,
-    deadline: Deadline = 60,
+    applied: Annotated[
+        list[str] | None,
+        option("--applied NAME=SQL", "A query that returns an event ID for each time this consumer processed one."),
+    ] = None,
+    topic: Annotated[list[str] | None, option("--topic NAME", "Also read this topic. Repeatable.")] = None,
+    grace: Annotated[
+        int, option("--grace SECONDS", "How long a consumer may take to process an event.", min=0, max=10**7)
+    ] = 60,
+    out: Annotated[Path | None, option("--out FILE", "Write the discrepancies to this file, as JSON lines.")] = None,
+    resume: Annotated[bool, option("--resume", "Continue the last run that used the same --out file.")] = False,
+    timeout: RequestTimeout = 60,
 ) -> Result:
-    """Account for all events of a time: find ghosts, losses, duplicates, and what was not applied or applied twice."""
-    queries = dict(one.partition("=")[::2] for one in applied or ())
+    """Check a time range for lost or duplicated events.
+
+    The command compares the event IDs in your business tables, the outbox, the broker and the consumers' inboxes. It
+    also finds ghost messages, and events that a consumer skipped or processed twice. It changes nothing.
+    """
+    queries = dict(value.partition("=")[::2] for value in applied or ())
     if not all(queries.values()) or any(" " in name for name in queries):
-        raise typer.BadParameter("it takes a consumer's name, `=`, and a query", param_hint="--applied")
+        raise typer.BadParameter("expected a consumer's name, `=`, and a query", param_hint="--applied")
     if resume and out is None:
-        raise typer.BadParameter("it needs the --out of the run that was ended", param_hint="--resume")
+        raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
     from pillarbox.ops import reconcile as ops
     from pillarbox.ops.open_systems import open_places
 
-    scope = ops.Scope(when(since, "--since"), business, queries, tuple(topic or ()), grace)
-    opened = open_places(_outboxes(given), inbox or (), sources_of(consumer), deadline=deadline)
-    with opened as places, progress("rows read") as told:
-        report = ops.reconcile(places, scope, out, resume=resume, told=lambda rows: told(rows, None))
-    value = asdict(report) | {"balanced": report.balanced, "complete": report.complete}
-    return Result(value, lambda: _shown(report, out), code_of(report.gaps, fine=report.balanced))
+    scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
+    with (
+        open_places(_outboxes_to_read(context), inbox or (), parse_consumers(consumer), deadline=timeout) as systems,
+        progress("rows read") as update_progress,
+    ):
+        report = ops.reconcile(systems, scope, out, resume=resume, told=lambda rows: update_progress(rows, None))
+    data = asdict(report) | {"balanced": report.balanced, "complete": report.complete}
+    return Result(data, lambda: _render_report(report, out), exit_code_with_gaps(report.gaps, ok=report.balanced))
 
 
-def _outboxes(given: Given) -> dict[str, Config]:
-    """The one that is chosen, and then the others, whose events are no ghosts."""
+def _outboxes_to_read(context: CommandContext) -> dict[str, Config]:
+    """Return the selected outbox first. The others follow, so that their events are not reported as ghost messages."""
     from pillarbox.config.outboxes import each_outbox
 
-    first = given.settings()
-    others = {} if given.database else each_outbox(given.load().config)
-    return {given.outbox or "outbox": first} | {name: one for name, one in others.items() if one != first}
+    selected = context.settings()
+    configured = {} if context.database else each_outbox(context.load().config)
+    others = {name: settings for name, settings in configured.items() if settings != selected}
+    return {context.outbox or "outbox": selected} | others
 
 
-def _shown(report: Report, out: Path | None) -> list[str]:
-    read = ", ".join(f"{place} {rows:,}" for place, rows in report.read.items()) or "none"
+def _render_report(report: Report, out: Path | None) -> list[str]:
+    rows_read = ", ".join(f"{system} {rows:,}" for system, rows in report.read.items()) or "none"
     lines = [
-        _summary(report),
-        f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {read}",
+        _summarize(report),
+        f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}",
     ]
-    lines += [f"{count:,} {_EXCUSES[excuse]}" for excuse, count in report.excused.items()]
+    lines += [f"{count:,} {_BENIGN_REASONS[reason]}" for reason, count in report.excused.items()]
     for kind, count in report.found.items():
-        (meaning, cure), examples = MEANING[kind], [one for one in report.examples if one.kind is kind]
+        meaning, next_step = _DISCREPANCIES[kind]
+        examples = [example for example in report.examples if example.kind is kind]
         lines += ["", f"{count:,} {kind}: {meaning}"]
-        lines += [f"  {one.event_id}  {one.where}  {one.evidence}" for one in examples]
-        lines.append("  next: " + cure.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
+        lines += [f"  {example.event_id}  {example.where}  {example.evidence}" for example in examples]
+        lines.append("  next: " + next_step.format(file=shlex.quote(str(out or "FILE")), event=examples[0].event_id))
     if report.found:
-        lines += ["", f"All of them are in {out}." if out else "Run it again with --out FILE to get all of them."]
-    lines += gap_lines(report.gaps)
-    return [*lines, *(["Add --resume to ask only those again."] if out and not report.complete else [])]
+        lines += ["", f"The full list is in {out}." if out else "Run again with --out FILE to get the full list."]
+    lines += render_gaps(report.gaps)
+    if out and not report.complete:
+        lines.append("Add --resume to retry only the systems that were unavailable.")
+    return lines
 
 
-def _summary(report: Report) -> str:
+def _summarize(report: Report) -> str:
     if report.balanced:
-        return "Everything that was checked adds up."
-    found = counted(sum(report.found.values()), "discrepancy", "discrepancies")
-    return f"{found}." if report.complete else f"Incomplete: not every place has answered. {found} among the others."
+        return "All checked events are accounted for."
+    discrepancies = counted(sum(report.found.values()), "discrepancy", "discrepancies")
+    if report.complete:
+        return f"{discrepancies}."
+    return f"Incomplete: some systems were unavailable. {discrepancies} in the others."
+
+
+@command(*OUTBOX_OPTIONS)
+def requeue(
+    context: CommandContext,
+    event_ids: Annotated[
+        list[str] | None, typer.Argument(metavar="EVENT_ID", help="The events to requeue (default: all orphans).")
+    ] = None,
+    since: Since = None,
+    file: ReconcileFile = None,
+    unapplied: Annotated[
+        bool, option("--unapplied", "With --file: also requeue events that a consumer has not processed.")
+    ] = False,
+    dry_run: DryRun = False,
+    by: By = "",
+    reason: Reason = "not given",
+) -> Result:
+    """Publish lost events again, keeping their event IDs.
+
+    By default, the command requeues orphans: events that are not queued and have no receipt. With --file, it also
+    requeues the events that `reconcile` did not find in the broker. Each event is recorded in the audit log.
+    """
+    if bool(event_ids) + (since is not None) + (file is not None) > 1:
+        raise typer.BadParameter("use only one of event IDs, --since and --file")
+    if unapplied and file is None:
+        raise typer.BadParameter("requires --file", param_hint="--unapplied")
+    from pillarbox.ops import requeue as ops
+    from pillarbox.ops.discrepancies import Discrepancy, Kind, checked_file
+    from pillarbox.ops.find import event_id_of, moment_of
+
+    kinds = {Kind.ORPHAN, Kind.LOST, *([Kind.NOT_APPLIED, Kind.BEHIND] if unapplied else [])}
+    with context.open_outbox() as tables, progress("searching") as update_progress:
+        batches: ops.Batches
+        if file is not None:
+            batches = ops.listed(tables, (entry for entry in checked_file(file) if entry.kind in kinds))
+        elif event_ids:
+            batches = ops.listed(tables, [Discrepancy(Kind.ORPHAN, event_id_of(value)) for value in event_ids])
+        else:
+            start = None if since is None else moment_of(tables, parse_time(since, "--since"))
+            batches = ops.orphans(tables, start, update_progress)
+        result = ops.requeue(tables, batches, by=by, reason=reason, dry_run=dry_run)
+    examples = [*map(delivery_to_json, result.examples)]
+    data = {"matched": result.matched, "requeued": result.requeued, "dry_run": dry_run, "examples": examples}
+    return Result(data, lambda: _render_requeued(result, dry_run), ExitCode.OK if result.matched else ExitCode.FAILED)
+
+
+def _render_requeued(result: Requeued, dry_run: bool) -> object:
+    if not result.matched:
+        return "Nothing to requeue."
+    matched = counted(result.matched, "delivery", "deliveries")
+    return [
+        delivery_table(result.examples),
+        f"{matched} would be requeued; nothing was changed."
+        if dry_run
+        else f"{result.requeued:,} of {matched} requeued.",
+        "These events may have been delivered before, and may arrive after later events with the same key.",
+    ]

@@ -1,69 +1,93 @@
-"""`pillarbox relay`: bring committed events to the broker until told to stop."""
+"""`pillarbox relay`: publish committed events to the broker."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Annotated, Any, Final
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import LOG, RELAY, option, positive_seconds
-from pillarbox.cli.output import counted
+from pillarbox.cli.options import LOG_OPTIONS, RELAY_OPTIONS, option, positive_seconds
+from pillarbox.wording import counted
+
+BROKER_TIMEOUT: Final = 60.0
+"""How many seconds `--until-empty` waits for an unavailable broker if `--timeout` is not given."""
 
 
-@command(*ONE_OUTBOX, "broker", *RELAY, *LOG)
+@command(*OUTBOX_OPTIONS, "broker", *RELAY_OPTIONS, *LOG_OPTIONS)
 def relay(
-    given: Given,
+    context: CommandContext,
     until_empty: Annotated[
-        bool, option("--until-empty", "End when nothing is ready; exit 1 if something is left or died.")
+        bool,
+        option("--until-empty", "Stop when no events are ready. Exit with 1 if any remain or became dead letters."),
     ] = False,
     timeout: Annotated[
         float | None,
         option(
             "--timeout SECONDS",
-            "With --until-empty: give up then, exit 4 (default: after 60 s without the broker).",
+            "With --until-empty: exit with 4 after this time (default: after 60 s without the broker).",
             callback=positive_seconds,
         ),
     ] = None,
 ) -> Result:
-    """Publish committed events. SIGTERM or Ctrl-C: the batch in flight is finished or given back, then it ends.
+    """Publish committed events to the broker.
 
-    A broker that is away is waited for; nothing is charged to the events. Start more relays to go faster.
+    While the broker is unavailable, events wait in the outbox, and the outage does not count as an attempt. Start more
+    relays for more throughput. On SIGTERM or Ctrl-C, the relay finishes or releases the batch in flight and exits.
     """
     if timeout is not None and not until_empty:
-        raise typer.BadParameter("only together with --until-empty", param_hint="--timeout")
-    config = given.load().config
-    if given.outbox is not None:
+        raise typer.BadParameter("requires --until-empty", param_hint="--timeout")
+    config = context.load().config
+    if context.outbox is not None:
         from pillarbox.config import alone
 
-        config = alone(config, given.outbox)
-    from pillarbox.cli.relays.group import RelayGroup, run_group
-    from pillarbox.cli.relays.plan import RelayTask, planned_relays
-    from pillarbox.telemetry.server import ListenAddress
+        config = alone(config, context.outbox)
+    from pillarbox.cli.relay_runner import RelayGroup, plan_relays
+    from pillarbox.cli.signals import run_until_signaled
+    from pillarbox.telemetry.server import ListenAddress, serving
 
-    task = RelayTask(config, until_empty, timeout, database_given=given.database is not None)
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None
-    if config.relay.processes > 1:
-        from pillarbox.cli.relays.supervisor import run_processes
+    relays = RelayGroup(plan_relays(config, ignore_outboxes=context.database is not None))
+    broker_timeout = BROKER_TIMEOUT if until_empty and timeout is None else None
+    with serving(address, relays) if address else nullcontext(), _stop_after(timeout, relays.stop) as timed_out:
+        work = partial(relays.run, until_empty=until_empty, broker_timeout=broker_timeout)
+        run_until_signaled(work, relays.stop, config.relay.stop_deadline)
+    report = relays.report(count_remaining=until_empty)
+    if timed_out.is_set():
+        return Result(report, None, ExitCode.UNAVAILABLE, _explain_not_empty(report))
+    if until_empty and (report["remaining"] or report.get("dead")):
+        return Result(report, None, ExitCode.FAILED, _explain_not_empty(report))
+    return Result(report, None)
 
-        code, report = run_processes(task, address)
-    else:
-        code, report = run_group(RelayGroup(planned_relays(task)), task, address)
-    note = not_empty(report) if until_empty and code is not ExitCode.OK else ""
-    return Result(report, None, code, note)
+
+@contextmanager
+def _stop_after(seconds: float | None, stop: Callable[[], None]) -> Iterator[threading.Event]:
+    """Call `stop` after `seconds`, unless that is None. Yield an `Event` that is set when the time has expired."""
+    expired = threading.Event()
+
+    def expire() -> None:
+        expired.set()
+        stop()
+
+    timer = threading.Timer(seconds or 0.0, expire)
+    timer.daemon = True
+    if seconds is not None:
+        timer.start()
+    try:
+        yield expired
+    finally:
+        timer.cancel()
 
 
-def not_empty(report: Mapping[str, Any]) -> str:
-    """Why a relay that was to run until all is sent ended with something left, from its counters.
-
-    >>> not_empty({"left": 1, "dead": 2})
-    'Not empty: 1 event is left, see `pillarbox status`; 2 events died, see `pillarbox dead list`.'
-    """
-    parts = []
-    if left := report.get("left", 0):
-        parts.append(f"{counted(left, 'event is', 'events are')} left, see `pillarbox status`")
-    if dead := report.get("dead", 0):
-        parts.append(f"{counted(dead, 'event')} died, see `pillarbox dead list`")
-    return f"Not empty: {'; '.join(parts) or 'a relay did not end well, see its log'}."
+def _explain_not_empty(report: Mapping[str, Any]) -> str:
+    reasons = []
+    if remaining := report["remaining"]:
+        reasons.append(f"{counted(remaining, 'event is', 'events are')} left, see `pillarbox status`")
+    if dead := report.get("dead"):
+        reasons.append(f"{counted(dead, 'new dead letter')}, see `pillarbox dead-letters list`")
+    return f"Not empty: {'; '.join(reasons) or 'the relay timed out, see its log'}."

@@ -1,4 +1,7 @@
-"""`pillarbox status`: what is wrong, since when, why and what to do; then how many events are where."""
+"""`pillarbox status`, `runbook` and `ack`: show an outbox's findings, explain them and acknowledge them.
+
+A finding is a problem that Pillarbox has detected, together with its evidence and advice.
+"""
 
 from __future__ import annotations
 
@@ -11,100 +14,150 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
-from pillarbox.cli.options import Inboxes, option
-from pillarbox.cli.output import Styled, age, counted, printable, show
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
+from pillarbox.cli.options import By, Inboxes, Reason, option
+from pillarbox.cli.output import Styled, print_json, print_lines
 from pillarbox.errors import DatabaseUnavailableError
+from pillarbox.masking import printable
+from pillarbox.wording import age, counted
 
 if TYPE_CHECKING:
     from pillarbox.ops.facts import Facts, Finding
     from pillarbox.ops.status import Monitor, Status
 
-_COLOURS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
+_SEVERITY_COLORS: Final = {"critical": "red", "warning": "yellow", "notice": "cyan"}
+_CLEAR_SCREEN: Final = "\x1b[H\x1b[2J"
 
 
-@command(*ONE_OUTBOX)
+@command(*OUTBOX_OPTIONS)
 def status(
-    given: Given,
+    context: CommandContext,
     inbox: Inboxes = None,
     watch: Annotated[
-        float | None, option("--watch SECONDS", "Show it again and again, until Ctrl-C.", min=0.1, max=3600)
+        float | None, option("--watch SECONDS", "Refresh at this interval until Ctrl-C.", min=0.1, max=3600)
     ] = None,
 ) -> Result:
-    """Say what is wrong, since when, why, and what to do. Then count the events by state."""
+    """Show outbox health and event counts.
+
+    Each problem is shown with its start time, its cause and the suggested fix.
+    """
     from pillarbox.relay_factory import open_monitor
 
-    with open_monitor(given.settings(), inbox or ()) as monitor:
-        now = monitor.status()
+    with open_monitor(context.settings(), inbox or ()) as monitor:
+        current = monitor.status()
         if watch is not None:
-            _watch(monitor, watch, json=given.json)
-    return Result(_plain(now), lambda: list(_lines(now)))
+            _watch(monitor, watch, as_json=context.json)
+    return Result(_to_json(current), lambda: list(_render_status(current)))
 
 
-def _watch(monitor: Monitor, pause: float, *, json: bool) -> NoReturn:
-    """It outlasts an outage: that is when people watch."""
+@command()
+def runbook(
+    context: CommandContext,
+    name: Annotated[str | None, typer.Argument(metavar="NAME", help="Omit the name to list all runbooks.")] = None,
+) -> Result:
+    """Print step-by-step instructions for a problem or task.
+
+    There is a runbook for each finding of `status`, and for failovers, restores, rollouts, moves and sizing.
+    """
+    from pillarbox.ops import diagnose
+
+    if name is not None:
+        text = diagnose.runbook(name)
+        return Result({"name": name, "text": text}, text.rstrip().splitlines)
+    titles = {name: diagnose.runbook(name).partition("\n")[0].removeprefix("# ") for name in diagnose.runbooks()}
+    return Result({"runbooks": titles}, lambda: [f"{name:<24}{title}" for name, title in titles.items()])
+
+
+@command(*OUTBOX_OPTIONS)
+def ack(
+    context: CommandContext,
+    cause: Annotated[str, typer.Argument(metavar="CAUSE", help="The finding's cause, which is its runbook's name.")],
+    reason: Reason,
+    resolved: Annotated[
+        bool, option("--resolved", "Close a finding that does not clear automatically, such as broker-changed.")
+    ] = False,
+    by: By = "",
+) -> Result:
+    """Acknowledge a problem that `status` reports.
+
+    For the next four hours, `status` shows that you are working on the problem. Alerts are not silenced.
+    """
+    from pillarbox.ops.status import acknowledge
+
+    with context.open_outbox() as tables:
+        tables.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, settled=resolved))
+    message = f"{cause} is resolved." if resolved else f"{by} has acknowledged {cause}."
+    return Result({"cause": cause, "by": by, "resolved": resolved}, lambda: message)
+
+
+def _watch(monitor: Monitor, interval: float, *, as_json: bool) -> NoReturn:
+    """Print the status repeatedly. A database outage is shown, but does not end the command."""
     while True:
         try:
-            now = monitor.status()
-            value, lines = _plain(now), list(_lines(now))
+            current = monitor.status()
+            data, lines = _to_json(current), list(_render_status(current))
         except DatabaseUnavailableError as error:
-            value, lines = {"error": str(error)}, [str(error)]
-        if sys.stdout.isatty() and not json:
-            print("\x1b[H\x1b[2J", end="")
-        show(value, json_wanted=json, people=[*lines, ""].copy)
+            data, lines = {"error": str(error)}, [str(error)]
+        if as_json:
+            print_json(data)
+        else:
+            if sys.stdout.isatty():
+                print(_CLEAR_SCREEN, end="")
+            print_lines([*lines, ""])
         sys.stdout.flush()
-        time.sleep(pause)
+        time.sleep(interval)
 
 
-def _plain(now: Status) -> dict[str, object]:
-    facts = now.facts
+def _to_json(current: Status) -> dict[str, object]:
+    facts = current.facts
     return {
         "findings": [
-            asdict(one) | {"ack": one.ack and one.ack._asdict(), "runbook": one.cause} for one in now.findings
+            asdict(finding) | {"ack": finding.ack and finding.ack._asdict(), "runbook": finding.cause}
+            for finding in current.findings
         ],
-        "counts": now.counts,
-        "estimated": sorted(now.estimated),
-        "waiting": now.waiting if now.counts else None,
-        "oldest_age_seconds": now.oldest_age,
-        "destinations": [one._asdict() for one in facts.backlog.destinations] if facts.backlog else [],
-        "relays": [one._asdict() for one in facts.relays if one.alive_until > facts.now],
+        "counts": current.counts,
+        "estimated": sorted(current.estimated),
+        "waiting": current.waiting if current.counts else None,
+        "oldest_age_seconds": current.oldest_age,
+        "destinations": [destination._asdict() for destination in facts.backlog.destinations] if facts.backlog else [],
+        "relays": [relay._asdict() for relay in facts.relays if relay.alive_until > facts.now],
     }
 
 
-def _lines(now: Status) -> Iterator[str]:
+def _render_status(current: Status) -> Iterator[str]:
     from pillarbox.ops.status import WHY
 
-    for finding in now.findings:
-        head, *rest = _finding(finding, now.facts)
-        yield from (_coloured(head, _COLOURS[finding.severity]), *rest, "")
-    if now.facts.mode == "cdc":
-        yield from ("Debezium sends this outbox. Whether it works, `pillarbox cdc check` tells.", "")
-    elif not now.findings:
-        relays = sum(one.alive_until > now.facts.now for one in now.facts.relays)
-        yield from (_coloured(f"All is well: {counted(relays, 'relay')}, nothing is late.", "green"), "")
-    for state, count in now.counts.items():
-        number = f"{'about ' if state in now.estimated else ''}{count:,}"
+    facts = current.facts
+    for finding in current.findings:
+        yield from (*_render_finding(finding, facts), "")
+    if facts.mode == "cdc":
+        yield from ("Debezium publishes this outbox. Run `pillarbox cdc check` to check the connector.", "")
+    elif not current.findings:
+        relays = sum(relay.alive_until > facts.now for relay in facts.relays)
+        yield from (_colorize(f"Healthy: {counted(relays, 'relay')}, no delayed events.", "green"), "")
+    for state, count in current.counts.items():
+        number = f"{'about ' if state in current.estimated else ''}{count:,}"
         yield f" {state:<10} {number:>16}  {WHY.get(state, '') if count else ''}".rstrip()
-    if now.counts:
-        yield f" oldest unconfirmed: {age(now.oldest_age)}"
+    if current.counts:
+        yield f" oldest unconfirmed: {age(current.oldest_age)}"
 
 
-def _finding(one: Finding, facts: Facts) -> Iterator[str]:
-    yield f"{one.severity.upper():<9} {one.title}"
-    if one.since:
-        yield f"  since   {one.since:%F %T} UTC ({age(max(0.0, facts.age(one.since)))})"
-    if one.events:
-        yield f"  affects {counted(one.events, 'event')}" + (
-            f", at least {counted(one.keys, 'key')}" if one.keys else ""
-        )
-    yield from (f"  why     {line}" for line in one.evidence)
-    if one.ack:
-        yield f"  on it   {one.ack.reported_by}, since {one.ack.reported_at:%T} UTC: {one.ack.body}"
-    yield f"  do      {one.advice}"
-    yield from (f"            {line}" for line in one.commands)
-    yield f"  more    pillarbox runbook {one.cause}"
+def _render_finding(finding: Finding, facts: Facts) -> Iterator[str]:
+    yield _colorize(f"{finding.severity.upper():<9} {finding.title}", _SEVERITY_COLORS[finding.severity])
+    if finding.since:
+        yield f"  since   {finding.since:%F %T} UTC ({age(max(0.0, facts.age(finding.since)))})"
+    if finding.events:
+        keys = f", at least {counted(finding.keys, 'key')}" if finding.keys else ""
+        yield f"  affects {counted(finding.events, 'event')}{keys}"
+    yield from (f"  why     {line}" for line in finding.evidence)
+    if finding.ack:
+        yield f"  acked   by {finding.ack.reported_by} at {finding.ack.reported_at:%T} UTC: {finding.ack.body}"
+    yield f"  fix     {finding.advice}"
+    yield from (f"            {line}" for line in finding.commands)
+    yield f"  more    pillarbox runbook {finding.cause}"
 
 
-def _coloured(text: str, colour: str) -> str:
-    plain = not sys.stdout.isatty() or os.environ.get("NO_COLOR")
-    return text if plain else Styled(typer.style(printable(text), fg=colour, bold=True))
+def _colorize(text: str, color: str) -> str:
+    if not sys.stdout.isatty() or os.environ.get("NO_COLOR"):
+        return text
+    return Styled(typer.style(printable(text), fg=color, bold=True))

@@ -1,91 +1,192 @@
-"""`pillarbox trace EVENT_ID`: one event from its commit to each consumer, with a verdict."""
+"""`pillarbox find` and `pillarbox trace`: search for events, and follow one event to its consumers."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from pillarbox.cli.command import ONE_OUTBOX, Given, Result, command
-from pillarbox.cli.commands.find import delivery_table, delivery_value
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command
 from pillarbox.cli.exit_codes import ExitCode
-from pillarbox.cli.options import Inboxes, option
+from pillarbox.cli.options import ErrorText, EventType, Inboxes, Key, Limit, Since, option, parse_time, positive_seconds
 from pillarbox.cli.output import table
+from pillarbox.errors import DatabaseUnavailableError
 
 if TYPE_CHECKING:
     from rich.table import Table
 
+    from pillarbox.ops.find import DeliveryState, Found
     from pillarbox.ops.places import Gap
     from pillarbox.ops.trace import Trace
 
 Consumers = Annotated[
     list[str] | None,
-    option("--consumer NAME[=SOURCE]", "Only this consumer, which reads that topic or queue; repeat it for more."),
+    option("--consumer NAME[=SOURCE]", "Only this consumer, optionally with the topic or queue it reads. Repeatable."),
 ]
-Deadline = Annotated[int, option("--deadline SECONDS", "For each answer of a server.", min=1, max=3_600)]
+RequestTimeout = Annotated[int, option("--timeout SECONDS", "Timeout of each request to a server.", min=1, max=3_600)]
 
 
-@command(*ONE_OUTBOX, "broker")
+@command(*OUTBOX_OPTIONS)
+def find(
+    context: CommandContext,
+    event_id: Annotated[str | None, typer.Argument(metavar="EVENT_ID", help="Only the event with this ID.")] = None,
+    aggregate: Annotated[str | None, option("--aggregate ID", "Only events of the aggregate with this ID.")] = None,
+    aggregate_type: Annotated[
+        str | None, option("--aggregate-type NAME", "Only events of aggregates of this type.")
+    ] = None,
+    key: Key = None,
+    event_type: EventType = None,
+    error: ErrorText = None,
+    since: Since = None,
+    until: Annotated[str | None, option("--until TIME", "Only events added until this time.")] = None,
+    limit: Limit = 20,
+    before: Annotated[int | None, option("--before N", "Continue where a previous search stopped.", min=1)] = None,
+    timeout: Annotated[
+        float, option("--timeout SECONDS", "Maximum time to search each outbox.", callback=positive_seconds)
+    ] = 10.0,
+) -> Result:
+    """Search for events by ID, key, type, time or error.
+
+    The newest events are listed first. The output states how far back the search went.
+    """
+    from pillarbox.ops import find as ops
+    from pillarbox.relay_factory import open_tables
+
+    times = [
+        None if text is None else parse_time(text, name) for text, name in ((since, "--since"), (until, "--until"))
+    ]
+    outboxes, searches = context.settings_by_outbox(), {}
+    if before is not None and len(outboxes) > 1:
+        raise typer.BadParameter("requires --outbox when several outboxes are configured", param_hint="--before")
+    for name, settings in outboxes.items():
+        try:
+            with open_tables(settings) as tables:
+                timestamps = (None if time is None else ops.moment_of(tables, time) for time in times)
+                query = ops.Query(event_id, aggregate_type, aggregate, key, event_type, error, *timestamps)
+                searches[name] = ops.find(tables, query, limit=limit, before=before, seconds=timeout)
+        except DatabaseUnavailableError as outage:
+            if len(outboxes) == 1:
+                raise
+            searches[name] = ops.Found(trouble=outage.message)
+    return _search_result(searches)
+
+
+def _search_result(searches: Mapping[str, Found]) -> Result:
+    events = [
+        {"outbox": name} | delivery_to_json(delivery)
+        for name, search in searches.items()
+        for delivery in search.deliveries
+    ]
+    searched = [
+        {"outbox": name, "back_to": search.back_to, "next": search.next, "error": search.trouble}
+        for name, search in searches.items()
+    ]
+    code = ExitCode.OK if events else ExitCode.FAILED
+    if any(search.trouble for search in searches.values()):
+        code = ExitCode.UNAVAILABLE
+    return Result({"events": events, "searched": searched}, lambda: _render_searches(searches), code)
+
+
+def _render_searches(searches: Mapping[str, Found]) -> list[Table | str]:
+    parts: list[Table | str] = []
+    for name, search in searches.items():
+        if len(searches) > 1:
+            parts.append(f"{name}:")
+        if search.deliveries or not search.trouble:
+            parts.append(delivery_table(search.deliveries) if search.deliveries else "No event found.")
+        if search.trouble:
+            parts.append(f"Unavailable: {search.trouble}")
+        if search.next is not None:
+            back_to = f"{search.back_to:%Y-%m-%d %H:%M:%S} UTC" if search.back_to else f"row {search.next}"
+            parts.append(f"Searched back to {back_to}; for older events add --before {search.next}")
+        elif not search.trouble:
+            parts.append("The search is complete. It does not include events that were pruned.")
+    return parts
+
+
+@command(*OUTBOX_OPTIONS, "broker")
 def trace(
-    given: Given,
-    event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's id, as `find` shows it.")],
+    context: CommandContext,
+    event_id: Annotated[str, typer.Argument(metavar="EVENT_ID", help="The event's ID, as shown by `find`.")],
     inbox: Inboxes = None,
     consumer: Consumers = None,
-    deadline: Deadline = 5,
+    timeout: RequestTimeout = 5,
 ) -> Result:
-    """Follow one event through outbox, broker and consumers, and say where it is and what to do."""
+    """Follow one event through outbox, broker and consumers.
+
+    The output shows where the event is, its timeline, and the command to run next.
+    """
     from pillarbox.ops.open_systems import open_places
-    from pillarbox.ops.trace import trace as follow
+    from pillarbox.ops.trace import trace as trace_event
 
-    with open_places(given.each_outbox(), inbox or (), sources_of(consumer), deadline=deadline) as places:
-        found = follow(places, event_id)
-    outbox = found.facts.outbox
-    value = {
-        "event_id": found.facts.event_id,
+    with open_places(context.settings_by_outbox(), inbox or (), parse_consumers(consumer), deadline=timeout) as systems:
+        result = trace_event(systems, event_id)
+    outbox = result.facts.outbox
+    data = {
+        "event_id": result.facts.event_id,
         "outbox": outbox.name if outbox else None,
-        "verdict": asdict(found.verdict),
-        "timeline": [*map(asdict, found.timeline)],
-        "deliveries": [*map(delivery_value, outbox.deliveries if outbox else ())],
-        "neighbours": [*map(delivery_value, outbox.neighbours if outbox else ())],
-        "gaps": [*map(asdict, found.facts.gaps)],
+        "verdict": asdict(result.verdict),
+        "timeline": [*map(asdict, result.timeline)],
+        "deliveries": [*map(delivery_to_json, outbox.deliveries if outbox else ())],
+        "neighbors": [*map(delivery_to_json, outbox.neighbours if outbox else ())],
+        "gaps": [*map(asdict, result.facts.gaps)],
     }
-    return Result(value, lambda: _shown(found), code_of(found.facts.gaps, fine=found.verdict.fine))
+    return Result(data, lambda: _render_trace(result), exit_code_with_gaps(result.facts.gaps, ok=result.verdict.fine))
 
 
-def sources_of(consumers: Sequence[str] | None) -> dict[str, tuple[str, ...]]:
-    """What ``--consumer`` says."""
-    pairs = [one.partition("=")[::2] for one in consumers or ()]
-    return {name: tuple(source for its, source in pairs if its == name and source) for name, _ in pairs}
-
-
-def code_of(gaps: Sequence[Gap], *, fine: bool) -> ExitCode:
-    """A partial answer is never a yes."""
-    if any(gap.failed for gap in gaps):
-        return ExitCode.UNAVAILABLE
-    return ExitCode.OK if fine else ExitCode.FAILED
-
-
-def gap_lines(gaps: Sequence[Gap]) -> list[str]:
-    """A line for each, after an empty one."""
-    lines = [f"{'NO ANSWER' if gap.failed else 'not checked'}: {gap.place}: {gap.reason}" for gap in gaps]
-    return ["", *lines] if lines else []
-
-
-def _shown(found: Trace) -> object:
-    from rich.console import Group
-
+def _render_trace(result: Trace) -> list[Table | str]:
     from pillarbox.ops.trace.facts import NEAR
 
-    parts: list[Table | str] = [found.verdict.sentence]
-    if found.verdict.command:
-        parts.append(f"  next: {found.verdict.command}")
-    if found.timeline:
+    parts: list[Table | str] = [result.verdict.sentence]
+    if result.verdict.command:
+        parts.append(f"  next: {result.verdict.command}")
+    if result.timeline:
         rows = [
-            (f"{s.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if s.at else "now", s.place, s.what, s.words) for s in found.timeline
+            (f"{step.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if step.at else "now", step.place, step.what, step.words)
+            for step in result.timeline
         ]
-        parts += ["", table(("UTC", "where", "what", ""), rows)]
-    if (outbox := found.facts.outbox) and outbox.neighbours:
-        parts += ["", delivery_table(outbox.neighbours, f"Events of its key, within {NEAR:,} rows:")]
-    return Group(*parts, *gap_lines(found.facts.gaps))
+        parts += ["", table(("UTC", "system", "step", "details"), rows)]
+    if (outbox := result.facts.outbox) and outbox.neighbours:
+        parts += ["", delivery_table(outbox.neighbours, f"Events with the same key, within {NEAR:,} rows:")]
+    return [*parts, *render_gaps(result.facts.gaps)]
+
+
+def delivery_to_json(delivery: DeliveryState) -> dict[str, object]:
+    """Merge the fields of a delivery and of its event into one JSON object."""
+    name, routing_key = delivery.destination
+    fields = delivery.event._asdict() | delivery._asdict() | {"destination": name, "routing_key": routing_key}
+    return {field: value for field, value in fields.items() if field not in ("event", "destinations")}
+
+
+def delivery_table(deliveries: Sequence[DeliveryState], title: str | None = None) -> Table:
+    """Build a table with one row per delivery."""
+    columns = ("event id", "recorded at", "type", "key", "destination", "state", "error")
+    rows = [
+        (d.event.event_id, d.event.recorded_at, d.event.event_type, d.event.key, d.destination.name, d.state, d.error)
+        for d in deliveries
+    ]
+    return table(columns, rows, title=title)
+
+
+def parse_consumers(values: Sequence[str] | None) -> dict[str, tuple[str, ...]]:
+    """Parse the `--consumer NAME[=SOURCE]` options into the sources of each consumer."""
+    sources: dict[str, tuple[str, ...]] = {}
+    for value in values or ():
+        name, _, source = value.partition("=")
+        sources[name] = sources.get(name, ()) + ((source,) if source else ())
+    return sources
+
+
+def exit_code_with_gaps(gaps: Sequence[Gap], *, ok: bool) -> ExitCode:
+    """Return the exit code for a result. It is never OK if a database or broker failed to respond."""
+    if any(gap.failed for gap in gaps):
+        return ExitCode.UNAVAILABLE
+    return ExitCode.OK if ok else ExitCode.FAILED
+
+
+def render_gaps(gaps: Sequence[Gap]) -> list[str]:
+    """Describe each database or broker that could not be checked."""
+    lines = [f"{'UNAVAILABLE' if gap.failed else 'not checked'}: {gap.place}: {gap.reason}" for gap in gaps]
+    return ["", *lines] if lines else []

@@ -18,7 +18,7 @@ from pillarbox.wording import counted
 def dead_letters(at: Installation) -> Seen:
     if dead := at.outbox.read(rows.dead_letters):
         yield warned(
-            f"{'at least ' if dead == rows.SAMPLE else ''}{counted(dead, 'dead letter')}", "pillarbox dead list"
+            f"{'at least ' if dead == rows.SAMPLE else ''}{counted(dead, 'dead letter')}", "pillarbox dead-letters list"
         )
     else:
         yield passed("no dead letter waits")

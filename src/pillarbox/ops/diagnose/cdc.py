@@ -100,7 +100,7 @@ def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
                 "They were published late, possibly after later events with the same key."
                 " Find out why they were not logged, then close this finding."
             ),
-            commands=["pillarbox ack log-incomplete --settled --reason TEXT"],
+            commands=["pillarbox ack log-incomplete --resolved --reason TEXT"],
             evidence=[
                 f"relay {incident.reported_by} found some in rows {incident.first_id:,} to {incident.last_id:,}"
                 for incident in incidents[:3]

@@ -104,7 +104,7 @@ def check_rewind(facts: Facts) -> Iterator[Finding]:
         advice,
         commands=[
             f"pillarbox reconcile --since {math.ceil(facts.age(affected_since) / 60) + 5}m",
-            "pillarbox ack database-rewound --settled --reason TEXT",
+            "pillarbox ack database-rewound --resolved --reason TEXT",
         ],
         evidence=[f"relay {incident.reported_by} {incident.body}" for incident in incidents[:3]],
         since=min(incident.reported_at for incident in incidents),

@@ -32,7 +32,7 @@ def check_destinations(facts: Facts) -> Iterator[Finding]:
             "critical",
             title,
             gettext("{fix} The events are then published within 15 s. Waiting does not count as an attempt.", fix=fix),
-            commands=[join(["pillarbox", "held", "list", "--destination", name])],
+            commands=[join(["pillarbox", "holds", "list", "--destination", name])],
             evidence=[error],
             since=since,
             events=backlog.waiting if backlog else None,
@@ -70,7 +70,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
         if group.event_id is None:
             title = gettext("{dead_letters} without an event", dead_letters=amount)
             advice = gettext("The events were deleted manually. Discard the remaining rows.")
-            commands = ["pillarbox dead discard --without-event --reason TEXT"]
+            commands = ["pillarbox dead-letters discard --without-event --reason TEXT"]
         else:
             title = gettext(
                 "{dead_letters} of type {type!r} for {destination!r}",
@@ -81,8 +81,8 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             advice = gettext("Inspect one of them, fix the cause, then replay them.")
             selection = join(["--destination", group.destination, "--type", group.event_type])
             commands = [
-                join(["pillarbox", "dead", "show", group.event_id]),
-                f"pillarbox dead replay {selection} --reason TEXT",
+                join(["pillarbox", "dead-letters", "show", group.event_id]),
+                f"pillarbox dead-letters replay {selection} --reason TEXT",
             ]
         yield Finding(
             "dead-letters",
@@ -102,7 +102,7 @@ def check_dead_letters(facts: Facts) -> Iterator[Finding]:
             "warning",
             ngettext("{n:,} more group of dead letters", "{n:,} more groups of dead letters", len(remaining)),
             gettext("List all dead letters by reason."),
-            commands=["pillarbox dead list --by reason"],
+            commands=["pillarbox dead-letters list --group-by reason"],
             events=round(sum(group.events for group in remaining) * scale),
         )
 
@@ -133,9 +133,9 @@ def check_held_keys(facts: Facts) -> Iterator[Finding]:
             title,
             gettext(
                 "Fix the cause and replay the dead letter, which preserves the order."
-                " To continue without it, run `pillarbox held skip KEY`."
+                " To continue without it, run `pillarbox holds skip KEY`."
             ),
-            commands=[f"pillarbox held list {selection}", f"pillarbox dead replay {selection} --reason TEXT"],
+            commands=[f"pillarbox holds list {selection}", f"pillarbox dead-letters replay {selection} --reason TEXT"],
             evidence=[hold.reason],
             since=hold.since,
             events=min(waiting[hold.destination], facts.count("HELD")),
@@ -207,7 +207,10 @@ def check_consumers(facts: Facts) -> Iterator[Finding]:
             gettext("Resolve the external effect if it is still in doubt, then replay the events.")
             if "PB-044" in group.reason
             else gettext("Inspect the dead letters, fix the handler, then replay them."),
-            commands=[f"pillarbox dead list {selection}", f"pillarbox dead replay {selection} --all --reason TEXT"],
+            commands=[
+                f"pillarbox dead-letters list {selection}",
+                f"pillarbox dead-letters replay {selection} --all --reason TEXT",
+            ],
             evidence=[group.reason],
             since=group.since,
             events=group.events,

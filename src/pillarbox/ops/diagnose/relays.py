@@ -82,7 +82,7 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
                 "If the broker was re-created, its unconsumed messages are lost."
                 " Check for them, then close this finding."
             ),
-            commands=["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --settled --reason TEXT"],
+            commands=["pillarbox reconcile --since 1h", "pillarbox ack broker-changed --resolved --reason TEXT"],
             evidence=[f"relay {change.reported_by} {change.body}" for change in changes[:3]],
             since=min(change.reported_at for change in changes),
         )
@@ -168,7 +168,7 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
         "critical",
         gettext("Relays have crashed while publishing {count} times in a row", count=looping[0].crashes),
         gettext("Keep restarting the relay. It isolates the event that causes the crash and makes it a dead letter."),
-        commands=["pillarbox relay", "pillarbox dead list --error crash-loop"],
+        commands=["pillarbox relay", "pillarbox dead-letters list --error crash-loop"],
         evidence=[
             f"partition {partition.number}: {partition.crashes} crashes with rows {partition.first_id or 1:,} to"
             f" {partition.recovery_max_id:,} in flight"

@@ -101,7 +101,7 @@ def dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
     if event is None:
         raise DeadLetterNotFoundError(
             f"The event of {event_id} is gone, deleted by hand; what is left is its error: {rows[0].error}.",
-            fix=f"`pillarbox dead discard {event_id}`; then `prune --keep-dead` removes it.",
+            fix=f"`pillarbox dead-letters discard {event_id}`; then `prune --keep-dead` removes it.",
         )
     replays = connection.execute(
         select(outbox_replay).where(outbox_replay.c.id == event.id).order_by(outbox_replay.c.seq)

@@ -124,7 +124,7 @@ def _find_problems(facts: Facts) -> Iterator[Verdict]:
         for source, error in consumer.set_aside.items():
             selection = shlex.join([facts.event_id, "--consumer", consumer.name, "--source", source])
             sentence = gettext("{consumer} dead-lettered it: {error}", consumer=consumer.name, error=error)
-            yield Verdict("set_aside", sentence, f"pillarbox dead replay {selection}")
+            yield Verdict("set_aside", sentence, f"pillarbox dead-letters replay {selection}")
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
@@ -135,10 +135,12 @@ def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
             return Verdict("orphan", sentence, f"pillarbox requeue {event_id}")
         case "DEAD":
             sentence = gettext("Dead letter for {to}: {error}", to=to, error=error)
-            return Verdict("dead", sentence, f"pillarbox dead replay {event_id}")
+            return Verdict("dead", sentence, f"pillarbox dead-letters replay {event_id}")
         case "HELD":
             sentence = gettext("Held for {to}: {error}", to=to, error=error)
-            return Verdict("held", sentence, f"pillarbox held list --key {shlex.quote(delivery.event.key or event_id)}")
+            return Verdict(
+                "held", sentence, f"pillarbox holds list --key {shlex.quote(delivery.event.key or event_id)}"
+            )
         case "RETRY":
             sentence = gettext("Publishing to {to} will be retried. Last error: {error}", to=to, error=error)
             return Verdict("retry", sentence, "pillarbox status")

@@ -24,7 +24,7 @@ class Command(BaseCommand):
     requires_system_checks = ("pillarbox",)
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("args", metavar="relay | consume | status | dead …", nargs=argparse.REMAINDER)
+        parser.add_argument("args", metavar="relay | consume | status | dead-letters …", nargs=argparse.REMAINDER)
 
     def handle(self, *arguments: str, **options: Any) -> None:
         application = Application(engines.command_settings(), discover)

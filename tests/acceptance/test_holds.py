@@ -1,4 +1,4 @@
-"""`pillarbox held` and `dead discard`: a key whose first event was given up, and what an operator does about it."""
+"""`pillarbox holds` and `dead-letters discard`: a key behind a dead letter, and what an operator does about it."""
 
 from __future__ import annotations
 
@@ -65,8 +65,8 @@ def test_what_is_held_shows_in_the_status_and_in_the_list_with_its_reason(inline
     counts = inline.run("status", "--json", env=held.env).json
     assert (counts["counts"]["HELD"], counts["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
     assert "wait behind another event of their key or destination" in inline.run("status", env=held.env).out
-    found = inline.run("held", "list", "--json", env=held.env).json
-    (one,) = found["held"]
+    found = inline.run("holds", "list", "--json", env=held.env).json
+    (one,) = found["holds"]
     assert found["total"] == 1
     assert {name: one[name] for name in ("key", "destination", "mode", "head_event_id", "waiting", "due_at")} == {
         "key": "7",
@@ -76,35 +76,37 @@ def test_what_is_held_shows_in_the_status_and_in_the_list_with_its_reason(inline
         "waiting": 2,
         "due_at": None,
     }
-    table = inline.run("held", "list", env=held.env).out
+    table = inline.run("holds", "list", env=held.env).out
     assert all(part in table for part in (held.ids[0], "orders", "dead", "[no] such exchange"))
-    assert inline.run("held", "list", "--destination", "others", env=held.env).out == "Nothing is held.\n"
+    assert inline.run("holds", "list", "--destination", "others", env=held.env).out == "Nothing is held.\n"
 
 
 def test_a_replayed_head_is_sent_first_and_the_others_follow_in_order(inline: Inline, held: HeldShop) -> None:
     """C071, C072: the key goes on by the operator's word, and in order."""
     assert drain(inline, held.shop) == 0
-    assert inline.run("dead", "replay", held.ids[0], env=held.env).code == 0
+    assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 0
     assert drain(inline, held.shop) == 3
     assert held.offsets() == held.ids
-    assert inline.run("held", "list", "--json", env=held.env).json["total"] == 0
+    assert inline.run("holds", "list", "--json", env=held.env).json["total"] == 0
 
 
 def test_released_the_others_overtake_the_dead_one(inline: Inline, held: HeldShop) -> None:
-    released = inline.run("held", "release", "7", env=held.env)
+    released = inline.run("holds", "release", "7", env=held.env)
     assert (released.code, released.out) == (0, "1 held key was released.\n")
-    listed = inline.run("held", "list", env=held.env).out  # no relay has come by yet
+    listed = inline.run("holds", "list", env=held.env).out  # no relay has come by yet
     assert "drain" in listed
     assert "let go" in listed
     assert "unroutable" not in listed
     assert drain(inline, held.shop) == 2
-    assert inline.run("held", "list", env=held.env).out == "Nothing is held.\n"
+    assert inline.run("holds", "list", env=held.env).out == "Nothing is held.\n"
     assert held.states() == ["DEAD", "SENT", "SENT"]
     assert held.offsets() == held.ids[1:]
 
 
 def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop) -> None:
-    assert inline.run("held", "release", "--all-of", "orders", "--json", env=held.env).json == {"released": 1}
+    assert inline.run("holds", "release", "--all", "--destination", "orders", "--json", env=held.env).json == {
+        "released": 1
+    }
     assert drain(inline, held.shop) == 2
 
 
@@ -112,7 +114,7 @@ def test_a_whole_destination_is_released_at_once(inline: Inline, held: HeldShop)
 def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
     inline: Inline, held: HeldShop, command: str
 ) -> None:
-    words = ("held", "skip", "7") if command == "skip" else ("dead", "discard", held.ids[0])
+    words = ("holds", "skip", "7") if command == "skip" else ("dead-letters", "discard", held.ids[0])
     done = inline.run(*words, "--reason", "order was cancelled", "--by", "anna", env=held.env)
     assert done.code == 0, done.err
     assert drain(inline, held.shop) == 2
@@ -120,24 +122,24 @@ def test_skipped_or_buried_the_head_is_kept_for_the_record_and_the_others_go(
     audit = held.shop.rows("SELECT replayed_by, reason, attempts, error FROM outbox_replay")
     assert audit == [("anna", "discarded: order was cancelled", 3, "unroutable: [no] such exchange")]
     assert "given up for good" in inline.run("status", env=held.env).out
-    assert inline.run("dead", "replay", held.ids[0], env=held.env).code == 1
-    shown = inline.run("dead", "show", held.ids[0], "--json", env=held.env).json
-    assert [one["state"] for one in shown["letters"]] == ["DISCARDED"]
+    assert inline.run("dead-letters", "replay", held.ids[0], env=held.env).code == 1
+    shown = inline.run("dead-letters", "show", held.ids[0], "--json", env=held.env).json
+    assert [one["state"] for one in shown["dead_letters"]] == ["DISCARDED"]
     assert shown["replays"][0]["replayed_by"] == "anna"
-    assert "discarded" in inline.run("dead", "show", held.ids[0], env=held.env).out
+    assert "discarded" in inline.run("dead-letters", "show", held.ids[0], env=held.env).out
 
 
 @pytest.mark.parametrize(
     ("words", "code"),
     [
-        (("held", "release"), 2),
-        (("held", "release", "7", "--all-of", "orders"), 2),
-        (("held", "release", "--all-of", "orders", "--destination", "x"), 2),
-        (("held", "skip", "7"), 2),
-        (("dead", "discard", "some-id"), 2),
-        (("held", "release", "nobody"), 1),
-        (("held", "skip", "nobody", "--reason", "x"), 1),
-        (("dead", "discard", "nobody", "--reason", "x"), 1),
+        (("holds", "release"), 2),
+        (("holds", "release", "7", "--all", "--destination", "orders"), 2),
+        (("holds", "release", "--all"), 2),
+        (("holds", "skip", "7"), 2),
+        (("dead-letters", "discard", "some-id"), 2),
+        (("holds", "release", "nobody"), 1),
+        (("holds", "skip", "nobody", "--reason", "x"), 1),
+        (("dead-letters", "discard", "nobody", "--reason", "x"), 1),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else str(value),
 )

@@ -1,0 +1,19 @@
+"""Options that several lab commands share."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pillarbox.cli.options import option
+
+LabDatabase = Annotated[
+    str | None, option("--database URL", "The server on which to create pillarbox_lab_* databases.")
+]
+LabBroker = Annotated[
+    str | None,
+    option("--broker URL", "The kafka:// or amqp:// broker on which to create pillarbox_lab_* destinations."),
+]
+KafkaVia = Annotated[
+    str | None,
+    option("--kafka-via LIST", "ADVERTISED=REAL address of each Kafka broker, to inject network faults there too."),
+]

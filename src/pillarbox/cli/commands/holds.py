@@ -1,0 +1,100 @@
+"""`pillarbox holds`: list, release and skip holds.
+
+A hold keeps later events of an ordering key or a destination waiting while an earlier event cannot be published.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group
+from pillarbox.cli.exit_codes import ExitCode
+from pillarbox.cli.options import By, Destination, Key, Limit, Reason, option
+from pillarbox.cli.output import table
+from pillarbox.wording import counted
+
+if TYPE_CHECKING:
+    from pillarbox.ops.held import HeldPage
+
+app = group("List or release events that wait behind a failed event.")
+
+_KEY_HELP = "The ordering key. For an event without a key, use its event ID."
+
+
+@app.command("list")
+@command(*OUTBOX_OPTIONS)
+def list_holds(context: CommandContext, destination: Destination = None, key: Key = None, limit: Limit = 50) -> Result:
+    """List held keys and destinations, oldest first."""
+    from pillarbox.ops.held import page
+
+    with context.open_outbox() as tables:
+        holds = tables.read(lambda connection: page(connection, destination=destination, limit=limit, key=key))
+    data = {"holds": [hold._asdict() for hold in holds.keys], "total": holds.total}
+    return Result(data, lambda: _render_holds(holds))
+
+
+@app.command("release")
+@command(*OUTBOX_OPTIONS)
+def release_holds(
+    context: CommandContext,
+    key: Annotated[str | None, typer.Argument(metavar="KEY", help=_KEY_HELP)] = None,
+    destination: Destination = None,
+    all_keys: Annotated[bool, option("--all", "Release every key of the --destination.")] = False,
+) -> Result:
+    """Publish the waiting events now.
+
+    If a dead letter caused the hold, it remains a dead letter, and the later events of its key are published first.
+    """
+    if (key is not None) == all_keys or (all_keys and destination is None):
+        raise typer.BadParameter("specify either a key, or --all together with --destination")
+    from pillarbox.ops.held import release_destination, release_key
+
+    with context.open_outbox() as tables:
+        if key is None:
+            return _action_result(release_destination(tables, destination or ""), "released")
+        return _action_result(release_key(tables, key, destination), "released")
+
+
+@app.command("skip")
+@command(*OUTBOX_OPTIONS)
+def skip_hold(
+    context: CommandContext,
+    key: Annotated[str, typer.Argument(metavar="KEY", help=_KEY_HELP)],
+    reason: Reason,
+    destination: Destination = None,
+    by: By = "",
+) -> Result:
+    """Discard the event that blocks a key, and publish the rest."""
+    from pillarbox.ops.held import skip
+
+    with context.open_outbox() as tables:
+        return _action_result(skip(tables, key, destination, by=by, reason=reason), "skipped")
+
+
+def _action_result(count: int, verb: str) -> Result:
+    message = f"{counted(count, 'held key was', 'held keys were')} {verb}." if count else "No hold matches."
+    return Result({verb: count}, lambda: message, ExitCode.OK if count else ExitCode.FAILED)
+
+
+def _render_holds(page: HeldPage) -> object:
+    if not page.keys:
+        return "Nothing is held."
+    columns = ("partition", "key", "destination", "mode", "behind event", "waiting", "since", "due", "reason")
+    rows = [
+        (
+            hold.partition_no,
+            "(all)" if hold.key is None else hold.key,
+            hold.destination,
+            hold.mode,
+            hold.head_event_id or None,
+            hold.waiting,
+            hold.since,
+            hold.due_at,
+            "released: the partition's relay will publish the waiting events" if hold.mode == "drain" else hold.reason,
+        )
+        for hold in page.keys
+    ]
+    not_shown = page.total - len(page.keys)
+    return [table(columns, rows), *([f" and {not_shown:,} more"] if not_shown > 0 else [])]

@@ -1,0 +1,115 @@
+"""`pillarbox dashboard` and `pillarbox metrics`: HTTP servers for monitoring an outbox."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, cast
+
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, command
+from pillarbox.cli.options import LOG_OPTIONS, By, Inboxes, option, positive_seconds
+from pillarbox.logs import get_logger
+
+if TYPE_CHECKING:
+    from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
+    from pillarbox.telemetry.snapshot import Snapshot
+
+log = get_logger("pillarbox.telemetry")
+
+
+@command(*OUTBOX_OPTIONS, "broker", *LOG_OPTIONS)
+def dashboard(
+    context: CommandContext,
+    http: Annotated[str, option("--http HOST:PORT", "Loopback address to listen on.")] = "127.0.0.1:9470",
+    inbox: Inboxes = None,
+    metrics_urls: Annotated[list[str] | None, option("--metrics URL", "A consumer's /metrics URL. Repeatable.")] = None,
+    read_only: Annotated[bool, option("--read-only", "Disable all actions, such as replaying dead letters.")] = False,
+    payloads: Annotated[
+        str, option("--payloads WHO", "Who can see payloads: nobody, operators or everybody.")
+    ] = "operators",
+    mask: Annotated[
+        list[str] | None, option("--mask NAME", "Also hide payload fields whose name contains this text. Repeatable.")
+    ] = None,
+    trace_url: Annotated[str | None, option("--trace-url URL", "Link to your trace viewer, with {trace_id}.")] = None,
+    session_timeout: Annotated[
+        float, option("--session-timeout SECONDS", "How long a browser stays logged in.", callback=positive_seconds)
+    ] = 28_800,
+    by: By = "",
+) -> None:
+    """Serve the web dashboard.
+
+    The command prints a login URL that can be used once.
+    """
+    from pillarbox.cli.signals import run_until_signaled
+    from pillarbox.dashboard import DashboardOptions, User
+    from pillarbox.dashboard.standalone import serving
+    from pillarbox.telemetry.server import ListenAddress
+
+    def print_login_url(url: str) -> None:
+        print(json.dumps({"url": url}) if context.json else f"Open this one-time login URL: {url}", flush=True)
+
+    title, stopping = context.outbox or "Pillarbox", threading.Event()
+    options = DashboardOptions(title, inbox or (), metrics_urls or (), mask or (), cast("Any", payloads), trace_url)
+    user = User(by, "viewer" if read_only else "operator")
+    with serving(context.settings(), options, user, ListenAddress.parse(http), print_login_url, session_timeout):
+        run_until_signaled(stopping.wait, stopping.set, timeout=5.0)
+
+
+@command(*OUTBOX_OPTIONS, *LOG_OPTIONS)
+def metrics(
+    context: CommandContext,
+    http: Annotated[
+        str, option("--http HOST:PORT", "Serve /metrics, /ready and /health on this address.")
+    ] = "127.0.0.1:9465",
+    inbox: Inboxes = None,
+) -> None:
+    """Export outbox metrics for Prometheus.
+
+    The metrics describe the backlog and the findings, and are available even while no relay is running. The command
+    only reads from the database.
+    """
+    from pillarbox.cli.signals import run_until_signaled
+    from pillarbox.config import of_outbox
+    from pillarbox.relay_factory import look_at
+    from pillarbox.telemetry.backlog import BacklogCache
+    from pillarbox.telemetry.server import ListenAddress, serving
+
+    config = context.load().config
+    names = [context.outbox] if context.outbox else [] if context.database else [*config.outboxes]
+    outboxes = {name: of_outbox(config, name) for name in names} or {"default": config}
+    queries = {name: partial(look_at, settings, inbox or ()) for name, settings in outboxes.items()}
+    for query in queries.values():
+        query()  # Fail at startup on errors that a retry cannot fix.
+    exporter = _Exporter({name: BacklogCache(query) for name, query in queries.items()})
+    with serving(ListenAddress.parse(http), exporter):
+        run_until_signaled(exporter.run, exporter.stopping.set, timeout=5.0)
+
+
+class _Exporter:
+    """Refreshes the backlogs between scrapes, and logs each finding when it appears and when it is resolved."""
+
+    def __init__(self, caches: Mapping[str, BacklogCache]) -> None:
+        self._caches = caches
+        self.stopping = threading.Event()
+
+    def snapshots(self) -> Sequence[Snapshot]:
+        return ()
+
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        return {name: cache.latest(wait=wait) for name, cache in self._caches.items()}
+
+    def run(self) -> None:
+        previous: dict[tuple[str, str], str] = {}
+        while not self.stopping.wait(0.5):
+            current = {
+                (outbox, finding.cause): finding.title
+                for outbox, reading in self.backlogs().items()
+                for finding in reading.findings
+            }
+            for outbox, cause in current.keys() - previous.keys():
+                log.warning("outbox %s: %s: %s", outbox, cause, current[outbox, cause])
+            for outbox, cause in previous.keys() - current.keys():
+                log.info("outbox %s: %s is resolved", outbox, cause)
+            previous = current

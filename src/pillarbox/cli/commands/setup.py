@@ -1,0 +1,128 @@
+"""`pillarbox init`, `config show` and `switch-broker`: create the tables, show the settings and change the broker."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from enum import StrEnum
+from typing import Annotated
+
+import typer
+
+from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, command, group, reject_options
+from pillarbox.cli.options import By, Reason, option
+from pillarbox.cli.output import table
+
+config_app = group("Show the effective settings.")
+
+
+class Part(StrEnum):
+    """The tables to create."""
+
+    OUTBOX = "outbox"
+    INBOX = "inbox"
+    ALL = "all"
+
+
+class Dialect(StrEnum):
+    """The SQL dialects for which `init --sql` can print DDL."""
+
+    POSTGRESQL = "postgresql"
+    MYSQL = "mysql"
+    MARIADB = "mariadb"
+    SQLITE = "sqlite"
+
+
+class Source(StrEnum):
+    """How relays find new events: by polling a table, or by reading the transaction log."""
+
+    POLLING = "polling"
+    LOG = "log"
+
+
+@command(*OUTBOX_OPTIONS)
+def init(
+    context: CommandContext,
+    part: Annotated[Part, option("--part", "outbox: the producer's tables. inbox: the consumer's tables.")] = Part.ALL,
+    sql: Annotated[bool, option("--sql", "Print the DDL instead of connecting to the database.")] = False,
+    dialect: Annotated[
+        Dialect | None, option("--dialect", "With --sql: the SQL dialect (default: taken from the database URL).")
+    ] = None,
+    since: Annotated[
+        str | None, option("--since REVISION", "With --sql: print only the migrations after this revision.")
+    ] = None,
+    source: Annotated[
+        Source | None,
+        option("--source", "Switch between polling and the transaction log. Repeat `log` to recover from a log gap."),
+    ] = None,
+) -> Result:
+    """Create or migrate the database tables.
+
+    It is safe to run this command again: tables that are up to date are not changed.
+    """
+    from pillarbox.cdc.switching import use_log, use_polling
+    from pillarbox.db.engines import Timeouts
+    from pillarbox.db.migrations.install import MIGRATION_TIMEOUTS, PARTS, ddl, install
+    from pillarbox.masking import mask_whole_url
+    from pillarbox.relay_factory import database_of, database_url, dialect_name, open_engine
+
+    if not sql:
+        reject_options({"--since": since, "--dialect": dialect}, "requires --sql")
+    if source is not None and (sql or part is Part.INBOX):
+        raise typer.BadParameter("cannot be used with --sql or --part inbox", param_hint="--source")
+    parts = [name for name in PARTS if part in (Part.ALL, name)]
+    config = context.settings()
+    if sql:
+        name = dialect.value if dialect else dialect_name(database_of(config))
+        # The outbox and the inbox have separate revisions. --since refers to the outbox, except with --part inbox.
+        text = ddl(name, parts if since is None else parts[:1], since=since, table_prefix=config.table_prefix)
+        return Result({"dialect": name, "sql": text}, lambda: text.split("\n"))
+    with open_engine(config, timeouts=MIGRATION_TIMEOUTS) as engine:
+        actions = install(engine, parts)
+    if source is not None:
+        # Keep the lock timeout short, because writers queue behind a waiting lock request. The statement timeout is
+        # long, because creating a replication slot waits for all open transactions.
+        with open_engine(config, timeouts=Timeouts(statement=120, lock=1)) as engine:
+            actions += use_log(engine) if source is Source.LOG else use_polling(engine)
+    return Result({"database": mask_whole_url(database_url(config)), "done": actions}, lambda: list(actions))
+
+
+@config_app.command("show")
+@command("database", "broker")
+def show_config(context: CommandContext) -> Result:
+    """Print each setting with its value and its origin.
+
+    Passwords and other secrets in URLs are masked.
+    """
+    loaded = context.load()
+    rows = [(setting.key, setting.value, setting.source) for setting in loaded.settings()]
+    data = {
+        "file": str(loaded.file) if loaded.file else None,
+        "settings": [{"key": key, "value": value, "source": source} for key, value, source in rows],
+        "warnings": list(loaded.warnings),
+    }
+    return Result(data, lambda: table(("setting", "value", "from"), rows))
+
+
+@command(*OUTBOX_OPTIONS, "broker")
+def switch_broker(context: CommandContext, reason: Reason, by: By = "") -> Result:
+    """Make the outbox publish to another broker.
+
+    Relays that use the previous broker stop publishing. The new broker must be reachable. Events that were already
+    published are not copied to it.
+    """
+    from pillarbox.relay.broker_guard import identify_broker
+    from pillarbox.relay.polling import broker_registry
+    from pillarbox.relay_factory import broker_of, open_tables, publisher_for, relay_settings
+
+    config = context.settings()
+    with open_tables(config) as tables:
+        with closing(publisher_for(broker_of(config), relay_settings(config.relay))) as publisher:
+            publisher.open()
+            broker = identify_broker(publisher)
+        previous = tables.write(
+            lambda connection: broker_registry.switch_broker(connection, broker, by=by, reason=reason)
+        )
+    return Result(
+        {"broker": broker._asdict(), "previous": previous._asdict() if previous else None},
+        lambda: [f"The outbox now publishes to {broker}.", *([f"It published to {previous}."] if previous else [])],
+    )

@@ -1,0 +1,117 @@
+"""Running a pruner, either in the foreground for `pillarbox prune` or in a relay's process (`retention.by_relay`)."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from pillarbox.cli.signals import run_until_signaled
+from pillarbox.config import Config
+from pillarbox.config.named import load_named
+from pillarbox.errors import ObjectImportError, PillarboxError, PruneLockedError
+from pillarbox.logs import get_logger
+from pillarbox.relay_factory import open_pruning_engine, prune_rules
+
+if TYPE_CHECKING:
+    from pillarbox.retention.inbox_pruner import InboxPruner
+    from pillarbox.retention.pruner import Pruner, PruneRules
+
+log = get_logger("pillarbox.retention")
+
+_BACKGROUND_STOP_TIMEOUT: Final = 10.0  # Seconds to wait for the current step, which normally takes milliseconds.
+
+
+def load_archive_function(path: str | None) -> Callable[..., object] | None:
+    """Import the function that `retention.archive` names. Return None if the setting is not a `module:function` path.
+
+    Raises:
+        ObjectImportError: The object cannot be imported or is not callable (PB-051).
+    """
+    if path is None or ":" not in path:
+        return None
+    function = load_named(path)
+    if not callable(function):
+        raise ObjectImportError(f"{path} is a {type(function).__name__}, not a function.")
+    return function
+
+
+def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
+    """Prune until nothing is left to delete or a signal arrives. Return whether the pruner finished.
+
+    Raises:
+        PruneLockedError: Another pruner is running (PB-070).
+    """
+    stopping = threading.Event()
+    finished = False
+
+    def work() -> None:
+        nonlocal finished
+        logged_at, removed = time.monotonic(), 0
+        while not stopping.is_set():
+            step = pruner.step()
+            finished = step.finished
+            removed += step.removed
+            if step.elsewhere:
+                raise PruneLockedError("Another pruner is running on this database.")
+            if once or finished:
+                return
+            if time.monotonic() - logged_at > 10:
+                logged_at = time.monotonic()
+                log.info("%d removed so far", removed)
+            stopping.wait(step.pause)
+
+    run_until_signaled(work, stopping.set, timeout=25.0)
+    return finished
+
+
+class BackgroundPruner:
+    """Prunes an outbox in a separate thread, with its own connections, if `retention.by_relay` is set.
+
+    Every relay process runs one, and a database lock lets only one of them work at a time. An error does not affect
+    the relay: it is logged, and pruning is retried after `retention.interval`.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.removed = 0
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Prune until the `with` block ends."""
+        if not self._config.retention.by_relay:
+            yield
+            return
+        rules = prune_rules(self._config, load_archive_function(self._config.retention.archive))
+        stopping = threading.Event()
+        thread = threading.Thread(target=self._run, args=(rules, stopping), name="pillarbox-pruner", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stopping.set()
+            thread.join(_BACKGROUND_STOP_TIMEOUT)
+
+    def _run(self, rules: PruneRules, stopping: threading.Event) -> None:
+        while not stopping.is_set():
+            try:
+                self._prune(rules, stopping)
+            except PillarboxError as error:
+                log.error("pruning failed, trying again in %g s: %s", rules.interval, error)
+                stopping.wait(rules.interval)
+
+    def _prune(self, rules: PruneRules, stopping: threading.Event) -> None:
+        from pillarbox.retention.pruner import Pruner
+
+        with open_pruning_engine(self._config) as engine:
+            pruner = Pruner(engine, rules)
+            try:
+                pause = 0.0
+                while not stopping.wait(pause):
+                    step = pruner.step()
+                    self.removed += step.removed
+                    pause = step.pause
+            finally:
+                pruner.close()

@@ -1,0 +1,285 @@
+"""Running the relays of a `pillarbox relay` process: one relay per configured outbox, each in its own thread."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from pillarbox.cli.pruning import BackgroundPruner
+from pillarbox.config import Config, of_outbox
+from pillarbox.db.listen_notify import listening
+from pillarbox.db.naming import check_prefix
+from pillarbox.errors import ConfigError, PillarboxError
+from pillarbox.logs import get_logger
+from pillarbox.masking import mask_whole_url
+from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
+from pillarbox.ops.sql.backlog import backlog
+from pillarbox.relay.health import Health
+from pillarbox.relay_factory import (
+    broker_url,
+    build_relay,
+    database_of,
+    database_url,
+    dialect_name,
+    look_at,
+    new_relay_id,
+    open_tables,
+)
+from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
+from pillarbox.telemetry.metrics import NO_COUNTERS
+from pillarbox.telemetry.snapshot import Snapshot
+
+if TYPE_CHECKING:
+    from pillarbox.relay import Relay
+
+log = get_logger("pillarbox.relay")
+
+DEFAULT_OUTBOX: Final = "default"
+"""The name that metrics use for an outbox that is not configured under `[outboxes]`."""
+
+_MAX_RELAY_ID_LENGTH: Final = 64
+
+
+class PlannedRelay(NamedTuple):
+    """A relay to run, with the name and the settings of its outbox."""
+
+    outbox: str
+    relay_id: str
+    config: Config
+
+
+def plan_relays(config: Config, *, ignore_outboxes: bool = False) -> list[PlannedRelay]:
+    """Decide which relays to run and validate their settings, without connecting to anything.
+
+    Args:
+        config: The settings of the process.
+        ignore_outboxes: Run one relay for the top-level database, even if `[outboxes]` is configured.
+
+    Raises:
+        ConfigError: A setting is missing or invalid (PB-001).
+        InvalidUrlError: A database URL is invalid (PB-002).
+        InvalidTablePrefixError: A table prefix is invalid (PB-033).
+    """
+    base_id = config.relay.id or new_relay_id()
+    if ignore_outboxes or not config.outboxes:
+        return [PlannedRelay(DEFAULT_OUTBOX, base_id[:_MAX_RELAY_ID_LENGTH], _validate(DEFAULT_OUTBOX, config))]
+    relays = []
+    for name in config.outboxes:
+        suffix = f".{name}"
+        relay_id = base_id[: _MAX_RELAY_ID_LENGTH - len(suffix)] + suffix
+        relays.append(PlannedRelay(name, relay_id, _validate(name, of_outbox(config, name))))
+    _reject_shared_tables(relays)
+    return relays
+
+
+def _validate(outbox: str, config: Config) -> Config:
+    """Validate the settings of one outbox and return them.
+
+    `relay.listen` applies to all of `[outboxes]`, so it is turned off for those that are not on PostgreSQL.
+    """
+    dialect = dialect_name(database_of(config))
+    broker_url(config)
+    check_prefix(config.table_prefix)
+    if not config.relay.listen or dialect == "postgresql":
+        return config
+    if outbox == DEFAULT_OUTBOX:
+        raise ConfigError(
+            f"Only PostgreSQL supports `relay.listen`, but the database is {dialect}.",
+            fix="Remove `relay.listen` or --listen.",
+        )
+    return config.model_copy(update={"relay": config.relay.model_copy(update={"listen": False})})
+
+
+def _reject_shared_tables(relays: Sequence[PlannedRelay]) -> None:
+    """Reject two outboxes that use the same tables. Each of their brokers would receive only some of the events."""
+    outbox_by_tables: dict[tuple[str, str], str] = {}
+    for relay in relays:
+        other = outbox_by_tables.setdefault((database_url(relay.config), relay.config.table_prefix), relay.outbox)
+        if other != relay.outbox:
+            raise ConfigError(
+                f"The outboxes {other} and {relay.outbox} use the same tables of the same database.",
+                fix="Give each its own database, schema or table_prefix. For more throughput, start more relays.",
+            )
+
+
+@dataclass(slots=True)
+class RestartBackoff:
+    """Exponential backoff between the restarts of a relay, from 1 to 30 seconds.
+
+    The delay is reset once a relay has run for a minute.
+    """
+
+    restarts: int = 0
+    _consecutive_failures: int = 0
+
+    def next_delay(self, uptime: float) -> float:
+        """Count a restart and return its delay. `uptime` is how long the failed relay ran. Both are in seconds."""
+        self._consecutive_failures = 1 if uptime >= 60 else self._consecutive_failures + 1
+        self.restarts += 1
+        return float(min(30, 2 ** min(self._consecutive_failures - 1, 5)))
+
+
+class RelayRunner:
+    """Builds and runs the relay of one outbox, and keeps its counters across restarts."""
+
+    def __init__(self, plan: PlannedRelay, *, restart_on_error: bool) -> None:
+        self.plan = plan
+        self.backlog = BacklogCache(lambda: look_at(plan.config))
+        self._restart_on_error = restart_on_error
+        self._backoff = RestartBackoff()
+        self._pruner = BackgroundPruner(plan.config)
+        self._relay: Relay | None = None
+        self._lock = threading.Lock()
+        self._previous_counters: Counter[str] = Counter()
+        self._not_running_reason = "the relay is starting"
+        self._stopping = threading.Event()
+
+    def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
+        """Run the relay until it is stopped.
+
+        Args:
+            until_empty: Also return when no events are ready. In this mode, errors are always raised.
+            broker_timeout: How long to wait for an unavailable broker, in seconds. None waits indefinitely.
+        """
+        while not self._stopping.is_set():
+            started_at = time.monotonic()
+            try:
+                self._run_once(until_empty, broker_timeout)
+                return
+            except Exception as error:
+                if not self._restart_on_error or until_empty:
+                    raise
+                self._log_failure(error)
+            self._stopping.wait(self._backoff.next_delay(time.monotonic() - started_at))
+
+    def stop(self) -> None:
+        """Ask the relay to finish the events in flight and stop. This method is thread-safe."""
+        self._stopping.set()
+        if (relay := self._relay) is not None:
+            relay.stop()
+
+    def snapshot(self) -> Snapshot:
+        """Return the relay's current counters and health."""
+        relay = self._relay
+        # Between restarts, the relay is live but not ready: restarting the whole process would not help.
+        health = Health(True, False, (self._not_running_reason,)) if relay is None else relay.health()
+        return Snapshot(self.plan.outbox, self.plan.relay_id, self.counters(), health, self._backoff.restarts)
+
+    def counters(self) -> dict[str, int]:
+        """Return the totals since the process started."""
+        with self._lock:
+            totals = Counter(self._previous_counters)
+            if self._relay is not None:
+                totals.update(_read_counters(self._relay))
+        if self.plan.config.retention.by_relay:
+            totals["pruned"] = self._pruner.removed
+        return dict(totals)
+
+    def count_remaining(self) -> int:
+        """Count the deliveries that are still waiting to be published."""
+        with open_tables(self.plan.config) as tables:
+            states = tables.read(backlog).states
+        return sum(count for state, count in states.items() if state not in ("DEAD", "DISCARDED"))
+
+    def _run_once(self, until_empty: bool, broker_timeout: float | None) -> None:
+        config, relay_id = self.plan.config, self.plan.relay_id
+        with ExitStack() as stack:
+            relay = stack.enter_context(build_relay(config, relay_id, wait_for_database=not until_empty))
+            stack.enter_context(self._track(relay))
+            prefix = f" ({config.table_prefix}…)" if config.table_prefix else ""
+            database = mask_whole_url(database_url(config)) + prefix
+            log.info("relay %s: %s to %s", relay_id, database, mask_whole_url(broker_url(config)))
+            limit_malloc_caching()
+            stack.enter_context(reduced_garbage_collection())
+            if config.relay.listen:
+                stack.enter_context(listening(database_of(config), relay.wake, table_prefix=config.table_prefix))
+            if not until_empty:
+                stack.enter_context(self._pruner.running())
+            relay.run(until_empty=until_empty, broker_timeout=broker_timeout)
+
+    @contextmanager
+    def _track(self, relay: Relay) -> Iterator[None]:
+        """Make `relay` the current relay, and keep its counters when it stops."""
+        self._relay = relay
+        if self._stopping.is_set():  # stop() was called while the relay was being built.
+            relay.stop()
+        try:
+            yield
+        finally:
+            self._not_running_reason = "the relay has stopped"
+            with self._lock:  # Otherwise counters() could add this relay's counters twice.
+                self._previous_counters.update(_read_counters(relay))
+                self._relay = None
+
+    def _log_failure(self, error: Exception) -> None:
+        if isinstance(error, PillarboxError):
+            self._not_running_reason = f"the relay is restarting after [{error.code}]"
+            log.error("outbox %s: the relay failed and will restart: %s", self.plan.outbox, error)
+        else:
+            self._not_running_reason = f"the relay is restarting after {type(error).__name__}"
+            log.exception("outbox %s: the relay failed with an unexpected error and will restart", self.plan.outbox)
+
+
+def _read_counters(relay: Relay) -> dict[str, int]:
+    return {name: value for name, value in relay.stats.as_dict().items() if name not in NO_COUNTERS}
+
+
+class RelayGroup:
+    """All relays of this process. If there are several, a relay that fails restarts without affecting the others."""
+
+    def __init__(self, plans: Sequence[PlannedRelay]) -> None:
+        self._runners = [RelayRunner(plan, restart_on_error=len(plans) > 1) for plan in plans]
+
+    def run(self, *, until_empty: bool, broker_timeout: float | None = None) -> None:
+        """Run all relays until they have stopped, then raise the first error, if any. See `RelayRunner.run`."""
+        if len(self._runners) == 1:
+            self._runners[0].run(until_empty=until_empty, broker_timeout=broker_timeout)
+            return
+        errors: list[BaseException] = []
+
+        def run_relay(runner: RelayRunner) -> None:
+            try:
+                runner.run(until_empty=until_empty, broker_timeout=broker_timeout)
+            except BaseException as error:  # noqa: BLE001 - raised in the calling thread below
+                errors.append(error)
+
+        threads = [
+            threading.Thread(target=run_relay, args=(runner,), name=f"relay-{runner.plan.outbox}", daemon=True)
+            for runner in self._runners
+        ]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if errors:
+            raise errors[0]
+
+    def stop(self) -> None:
+        """Ask all relays to stop."""
+        for runner in self._runners:
+            runner.stop()
+
+    def snapshots(self) -> Sequence[Snapshot]:
+        return [runner.snapshot() for runner in self._runners]
+
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        return {runner.plan.outbox: runner.backlog.latest(wait=wait) for runner in self._runners}
+
+    def report(self, *, count_remaining: bool) -> dict[str, Any]:
+        """Log and return the final counters. For several relays, return the totals and a list under `relays`."""
+        reports, totals = [], Counter[str]()
+        for runner in self._runners:
+            counters = runner.counters()
+            summary = ", ".join(f"{name} {count}" for name, count in counters.items() if count)
+            log.info("relay %s stopped: %s", runner.plan.relay_id, summary or "nothing to do")
+            if count_remaining:
+                counters["remaining"] = runner.count_remaining()
+            totals.update(counters)
+            outbox = {"outbox": runner.plan.outbox} if len(self._runners) > 1 else {}
+            reports.append({"relay": runner.plan.relay_id, **outbox, **counters})
+        return reports[0] if len(reports) == 1 else {**totals, "relays": reports}
