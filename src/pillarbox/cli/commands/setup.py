@@ -69,7 +69,7 @@ def init(
         reject_options({"--since": since, "--dialect": dialect}, "requires --sql")
     if source is not None and (sql or part is Part.INBOX):
         raise typer.BadParameter("cannot be used with --sql or --part inbox", param_hint="--source")
-    parts = [name for name in PARTS if part in (Part.ALL, name)]
+    parts = tuple(name for name in PARTS if part is Part.ALL or name == part.value)
     config = context.settings()
     if sql:
         name = dialect.value if dialect else dialect_name(database_of(config))
