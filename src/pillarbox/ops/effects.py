@@ -71,9 +71,7 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
     if found.state not in IN_DOUBT or (found.state == "started" and not started):
         raise EffectNotFoundError(
             f"The effect {effect_id} is not in doubt but {found.state}.",
-            fix="If you know that its process is gone: pillarbox dead | held."
-            if found.state == "started"
-            else "Nothing to do.",
+            fix="If you know that its process is gone: --force." if found.state == "started" else "Nothing to do.",
         )
     changed = effects.resolve(
         connection,

@@ -333,7 +333,7 @@ def test_what_is_at_work_is_not_resolved_by_mistake(engine: Engine, dying: Calla
     with pytest.raises(Died):
         effects.call(event, "charge", Provider())
     with engine.begin() as connection:
-        with pytest.raises(EffectNotFoundError, match="pillarbox dead | held"):
+        with pytest.raises(EffectNotFoundError, match="--force"):
             resolve(connection, effect_id, Decision("refused", "anna", "sold out"))
         resolve(connection, effect_id, Decision("refused", "anna", "sold out"), started=True)
         with pytest.raises(EffectNotFoundError):
