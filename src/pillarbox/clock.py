@@ -1,4 +1,4 @@
-"""Time as an argument: what code may ask of a clock, and the real one."""
+"""The clock interface, with the system clock and a fake clock for tests."""
 
 from __future__ import annotations
 
@@ -7,21 +7,23 @@ import time
 from datetime import UTC, datetime, timedelta
 from typing import Final, Protocol
 
+_FAKE_START: Final = datetime(2026, 1, 1, tzinfo=UTC)
+
 
 class Clock(Protocol):
-    """Wall time for facts (``occurred_at``), monotonic time for deadlines."""
+    """Provides wall-clock time for timestamps and monotonic time for deadlines."""
 
     def now(self) -> datetime:
-        """The current time, aware, in UTC."""
+        """Return the current time in UTC (timezone-aware)."""
         ...
 
     def monotonic(self) -> float:
-        """Seconds that never go back."""
+        """Return a time in seconds that never decreases."""
         ...
 
 
 class SystemClock:
-    """The machine's clock."""
+    """The operating system's clock."""
 
     def now(self) -> datetime:
         return datetime.now(UTC)
@@ -30,45 +32,67 @@ class SystemClock:
         return time.monotonic()
 
 
-# JOINED A clock that stands still until a test moves it.
-_START: Final = datetime(2026, 1, 1, tzinfo=UTC)
-
-
 class FakeClock:
-    """A :class:`pillarbox.clock.Clock` for tests. Safe between threads.
+    """A thread-safe clock that changes only when a test moves it. Pass it wherever Pillarbox accepts ``clock``.
 
-    >>> clock = FakeClock()
-    >>> clock.advance(90)
-    >>> clock.now().isoformat(), clock.monotonic()
-    ('2026-01-01T00:01:30+00:00', 90.0)
+    Args:
+        now: The initial wall-clock time (timezone-aware). Defaults to 2026-01-01 00:00 UTC.
+
+    Raises:
+        ValueError: ``now`` has no time zone.
+
+    Example:
+        >>> clock = FakeClock()
+        >>> clock.advance(90)
+        >>> clock.now().isoformat(), clock.monotonic()
+        ('2026-01-01T00:01:30+00:00', 90.0)
     """
 
-    def __init__(self, now: datetime = _START) -> None:
+    def __init__(self, now: datetime = _FAKE_START) -> None:
         if now.utcoffset() is None:
-            raise ValueError(f"a clock needs a time with a zone, got {now!r}")
+            raise ValueError(f"FakeClock needs a datetime with a time zone, got {now!r}")
         self._lock = threading.Lock()
         self._now = now.astimezone(UTC)
         self._monotonic = 0.0
 
     def now(self) -> datetime:
-        """The wall time, aware, in UTC."""
+        """Read the wall-clock time.
+
+        Returns:
+            A timezone-aware time in UTC.
+        """
         with self._lock:
             return self._now
 
     def monotonic(self) -> float:
-        """Seconds since the clock was made; never goes back."""
+        """Read the monotonic time.
+
+        Returns:
+            The total number of seconds that the clock was advanced.
+        """
         with self._lock:
             return self._monotonic
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, for both."""
+        """Move both the wall-clock time and the monotonic time forward.
+
+        Args:
+            seconds: How far to move, in seconds.
+
+        Raises:
+            ValueError: ``seconds`` is negative.
+        """
         if seconds < 0:
-            raise ValueError("time does not go back; set_wall_time() moves the wall time alone")
+            raise ValueError("Monotonic time cannot go back. Use set_wall_time() to move only the wall-clock time.")
         with self._lock:
             self._now += timedelta(seconds=seconds)
             self._monotonic += seconds
 
     def set_wall_time(self, now: datetime) -> None:
-        """Set the wall time alone, as an administrator or NTP would: it may go back."""
+        """Set only the wall-clock time, as an administrator or NTP would.
+
+        Args:
+            now: The new time (timezone-aware). It may be earlier than the current one.
+        """
         with self._lock:
             self._now = now.astimezone(UTC)

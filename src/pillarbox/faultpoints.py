@@ -1,6 +1,6 @@
-"""Named points at which a test or a lab may crash or stall the process. Without an attached hook they do nothing.
+"""Fault points: named places in the code where a test or the lab can crash or stall the process.
 
-Each name is ``<part>.<moment>``; :data:`POINTS` lists them for tools.
+A fault point does nothing unless a hook is attached. Names have the form ``<component>.<step>``.
 """
 
 from __future__ import annotations
@@ -11,40 +11,48 @@ from typing import Final
 Hook = Callable[[str], None]
 
 POINTS: Final = (
-    "outbox.before-commit",  # events written, the caller's transaction is about to commit
-    "outbox.after-commit",  # the caller's transaction has committed
-    "relay.after-claim",  # the claim is committed, nothing was sent
-    "relay.after-confirm",  # the broker confirmed, nothing is settled
-    "relay.after-settle",  # settled and committed
-    "log.before-checkpoint",  # the broker confirmed events from the log, neither ranges nor position are stored
-    "log.after-checkpoint",  # these are committed, the server does not know yet
-    "log.after-enqueue",  # events from the log have ready rows, and are still in memory
-    "source.after-step",  # one step of `init --source` is committed
-    "prune.after-archive",  # the archive function returned, nothing is removed
-    "prune.before-commit",  # events deleted, their receipts not yet, nothing committed
-    "prune.after-batch",  # a batch is committed
-    "consumer.received",  # the broker delivered a message, nothing is done yet
-    "consumer.after-handler",  # handler ran, its transaction is not committed
-    "consumer.after-commit",  # effect and mark are committed, the broker has no acknowledgement
-    "consumer.after-ack",  # acknowledged
-    "dead-letters.sent",  # the copy of a consumer's dead letter is confirmed, the letter is still there
-    "effect.before-start",  # the handler calls; nothing is written, nothing was done outside
-    "effect.started",  # that it begins is committed, nothing was done outside
-    "effect.called",  # it answered, the answer is not kept
-    "effect.done",  # the answer is committed
+    "outbox.before-commit",  # The events are written, and the caller's transaction is about to commit.
+    "outbox.after-commit",  # The caller's transaction has committed.
+    "relay.after-claim",  # The claim is committed, and nothing is published yet.
+    "relay.after-confirm",  # The broker has confirmed the batch, which is not settled yet.
+    "relay.after-settle",  # The batch is settled and committed.
+    "log.before-checkpoint",  # The broker has confirmed events from the log, but the checkpoint is not stored.
+    "log.after-checkpoint",  # The checkpoint is committed, but the position is not yet reported to the server.
+    "log.after-enqueue",  # Events from the log have been given ready rows, and are still in memory.
+    "source.after-step",  # One step of `init --source` is committed.
+    "prune.after-archive",  # The archive function has returned, and nothing is deleted yet.
+    "prune.before-commit",  # The events are deleted but their receipts are not, and nothing is committed.
+    "prune.after-batch",  # The deletion of a batch is committed.
+    "consumer.received",  # The broker has delivered a message, which is not processed yet.
+    "consumer.after-handler",  # The handler has returned, and its transaction is not committed.
+    "consumer.after-commit",  # The handler's writes and the inbox record are committed, but not acknowledged.
+    "consumer.after-ack",  # The message is acknowledged.
+    "dead-letters.sent",  # The broker has confirmed a replayed dead letter, and the original is not removed yet.
+    "effect.before-start",  # The handler has requested an external effect, and nothing is recorded or called yet.
+    "effect.started",  # The start of the effect is committed, and the external call is not made yet.
+    "effect.called",  # The external call has returned, and its result is not stored.
+    "effect.done",  # The result is committed.
 )
 
 _hook: Hook | None = None
 
 
 def reach(name: str) -> None:
-    """Say that the point ``name`` is reached; costs one global look-up when nothing is attached."""
+    """Mark a fault point. Without an injected fault, this costs only one global variable lookup.
+
+    Args:
+        name: The name of the point. Your own code can use any name.
+
+    Example:
+        >>> def pay() -> None:
+        ...     reach("shop.before-payment")  # A test can now use fail_at("shop.before-payment", ...).
+    """
     if _hook is not None:
         _hook(name)
 
 
 def attach(hook: Hook | None) -> Hook | None:
-    """Install ``hook`` (or remove it with None), and return the one before. One per process, by intent."""
+    """Set the process's only hook, or remove it with None. Return the previous hook."""
     global _hook
-    before, _hook = _hook, hook
-    return before
+    previous, _hook = _hook, hook
+    return previous

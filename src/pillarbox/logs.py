@@ -22,7 +22,7 @@ def sanitize(record: logging.LogRecord) -> bool:
     """Make the record's message one line of bounded length, without credentials or control characters."""
     try:
         message = record.getMessage()
-    except Exception:  # noqa: BLE001 - the handler meets the same error and reports it; a log call must not raise
+    except Exception:  # noqa: BLE001 - a log call must not raise, and the handler will report the same error
         return True
     safe = printable(mask_url(message)) + ("…" if len(message) > MAX_TEXT else "")
     if safe != message:  # otherwise keep the template: error trackers group records by it

@@ -1,4 +1,4 @@
-"""Makes URLs and untrusted text safe to print, log or store.
+"""Make URLs and untrusted text safe to print, log or store.
 
 URLs are printed from an allow-list: a part that is not known to be safe is replaced by ``***``. Every function here
 takes time proportional to its input, because the input may come from an event.
@@ -12,7 +12,7 @@ from typing import Final
 MASK: Final = "***"
 
 MAX_TEXT: Final = 8_000
-"""Characters of a log message or error message that are kept."""
+"""The number of characters after which a log message or error message is truncated."""
 
 # Options whose values cannot hold a credential. Names of key and password *files* are safe, their contents are not.
 _SAFE_OPTIONS: Final = frozenset(
@@ -32,7 +32,7 @@ _SAFE_OPTIONS: Final = frozenset(
     }
 )
 _FILE_SCHEMES: Final = ("sqlite", "embedded", "memory", "file")
-# Elsewhere a user name without a password may be a token, as in nats://TOKEN@host.
+# With any other scheme, a user name without a password may be a token, as in nats://TOKEN@host.
 _DATABASE_SCHEMES: Final = ("postgres", "postgresql", "mysql", "mariadb")
 # The path of these URLs is a database or a virtual host. An HTTP path may be a secret, as in a webhook's URL.
 _NAMED_PATH_SCHEMES: Final = (*_DATABASE_SCHEMES, "amqp", "amqps")
@@ -147,16 +147,16 @@ def _mask_credentials(credentials: str, scheme: str) -> str:
 
 
 def _mask_query(query: str) -> str:
-    shown, after_secret = [], False
+    parts, after_secret = [], False
     for option in query.split("&") if query else ():
         name, equals, value = option.partition("=")
         if equals and _is_safe_option(name, value):
-            shown.append(option)
+            parts.append(option)
             continue
         # After a hidden value, an unknown name may be the rest of a password that contains "&".
-        shown.append(f"{name}={MASK}" if equals and not after_secret and _OPTION_NAME.fullmatch(name) else MASK)
+        parts.append(f"{name}={MASK}" if equals and not after_secret and _OPTION_NAME.fullmatch(name) else MASK)
         after_secret = True
-    return "&".join(shown)
+    return "&".join(parts)
 
 
 def _is_safe_option(name: str, value: str) -> bool:

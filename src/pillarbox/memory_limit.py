@@ -1,4 +1,7 @@
-"""How much memory this process may use: what is held of other people's events has to fit, or they never get through."""
+"""Detect the process's memory limit, and tune memory management in relay and consumer processes.
+
+Buffers must fit the limit. Otherwise a large batch would crash the process on every attempt and never be delivered.
+"""
 
 from __future__ import annotations
 
@@ -11,34 +14,38 @@ from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-_GROUPS: Final = Path("/sys/fs/cgroup")
+_CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 _NO_LIMIT: Final = 1 << 60
-"""Version 1 of control groups writes "no limit" as a number near 2**63."""
+"""cgroups v1 reports "no limit" as a number near 2**63."""
 
-_SMALL: Final = 256 << 20
+_SMALL_LIMIT: Final = 256 << 20
 _M_MMAP_THRESHOLD: Final = -3
 
-_SHARE: Final = 16
-"""Events in hand are there several times over: as rows, bytes, frames and objects."""
+_PAYLOAD_OVERHEAD: Final = 16
+"""A buffered payload exists in several copies: as a row, as bytes, as a network frame and as an object."""
 
 
-def cap_to_memory_limit(wanted: int, limit: int | None = None) -> int:
-    """``wanted`` bytes of payload, or less: a sixteenth of what this process, or one with this ``limit``, may use.
+def cap_to_memory_limit(size: int, limit: int | None = None) -> int:
+    """Cap a buffer size in bytes at one sixteenth of ``limit``, which defaults to this process's memory limit.
 
     >>> cap_to_memory_limit(64 << 20, limit=256 << 20) == 16 << 20
     True
     """
-    return min(wanted, (limit or memory_limit()) // _SHARE)
+    return min(size, (limit or memory_limit()) // _PAYLOAD_OVERHEAD)
 
 
 def memory_limit() -> int:
-    """Bytes, by the process's control groups (a container's limit) and its ``ulimit``; without one, a huge number."""
-    return min([_NO_LIMIT, *_of_groups(), *_of_process()])
+    """Return the lowest cgroup (container) or ``ulimit`` memory limit in bytes, or a huge number if there is none."""
+    return min([_NO_LIMIT, *_read_cgroup_limits(), *_read_resource_limits()])
 
 
 def limit_malloc_caching() -> None:
-    """In a small process of our own: glibc would keep freed copies of large events, for each thread anew."""
-    if sys.platform == "linux" and memory_limit() <= _SMALL:
+    """Make glibc return large freed blocks to the system if the memory limit is small.
+
+    By default, glibc keeps the freed copies of large events separately for each thread. The setting affects the whole
+    process, so call this only in processes that Pillarbox's commands start.
+    """
+    if sys.platform == "linux" and memory_limit() <= _SMALL_LIMIT:
         import ctypes
 
         if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
@@ -47,34 +54,38 @@ def limit_malloc_caching() -> None:
 
 @contextmanager
 def reduced_garbage_collection() -> Iterator[None]:
-    """In a relay process of our own. What is loaded by now stays for good, and batches are freed without the collector,
-    which would walk over each event again and again."""
+    """Run the cyclic garbage collector less often. Use this only in a dedicated relay process.
+
+    Objects that exist at this point live until the process ends, and reference counting frees the batches. With its
+    default settings, the collector would scan each buffered event many times.
+    """
     gc.freeze()
     gc.set_threshold(50_000)
-    ended = threading.Event()
-    thread = threading.Thread(target=_collect_by_the_clock, args=(ended,), name="pillarbox-gc", daemon=True)
+    stopped = threading.Event()
+    thread = threading.Thread(target=_collect_periodically, args=(stopped,), name="pillarbox-gc", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        ended.set()
+        stopped.set()
         thread.join(1.0)
 
 
-def _collect_by_the_clock(ended: threading.Event) -> None:
-    """The collector counts objects, and each lost connection leaves a few, in cycles, with megabytes of buffers.
+def _collect_periodically(stopped: threading.Event) -> None:
+    """Collect garbage once a second unless the process is idle, using at most 0.5 % of the time.
 
-    Every second unless the process is idle, in a two-hundredth of its time at most.
+    The collector's own trigger counts objects, not bytes. Each lost connection leaves only a few objects in reference
+    cycles, but they hold megabytes of buffers.
     """
-    took = 0.0
-    while not ended.wait(max(1.0, 200 * took)):
-        began = time.thread_time()
+    duration = 0.0
+    while not stopped.wait(max(1.0, 200 * duration)):
+        start = time.thread_time()
         if gc.get_count()[0] > 100:
             gc.collect()
-        took = time.thread_time() - began
+        duration = time.thread_time() - start
 
 
-def _of_process() -> Iterator[int]:
+def _read_resource_limits() -> Iterator[int]:
     try:
         import resource
     except ImportError:  # Windows
@@ -85,15 +96,17 @@ def _of_process() -> Iterator[int]:
             yield soft
 
 
-def _of_groups() -> Iterator[int]:
-    """Each group is within the limits of those above it. Inside of a container they may not be there to be read."""
+def _read_cgroup_limits() -> Iterator[int]:
+    """Yield the limits of the process's cgroup and its ancestors. In a container, the ancestors may be unreadable."""
     try:
         lines = Path("/proc/self/cgroup").read_text().splitlines()
     except OSError:  # not Linux
         return
     for _, controllers, path in (line.split(":", 2) for line in lines):
         if controllers in ("", "memory"):
-            root, name = (_GROUPS / "memory", "memory.limit_in_bytes") if controllers else (_GROUPS, "memory.max")
+            root, name = (
+                (_CGROUP_ROOT / "memory", "memory.limit_in_bytes") if controllers else (_CGROUP_ROOT, "memory.max")
+            )
             for group in (PurePosixPath(path), *PurePosixPath(path).parents):
-                with suppress(OSError, ValueError):  # "max" is no number
+                with suppress(OSError, ValueError):  # Without a limit, the file contains "max".
                     yield int((root / str(group).lstrip("/") / name).read_text())

@@ -1,1 +1,1 @@
-"""What an event is: pure values, no I/O."""
+"""Events, destinations, JSON encoding and upcasting. Nothing in this package performs I/O."""

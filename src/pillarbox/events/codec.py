@@ -1,7 +1,7 @@
-"""Payload to bytes and back.
+"""Encode payloads as JSON and decode them again.
 
-JSON without loss or nothing: Decimal, UUID, date and datetime become strings, big integers keep every digit, NaN and
-Infinity are refused, text is UTF-8. Bytes pass untouched under their own content type.
+Encoding is lossless, or it fails. Decimal, UUID, date and datetime values become strings, large integers keep every
+digit, NaN and Infinity are rejected, and text is UTF-8. A payload of bytes is not encoded and needs its own content type.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ JSON = "application/json"
 
 T = TypeVar("T")
 
-_WRITTEN_HERE: Final = (Decimal, datetime)
-"""What msgspec would damage: it takes Decimal("NaN"), and rounds offsets with seconds (old local times)."""
+_CUSTOM_ENCODED_TYPES: Final = (Decimal, datetime)
+"""msgspec would corrupt these: it accepts Decimal("NaN"), and rounds UTC offsets that have seconds (historical times)."""
 
 _ENCODING_ERRORS: Final = (TypeError, ValueError, AttributeError, RecursionError, OverflowError, msgspec.MsgspecError)
 _MAX_PATH_LENGTH: Final = 12
@@ -70,7 +70,7 @@ def encode_payload(payload: object, content_type: str, *, event_type: str) -> by
         field = _find_undecodable_field(cls)
         raise SerializationError(
             f"A handler could not decode the payload of {event_type!r} into {cls.__qualname__}: "
-            f"{f'{format_path((field,))}: ' if field else ''}{_reason(error)}.",
+            f"{f'{format_path((field,))}: ' if field else ''}{_describe_error(error)}.",
             fix=_ROUND_TRIP_FIX,
         ) from error
     if path is not None:
@@ -87,24 +87,24 @@ def _encode(payload: object, event_type: str, hook: Callable[[Any], object]) -> 
         return _to_json(payload, hook)
     except _ENCODING_ERRORS as error:
         path = _find_unencodable_field(payload, hook)
-        where = f"{format_path(path)}: " if path else ""
+        location = f"{format_path(path)}: " if path else ""
         raise SerializationError(
-            f"The payload of {event_type!r} cannot be written as JSON: {where}{_reason(error)}."
+            f"The payload of {event_type!r} cannot be written as JSON: {location}{_describe_error(error)}."
         ) from error
 
 
 def _to_json(value: object, hook: Callable[[Any], object]) -> bytes:
-    plain = msgspec.to_builtins(value, str_keys=True, builtin_types=_WRITTEN_HERE, enc_hook=hook)
+    plain = msgspec.to_builtins(value, str_keys=True, builtin_types=_CUSTOM_ENCODED_TYPES, enc_hook=hook)
     return _ENCODER.encode(plain).encode("utf-8")
 
 
 def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[object, ...]:
-    """Encode the parts of a value separately, because the encoders' errors do not say where they occurred."""
+    """Return the path of the field that cannot be encoded. The encoders' errors omit it, so try each field separately."""
     path: tuple[object, ...] = ()
     while len(path) < _MAX_PATH_LENGTH:
         is_model = hasattr(value, "model_dump")
-        for name, child in (children(value) or {}).items():
-            try:  # only the model knows how its fields are serialised
+        for name, child in (get_children(value) or {}).items():
+            try:  # A Pydantic model may have custom serializers for its fields.
                 _to_json(value.model_dump(mode="json", include={name}) if is_model else child, hook)
             except _ENCODING_ERRORS:
                 path, value = (*path, name), child
@@ -117,7 +117,7 @@ def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[
 
 
 def _find_undecodable_field(cls: type) -> str | None:
-    """Name a field whose annotation msgspec does not support; its own error only names the annotation."""
+    """Return the name of a field whose annotation msgspec does not support. msgspec's error names only the type."""
     if not find_decoding_problem(cls):
         return None
     try:
@@ -128,17 +128,17 @@ def _find_undecodable_field(cls: type) -> str | None:
 
 
 def is_json(content_type: str) -> bool:
-    """True for application/json and the +json family, whatever parameters follow."""
-    essence = content_type.partition(";")[0].strip().lower()
-    return essence == "application/json" or essence.endswith("+json")
+    """Return True for ``application/json`` and types that end in ``+json``, ignoring parameters such as the charset."""
+    media_type = content_type.partition(";")[0].strip().lower()
+    return media_type == "application/json" or media_type.endswith("+json")
 
 
-def check_raw(payload: bytes, content_type: str | None, *, event_type: str) -> str:
-    """Return the content type that raw bytes must carry."""
+def require_content_type(content_type: str | None, *, event_type: str) -> str:
+    """Return the content type of a bytes payload, or raise InvalidEventError (PB-010) if it has none."""
     if not content_type:
         raise InvalidEventError(
-            f"The payload of {event_type!r} is bytes, but no content type says what they are.",
-            fix="Give Event(..., content_type='application/…').",
+            f"The payload of {event_type!r} is bytes, but the event has no content type.",
+            fix="Pass Event(..., content_type='application/…').",
         )
     return content_type
 
@@ -150,14 +150,16 @@ def decode(body: bytes, into: type[T], *, event_type: str) -> T:
     """
     try:
         return _decode(body, into)  # type: ignore[no-any-return]
-    except Exception as error:  # whatever the __post_init__ or validator of the user's class raises
+    except Exception as error:  # The class's __post_init__ or validators can raise anything.
         name = "plain JSON" if into is Any else getattr(into, "__name__", str(into))
-        raise DeserializationError(f"The body of {event_type!r} does not fit {name}: {_reason(error)}.") from error
+        raise DeserializationError(
+            f"The body of {event_type!r} does not fit {name}: {_describe_error(error)}."
+        ) from error
 
 
 def _decode(body: bytes, into: Any) -> Any:
     if into is Any or into is object:
-        # From text: given bytes, json guesses at UTF-16, too. And it would take NaN, which is no JSON.
+        # Given bytes, json.loads would also accept UTF-16. By default it also accepts NaN, which is not valid JSON.
         return json.loads(body.decode("utf-8"), parse_constant=_refuse_constant)
     if not hasattr(into, "model_validate_json"):
         return msgspec.json.decode(body, type=into, dec_hook=_decode_other)
@@ -168,15 +170,15 @@ def _decode(body: bytes, into: Any) -> Any:
 
 
 def find_decoding_problem(into: Any) -> str | None:
-    """Why no body at all can be decoded into this type, e.g. for a union of two dataclasses; None when some can."""
+    """Return why JSON can never be decoded into this type, such as a union of two dataclasses, or None if it can."""
     if hasattr(into, "model_validate_json"):
         return None
     try:
         msgspec.json.Decoder(into, dec_hook=_decode_other)
     except TypeError as error:
-        return _reason(error)
+        return _describe_error(error)
     except NameError:
-        return None  # a field's type that is defined further down in the module
+        return None  # A field's type is defined further down in the module.
     return None
 
 
@@ -186,7 +188,7 @@ def decode_plain(body: bytes, *, event_type: str) -> Any:
 
 
 def _encode_other(value: object) -> object:
-    dump = getattr(value, "model_dump", None)  # pydantic, which the core does not import
+    dump = getattr(value, "model_dump", None)  # Detects a Pydantic model without importing Pydantic.
     if dump is not None:
         return dump(mode="json", by_alias=True)  # the names that model_validate_json expects
     if _is_lazy_string(value):
@@ -202,7 +204,7 @@ def _is_lazy_string(value: object) -> bool:
 
 
 def _encode_unless_masked(value: object) -> object:
-    """Pydantic writes asterisks in place of a secret, unless the model serialises the secret's value."""
+    """Encode a value, but reject a Pydantic secret that would be written as asterisks instead of its value."""
     encoded = _encode_other(value)
     for path, field in walk(value):
         if hasattr(field, "get_secret_value") and field.get_secret_value():
@@ -212,14 +214,14 @@ def _encode_unless_masked(value: object) -> object:
     return encoded
 
 
-def _as_text(value: Decimal | datetime) -> object:
+def _encode_custom_type(value: Decimal | datetime) -> object:
     if isinstance(value, Decimal):
         if not value.is_finite():
-            raise ValueError(f"{value} is no JSON")
+            raise ValueError(f"{value} is not valid JSON")
         return str(value)
     offset = value.utcoffset()
     if offset is not None and (offset.seconds % 60 or offset.microseconds):
-        value = value.astimezone(UTC)  # the same moment
+        value = value.astimezone(UTC)  # RFC 3339 cannot express this offset.
     return msgspec.to_builtins(value)
 
 
@@ -230,31 +232,33 @@ def _decode_other(into: type, value: object) -> object:
 
 
 def _refuse_constant(name: str) -> object:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not valid JSON")
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, RecursionError):
         return "it is nested too deeply, or refers to itself"
     if isinstance(error, UnicodeEncodeError):
-        return "it holds a lone surrogate, which is no valid text"
-    if isinstance(error, LookupError):  # its text is only the key
+        return "it contains a lone surrogate, which is not valid Unicode"
+    if isinstance(error, LookupError):  # The message of a KeyError is only the key.
         return f"{type(error).__name__}: {error}"
     return (error_text(error) or type(error).__name__).rstrip(".")
 
 
-def format_utc(moment: datetime) -> str:
-    """RFC 3339 in UTC with microseconds, e.g. ``2026-01-31T12:00:00.000001Z``: the form on the wire."""
-    if type(moment) is datetime and moment.tzinfo is UTC:
-        text: str = msgspec.to_builtins(moment)  # in a sixth of isoformat's time: each published event pays for it
+def format_utc(timestamp: datetime) -> str:
+    """Format a UTC timestamp as RFC 3339 with microseconds, for example ``2026-01-31T12:00:00.000001Z``."""
+    if type(timestamp) is datetime and timestamp.tzinfo is UTC:
+        text: str = msgspec.to_builtins(timestamp)  # Six times faster than isoformat; this runs for every event.
         return text if len(text) == 27 else f"{text[:-1]}.000000Z"
-    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+    return timestamp.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
-_ENCODER: Final = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=_as_text)
+_ENCODER: Final = json.JSONEncoder(
+    allow_nan=False, ensure_ascii=False, separators=(",", ":"), default=_encode_custom_type
+)
 
 
-# JOINED Look inside payloads: list their fields, and find the first field in which two payloads differ.
+# Comparing payloads field by field ------------------------------------------------------------------------------------
 _SCALARS: Final = frozenset({str, int, float, bool, type(None), Decimal, UUID, bytes})
 _MISSING: Final = object()
 
@@ -272,7 +276,7 @@ def field_names(cls: Any) -> tuple[str, ...] | None:
     return tuple(names) if isinstance(names, (dict, tuple)) else None  # on a metaclass, these are descriptors
 
 
-def children(value: Any) -> dict[Any, Any] | None:
+def get_children(value: Any) -> dict[Any, Any] | None:
     """Return the values inside an object, dict or sequence by field name, key or index; None for other values."""
     cls: Any = type(value)
     if (names := field_names(cls)) is None:
@@ -284,16 +288,16 @@ def children(value: Any) -> dict[Any, Any] | None:
     # Not getattr: on an expired SQLModel row it would run a query, and load a value that was not encoded.
     stored = value.__dict__
     fields = {name: stored.get(name, _MISSING) for name in names}
-    for more in (getattr(value, "__pydantic_extra__", None), getattr(value, "__pydantic_private__", None)):
-        if more:
-            fields.update(more)
+    for extra_fields in (getattr(value, "__pydantic_extra__", None), getattr(value, "__pydantic_private__", None)):
+        if extra_fields:
+            fields.update(extra_fields)
     return fields
 
 
 def walk(value: object, path: tuple[object, ...] = ()) -> Iterator[tuple[tuple[object, ...], Any]]:
     """Yield a value and everything inside it, each with its path."""
     yield path, value
-    for name, child in (children(value) or {}).items():
+    for name, child in (get_children(value) or {}).items():
         yield from walk(child, (*path, name))
 
 
@@ -305,10 +309,10 @@ def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
     if isinstance(sent, datetime) and isinstance(received, datetime) and sent.tzinfo and received.tzinfo:
         # In the repeated hour of a clock change, == is always false for times in different zones.
         return () if sent - received else None
-    expected = children(sent)
+    expected = get_children(sent)
     if expected is None or not _is_same_kind(sent, received):
         return None if sent == received else ()
-    actual = children(received) or {}
+    actual = get_children(received) or {}
     if expected.keys() != actual.keys():
         return (next(iter(expected.keys() ^ actual.keys())),)
     for name, value in expected.items():
@@ -321,7 +325,7 @@ def find_difference(sent: Any, received: Any) -> tuple[object, ...] | None:
 
 
 def _is_same_kind(sent: object, received: object) -> bool:
-    """A subclass of list or dict, such as OrderedDict, equals the plain one that it is decoded into."""
+    """Return True for the same type, or for a subclass of list or dict (OrderedDict) that decodes to the plain type."""
     return type(sent) is type(received) or (type(received) in (list, dict) and isinstance(sent, type(received)))
 
 
@@ -330,9 +334,7 @@ def format_path(path: tuple[object, ...]) -> str:
     return f"field {'.'.join(map(str, path))[:200]!r}" if path else "the payload"
 
 
-# JOINED The text of an exception, without the payload values that validation libraries quote.
-# JOINED
-# JOINED These texts are stored with dead letters and written to logs, where payload masking does not apply.
+# Error messages without payload values --------------------------------------------------------------------------------
 _MAX_PROBLEMS: Final = 10
 _MSGSPEC_QUOTES: Final = re.compile(r"Invalid (?:enum )?value")
 _PYDANTIC_QUOTES: Final = ("union_tag_invalid", "uuid_parsing", "bytes_invalid_encoding", "zoneinfo_str")
@@ -340,7 +342,10 @@ _PYDANTIC_QUOTES: Final = ("union_tag_invalid", "uuid_parsing", "bytes_invalid_e
 
 
 def error_text(error: BaseException) -> str:
-    """Return ``str(error)``; for a Pydantic or msgspec validation error, only the fields and what is wrong."""
+    """Return ``str(error)``, without the payload values that Pydantic and msgspec quote in validation errors.
+
+    The text is stored with dead letters and written to logs, where payload masking does not apply.
+    """
     if _is_from_pydantic(error):
         return _pydantic_text(error)
     text = str(error)
@@ -364,5 +369,5 @@ def _pydantic_text(error: Any) -> str:
     for problem in error.errors(include_url=False, include_input=False, include_context=False)[:_MAX_PROBLEMS]:
         message = problem["type"] if problem["type"] in _PYDANTIC_QUOTES else problem["msg"]
         problems.append(f"{'.'.join(map(str, problem['loc'])) or error.title}: {message}")
-    more = error.error_count() - len(problems)
-    return "; ".join(problems) + (f"; and {more} more" if more else "")
+    omitted = error.error_count() - len(problems)
+    return "; ".join(problems) + (f"; and {omitted} more" if omitted else "")

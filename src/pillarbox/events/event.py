@@ -1,4 +1,4 @@
-"""The event as a user writes it, and the checks that turn it into a message."""
+"""The event that an application adds, and its validation and conversion to a message."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 from uuid import UUID
 
 from pillarbox.errors import AggregateIdMissingError, InvalidEventError, PayloadTooLargeError
-from pillarbox.events.codec import JSON, check_raw, encode_payload
+from pillarbox.events.codec import JSON, encode_payload, require_content_type
 from pillarbox.events.destination import Destination
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES, MAX_HEADERS_BYTES, check_name
 from pillarbox.events.message import RESERVED_HEADERS, Message
@@ -22,16 +22,28 @@ AggregateId = str | int | UUID
 
 @dataclass(frozen=True, slots=True)
 class Event(Generic[P]):
-    """Something that happened, on its way into the outbox.
+    """A record of something that happened, to be added to the outbox.
 
-    ``payload`` is an instance of an ``@event_type`` class, or plain JSON data or bytes with ``type=`` given.
-    ``aggregate`` is ``(type, id)`` of the thing it happened to. ``key`` orders events (default: the aggregate id;
-    without both the event is unordered). With ``ordered`` False it goes to the broker without waiting for others of its
-    key, and they do not wait for it; the key still travels. ``headers`` are strings that travel along. ``occurred_at``
-    must carry a zone.
+    The fields are validated when the event is added, not when it is created.
 
-    >>> Event({"total": "19.90"}, type="order.created", aggregate=("order", 7)).key is None
-    True
+    Args:
+        payload: An instance of an ``@event_type`` class. Plain JSON data or bytes also work if you pass ``type``.
+        aggregate: The entity that the event is about, as ``(type, id)``. The ID is a str, an int or a UUID.
+        key: The ordering key. Events with the same key are published in order. Defaults to the aggregate ID. An event
+            with neither a key nor an aggregate is unordered.
+        headers: Strings that are sent with the event, up to 16 KiB in total.
+        occurred_at: When the event happened (timezone-aware). Defaults to the time at which it is added.
+        id: The event's unique ID. Defaults to a new version 7 UUID.
+        type: The name of the event's type. Defaults to the name declared with ``@event_type``.
+        version: The payload's schema version. Defaults to the declared version, or to 1 if ``type`` is passed.
+        content_type: The payload's media type. It is required for bytes, and otherwise defaults to ``application/json``.
+        ordered: Pass False to send the key to the broker without ordering by it. The event then neither waits for nor
+            blocks other events with that key. Defaults to True.
+
+    Example:
+        >>> event = Event({"total": "19.90"}, type="order.created", aggregate=("order", 7))
+        >>> event.payload["total"]
+        '19.90'
     """
 
     payload: P
@@ -46,8 +58,8 @@ class Event(Generic[P]):
     ordered: bool = True
 
 
-def type_of(event: Event[object]) -> EventType:
-    """The event's type name and version: given on the event, else declared by the payload's class."""
+def get_event_type(event: Event[object]) -> EventType:
+    """Return the type name and version that are set on the event, or else those that its payload's class declares."""
     if event.type is not None:
         return EventType(
             check_name("event type", event.type), check_version(1 if event.version is None else event.version)
@@ -64,21 +76,22 @@ def to_message(
     occurred_at: datetime,
     max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES,
 ) -> Message:
-    """Check and encode ``event``; ``event_id`` and ``occurred_at`` are used where the event has none.
+    """Validate and encode an event. ``event_id`` and ``occurred_at`` are the defaults for the event's own fields.
 
-    Raises InvalidEventError, AggregateIdMissingError, UndeclaredEventTypeError, SerializationError or PayloadTooLargeError; touches nothing.
+    Raises:
+        EventError: The event is invalid or cannot be encoded (PB-010 to PB-015).
     """
     if not isinstance(event, Event):
         raise InvalidEventError(
             f"add() takes an Event, got {type(event).__name__}.",
             fix="Wrap it: Event(payload, aggregate=(…)).",
         )
-    name, version = type_of(event)
-    aggregate_type, aggregate_id = _aggregate(event, name)
+    name, version = get_event_type(event)
+    aggregate_type, aggregate_id = _validate_aggregate(event, name)
     body = event.payload
     if isinstance(body, (bytes, bytearray, memoryview)):
         payload = bytes(body)
-        content_type = check_name("content type", check_raw(payload, event.content_type, event_type=name))
+        content_type = check_name("content type", require_content_type(event.content_type, event_type=name))
     else:
         content_type = check_name("content type", event.content_type or JSON)
         payload = encode_payload(body, content_type, event_type=name)
@@ -87,14 +100,14 @@ def to_message(
             f"The payload of {name!r} has {len(payload):,} bytes, the limit is {max_payload_bytes:,}."
         )
     return Message(
-        str(_id(event, event_id)),
+        str(_choose_id(event, event_id)),
         name,
         version,
         aggregate_type,
         aggregate_id,
         aggregate_id if event.key is None else check_name("key", event.key),
         to_utc("occurred_at", occurred_at if event.occurred_at is None else event.occurred_at),
-        _headers(event.headers),
+        _encode_headers(event.headers),
         content_type,
         payload,
         destination.name,
@@ -102,35 +115,35 @@ def to_message(
     )
 
 
-def _aggregate(event: Event[object], name: str) -> tuple[str | None, str | None]:
-    given = event.aggregate
-    if given is None:
+def _validate_aggregate(event: Event[object], name: str) -> tuple[str | None, str | None]:
+    aggregate = event.aggregate
+    if aggregate is None:
         return None, None
-    if not isinstance(given, tuple) or len(given) != 2:
+    if not isinstance(aggregate, tuple) or len(aggregate) != 2:
         raise InvalidEventError(
-            f"The aggregate of {name!r} must be (type, id), got {given!r}.",
-            fix="Pass e.g. ('order', order.id).",
+            f"The aggregate of {name!r} must be (type, id), got {aggregate!r}.",
+            fix="Pass a tuple such as ('order', order.id).",
         )
-    kind, number = given
-    if number is None:
-        raise AggregateIdMissingError(f"The aggregate id of {name!r} is None: ({kind!r}, None).")
-    if isinstance(number, bool) or not isinstance(number, (str, int, UUID)):
+    aggregate_type, aggregate_id = aggregate
+    if aggregate_id is None:
+        raise AggregateIdMissingError(f"The aggregate id of {name!r} is None: ({aggregate_type!r}, None).")
+    if isinstance(aggregate_id, bool) or not isinstance(aggregate_id, (str, int, UUID)):
         raise InvalidEventError(
-            f"The aggregate id of {name!r} must be str, int or UUID, got {type(number).__name__}.",
-            fix="Convert it to text first.",
+            f"The aggregate id of {name!r} must be str, int or UUID, got {type(aggregate_id).__name__}.",
+            fix="Convert it to a string.",
         )
     try:
-        text = str(number)
+        text = str(aggregate_id)
     except ValueError as error:  # CPython refuses to print ints of more than 4,300 digits
         raise InvalidEventError(
-            f"The aggregate id of {name!r} is a number too long to print.", fix="Use a shorter id."
+            f"The aggregate id of {name!r} has too many digits to convert to a string.", fix="Use a shorter ID."
         ) from error
-    return check_name("aggregate type", kind), check_name("aggregate id", text)
+    return check_name("aggregate type", aggregate_type), check_name("aggregate id", text)
 
 
-def _id(event: Event[object], made: UUID) -> UUID:
+def _choose_id(event: Event[object], default: UUID) -> UUID:
     if event.id is None:
-        return made
+        return default
     if not isinstance(event.id, UUID):
         raise InvalidEventError(
             f"The event id must be a UUID, got {type(event.id).__name__}.",
@@ -139,22 +152,21 @@ def _id(event: Event[object], made: UUID) -> UUID:
     return event.id
 
 
-def to_utc(name: str, moment: object) -> datetime:
-    """The argument ``name`` in UTC. InvalidEventError (PB-010) when it is no datetime with a zone."""
-    if not isinstance(moment, datetime) or moment.utcoffset() is None:
+def to_utc(name: str, value: object) -> datetime:
+    """Convert the value of the argument ``name`` to UTC. Raise InvalidEventError (PB-010) unless it is timezone-aware."""
+    if not isinstance(value, datetime) or value.utcoffset() is None:
         raise InvalidEventError(
-            f"{name} must be a datetime with a zone, got {moment!r}.",
-            fix="Use datetime.now(timezone.utc).",
+            f"{name} must be a datetime with a time zone, got {value!r}.", fix="Use datetime.now(timezone.utc)."
         )
     try:
-        return moment.astimezone(UTC)
+        return value.astimezone(UTC)
     except OverflowError as error:
         raise InvalidEventError(
-            f"{name} is no moment in UTC: {moment!r}.", fix="Use datetime.now(timezone.utc)."
+            f"{name} is out of range when converted to UTC: {value!r}.", fix="Use datetime.now(timezone.utc)."
         ) from error
 
 
-def _headers(headers: Mapping[str, str] | None) -> str | None:
+def _encode_headers(headers: Mapping[str, str] | None) -> str | None:
     if not headers:
         return None
     if not isinstance(headers, Mapping):
@@ -165,13 +177,13 @@ def _headers(headers: Mapping[str, str] | None) -> str | None:
         check_name("header name", name)
         if name in RESERVED_HEADERS:
             raise InvalidEventError(
-                f"The header {name!r} is written by Pillarbox itself.", fix="Choose another header name."
+                f"The header {name!r} is reserved for Pillarbox.", fix="Choose another header name."
             )
         check_name(f"header {name!r}", value, empty=True, most=MAX_HEADERS_BYTES)
     text = json.dumps(dict(headers), ensure_ascii=False, separators=(",", ":"))
     if len(text.encode()) > MAX_HEADERS_BYTES:
         raise InvalidEventError(
             f"The headers have {len(text.encode()):,} bytes, the limit is {MAX_HEADERS_BYTES:,}.",
-            fix="Send less in headers.",
+            fix="Move the data into the payload.",
         )
     return text

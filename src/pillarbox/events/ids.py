@@ -1,4 +1,9 @@
-"""Event ids: UUID version 7, ordered within a process (RFC 9562, section 5.7 and method 1 of 6.2)."""
+"""Generate event IDs, and read them from received messages so that consumers can recognize duplicates.
+
+Events from an outbox have a UUID, which consumers use unchanged. Other producers may send IDs that the inbox table cannot
+store or compare exactly, and a CloudEvent is identified by its source together with its ID. Those events get a derived
+ID: the start of the original ID, followed by a hash of the whole identity.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +19,19 @@ from uuid import UUID
 
 from pillarbox.events.cloudevents import NAMES, OUTBOX_SOURCE, SOURCE, is_cloudevent
 
-_COUNTER_BITS = 74  # rand_a (12 bits) and rand_b (62 bits) together hold a counter that starts at random
+MAX_EVENT_ID: Final = 100
+"""The width of the inbox's ID column, in characters."""
+
+_COUNTER_BITS: Final = 74  # The UUID fields rand_a (12 bits) and rand_b (62 bits) hold a counter with a random start.
+_ID: Final = "id"
+_IDENTITY_HEADERS: Final = frozenset({_ID, NAMES[_ID], SOURCE})
+_UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 
 
 class EventIds:
-    """Makes time-ordered ids; each is greater than the one before, whatever the clock does.
+    """Generates version 7 UUIDs that always increase, even if the clock moves backward (RFC 9562, section 6.2).
 
-    Safe between threads. A forked child re-seeds itself, so parent and child never share a counter.
+    The generator is thread-safe. A forked child process picks a new random counter, so it cannot repeat the parent's IDs.
     """
 
     def __init__(self) -> None:
@@ -30,7 +41,7 @@ class EventIds:
         self._counter = 0
 
     def new(self) -> UUID:
-        """Return the next id."""
+        """Return the next ID."""
         with self._lock:
             now = time.time_ns() // 1_000_000
             if os.getpid() != self._pid:
@@ -38,7 +49,7 @@ class EventIds:
                 self._milliseconds = 0
             if now > self._milliseconds:
                 self._milliseconds = now
-                # The top counter bit starts at 0, which leaves 2**73 steps before the next millisecond is borrowed.
+                # The counter's top bit starts at 0, so it can grow by at least 2**73 before it overflows.
                 self._counter = int.from_bytes(os.urandom(10), "big") >> (80 - _COUNTER_BITS + 1)
             else:
                 self._counter += 1 + os.urandom(1)[0]
@@ -47,19 +58,6 @@ class EventIds:
                     self._counter = int.from_bytes(os.urandom(10), "big") >> (80 - _COUNTER_BITS + 1)
             high, low = self._counter >> 62, self._counter & ((1 << 62) - 1)
             return UUID(int=(self._milliseconds << 80) | (0x7 << 76) | (high << 64) | (0b10 << 62) | low)
-
-
-# JOINED The ID by which a consumer recognises a duplicate, for events from any producer.
-# JOINED
-# JOINED Events from an outbox have a UUID, which is used unchanged. Other producers may send IDs that the inbox table cannot
-# JOINED store or compare exactly, and a CloudEvent is identified by its source together with its ID. Those get a derived ID:
-# JOINED the start of the original ID, followed by a hash of the whole identity.
-MAX_EVENT_ID: Final = 100
-"""The width of the inbox's ID column, in characters."""
-
-_ID: Final = "id"
-_IDENTITY_HEADERS: Final = frozenset({_ID, NAMES[_ID], SOURCE})
-_UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 
 
 def decode_header(name: str, value: bytes) -> str:

@@ -1,48 +1,51 @@
-"""Limits and character rules for the names, ids and headers of an event."""
+"""Size limits and character rules for the names, IDs and headers of an event."""
 
 from __future__ import annotations
 
 from pillarbox.errors import InvalidEventError
 
 MAX_NAME = 255
-"""Characters in a type, aggregate, key, topic or routing key (what the columns hold, and AMQP's short string)."""
+"""The maximum number of characters in a type, aggregate, key, topic or routing key. This is the width of the columns."""
 
-_AMQP_SHORT = frozenset({"routing key", "exchange", "topic", "event type"})
-"""What may become an exchange or a routing key: AMQP counts bytes."""
+_AMQP_SHORT_STRINGS = frozenset({"routing key", "exchange", "topic", "event type"})
+"""Fields that can become an exchange or a routing key. AMQP limits these to 255 bytes, not characters."""
 
 MAX_HEADERS_BYTES = 16_384
-"""Bytes of all user headers together, encoded."""
+"""The maximum size of all the user's headers together, encoded as JSON."""
 
 DEFAULT_MAX_PAYLOAD_BYTES = 1_000_000
-"""Fits, with headers, the 1,048,588 bytes that a Kafka broker accepts by default."""
+"""Leaves room for headers within the 1,048,588 bytes that a Kafka broker accepts by default."""
 
 
-def check_name(what: str, value: object, *, empty: bool = False, most: int = MAX_NAME) -> str:
-    """Return ``value`` when it can travel through every database and broker, else raise InvalidEventError (PB-010)."""
+def check_name(field: str, value: object, *, empty: bool = False, most: int = MAX_NAME) -> str:
+    """Return ``value`` if every supported database and broker accepts it, or raise InvalidEventError (PB-010).
+
+    ``field`` names the value in the error message. ``empty`` allows an empty string.
+    """
     if not isinstance(value, str):
         raise InvalidEventError(
-            f"The {what} must be a string, got {type(value).__name__}.", fix=f"Pass the {what} as str."
+            f"The {field} must be a string, got {type(value).__name__}.", fix=f"Pass the {field} as str."
         )
     if not value and not empty:
-        raise InvalidEventError(f"The {what} is empty.", fix=f"Give the {what} a name.")
+        raise InvalidEventError(f"The {field} is empty.", fix=f"Pass a non-empty {field}.")
     if len(value) > most:
         raise InvalidEventError(
-            f"The {what} has {len(value)} characters, the limit is {most}: {value[:40]!r}…",
-            fix=f"Shorten the {what}.",
+            f"The {field} has {len(value)} characters, the limit is {most}: {value[:40]!r}…",
+            fix=f"Shorten the {field}.",
         )
     if "\0" in value:
         raise InvalidEventError(
-            f"The {what} holds a NUL character: {value!r}.", fix="Remove it: PostgreSQL cannot store it."
+            f"The {field} contains a NUL character: {value!r}.", fix="Remove it, because PostgreSQL cannot store it."
         )
     try:
         encoded = value.encode("utf-8")
     except UnicodeEncodeError as error:
         raise InvalidEventError(
-            f"The {what} holds a lone surrogate and is no valid text: {value!r}.",
+            f"The {field} contains a lone surrogate, which is not valid Unicode: {value!r}.",
             fix="Decode the input correctly first.",
         ) from error
-    if what in _AMQP_SHORT and len(encoded) > MAX_NAME:
+    if field in _AMQP_SHORT_STRINGS and len(encoded) > MAX_NAME:
         raise InvalidEventError(
-            f"The {what} has {len(encoded)} bytes, AMQP takes {MAX_NAME}.", fix=f"Shorten the {what}."
+            f"The {field} has {len(encoded)} bytes, but AMQP allows only {MAX_NAME}.", fix=f"Shorten the {field}."
         )
     return value

@@ -1,7 +1,7 @@
-"""The message: an event as it is stored and as it travels.
+"""The message, which is the encoded form of an event, and its conversion to and from broker headers.
 
-On the wire the body is the payload, byte for byte, and everything else is headers. The header names are those of
-Debezium's Outbox Event Router where it has one (``id``, ``eventType``), so that consumers need not know who published.
+The message body is exactly the payload, and all other fields are headers. Where Debezium's Outbox Event Router defines
+a header name (``id``, ``eventType``), Pillarbox uses the same one, so consumers work with either publisher.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ AGGREGATE_TYPE: Final = "aggregateType"
 AGGREGATE_ID: Final = "aggregateId"
 OCCURRED_AT: Final = "occurredAt"
 CONTENT_TYPE: Final = "contentType"
-KEY: Final = "key"  # only where the broker has no place for a key of its own (RabbitMQ, NATS)
-PACKED: Final = "packedHeaders"  # only from Debezium without our transform: the user's headers as one JSON object
-ORIGINAL_ID: Final = "originalId"  # only in a handler: the producer's ID, if the event's ID was derived from it
+KEY: Final = "key"  # Only on brokers that have no message key (RabbitMQ, NATS).
+PACKED: Final = "packedHeaders"  # The user's headers as one JSON object, from Debezium without Pillarbox's transform.
+ORIGINAL_ID: Final = "originalId"  # Shows a handler the producer's ID, if the event's ID was derived from it.
+PROPERTIES: Final = "amqpProperties"  # AmqpProperties as JSON.
+CORRELATION_ID: Final = "correlation_id"  # On RabbitMQ, this header also sets the AMQP property of the same name.
 
 RESERVED_HEADERS: Final = frozenset(
     {ID, TYPE, VERSION, AGGREGATE_TYPE, AGGREGATE_ID, OCCURRED_AT, CONTENT_TYPE, KEY, PACKED}
@@ -37,7 +39,28 @@ _decode: Final = msgspec.json.Decoder().decode
 
 
 class Message(NamedTuple):
-    """One event for one destination. ``headers`` is the user's headers as a JSON object, None for none."""
+    """An encoded event for one destination, as a publisher receives it.
+
+    Attributes:
+        event_id: The event's unique ID, which stays the same when the event is published again.
+        event_type: The name of the event's type, such as ``order.created``.
+        schema_version: The version of the payload's schema, starting at 1.
+        aggregate_type: The kind of entity that the event is about, or None.
+        aggregate_id: The ID of that entity, or None.
+        key: The ordering key, or None.
+        occurred_at: When the event happened (timezone-aware).
+        headers: The user's headers as a JSON object, or None if there are none.
+        content_type: The media type of the payload.
+        payload: The message body.
+        destination: The name of the topic, subject or exchange.
+        routing_key: The routing key, or None to use the broker's default.
+
+    Example:
+        A function that publishes one message over HTTP::
+
+            def post(message: Message) -> None:
+                httpx.post(URLS[message.destination], content=message.payload, headers={"id": message.event_id})
+    """
 
     event_id: str
     event_type: str
@@ -54,9 +77,9 @@ class Message(NamedTuple):
 
 
 def to_headers(message: Message) -> list[tuple[str, str]]:
-    """The headers a publisher sends; a field that is None has no header."""
-    event_id, event_type, version, aggregate_type, aggregate_id, _, occurred_at, own, content_type, _, _, _ = message
-    found = [
+    """Return the headers that a publisher sends with the message. Fields that are None are left out."""
+    event_id, event_type, version, aggregate_type, aggregate_id, _, occurred_at, custom, content_type, _, _, _ = message
+    headers = [
         (ID, event_id),
         (TYPE, event_type),
         (VERSION, "1" if version == 1 else str(version)),
@@ -64,19 +87,20 @@ def to_headers(message: Message) -> list[tuple[str, str]]:
         (CONTENT_TYPE, content_type),
     ]
     if aggregate_type is not None:
-        found.append((AGGREGATE_TYPE, aggregate_type))
+        headers.append((AGGREGATE_TYPE, aggregate_type))
     if aggregate_id is not None:
-        found.append((AGGREGATE_ID, aggregate_id))
-    if own is not None:
+        headers.append((AGGREGATE_ID, aggregate_id))
+    if custom is not None:
         try:
-            found.extend(_decode(own).items())  # in an eighth of json's time: with traces, every event has headers
-        except (msgspec.DecodeError, UnicodeError):  # not written by `add`; json is more lenient
-            found.extend(json.loads(own).items())
-    return found
+            # msgspec is eight times faster than json, and with tracing enabled every event has headers.
+            headers.extend(_decode(custom).items())
+        except (msgspec.DecodeError, UnicodeError):  # Another program wrote the row, and json accepts more.
+            headers.extend(json.loads(custom).items())
+    return headers
 
 
 def unpack_headers(packed: str | bytes) -> dict[str, str]:
-    """The headers in ``packedHeaders``; ValueError unless that is a JSON object of strings."""
+    """Decode the value of ``packedHeaders``. Raise ValueError unless it is a JSON object of strings."""
     try:
         return msgspec.json.decode(packed, type=dict[str, str])
     except msgspec.DecodeError as error:
@@ -86,41 +110,43 @@ def unpack_headers(packed: str | bytes) -> dict[str, str]:
 def from_wire(
     headers: Mapping[str, str] | Iterable[tuple[str, str]], body: bytes, *, source: str, key: str | None
 ) -> Message:
-    """Rebuild the message from what a broker delivered; ``source`` is the topic or queue it was read from.
+    """Rebuild a message from the headers and body that were read from the topic or queue ``source``.
 
-    Also from a CloudEvent in Kafka's binary mode (:mod:`.cloudevents`), with a ``time``.
-    Raises DeserializationError (PB-016) when the headers that identify an event are missing or malformed.
+    A CloudEvent in Kafka's binary mode is also accepted, if it has the ``time`` attribute.
+
+    Raises:
+        DeserializationError: The headers that identify an event are missing or malformed (PB-016).
     """
     headers = dict(headers)
-    known, event_id = to_plain(headers), read_event_id(headers)
+    plain_headers, event_id = to_plain(headers), read_event_id(headers)
     try:
-        original_id, event_type = known.pop(ID), known.pop(TYPE)
+        original_id, event_type = plain_headers.pop(ID), plain_headers.pop(TYPE)
     except KeyError as error:
         raise DeserializationError(
             f"A message on {source!r} has no {error.args[0]!r} header: it was not published by an outbox.",
-            fix="Keep foreign messages off this source, or map them before.",
+            fix="Keep messages of other producers out of this topic or queue, or add the missing headers to them.",
         ) from error
     if not event_id:
         raise DeserializationError(
             f"A message on {source!r} has an empty event ID.", fix="Give every event a unique ID."
         )
     try:
-        version = int(known.pop(VERSION, "1"))
-        occurred_at = datetime.fromisoformat(known.pop(OCCURRED_AT))
+        version = int(plain_headers.pop(VERSION, "1"))
+        occurred_at = datetime.fromisoformat(plain_headers.pop(OCCURRED_AT))
         if occurred_at.utcoffset() is None:
-            raise ValueError("occurredAt has no zone")
-        if PACKED in known:
-            known |= unpack_headers(known.pop(PACKED))
+            raise ValueError("occurredAt has no time zone")
+        if PACKED in plain_headers:
+            plain_headers |= unpack_headers(plain_headers.pop(PACKED))
     except (KeyError, ValueError) as error:
-        raise DeserializationError(f"Event {event_id} on {source!r} has unusable headers: {error!r}.") from error
+        raise DeserializationError(f"Event {event_id} on {source!r} has invalid headers: {error!r}.") from error
     if original_id != event_id:
-        known[ORIGINAL_ID] = escape_invalid_bytes(original_id)
-    if SOURCE in known:
-        known[SOURCE] = escape_invalid_bytes(known[SOURCE])
-    content_type = known.pop(CONTENT_TYPE, JSON)
-    aggregate_type, aggregate_id = known.pop(AGGREGATE_TYPE, None), known.pop(AGGREGATE_ID, None)
-    key = known.pop(KEY, key)
-    own = json.dumps(known, ensure_ascii=False, separators=(",", ":")) if known else None
+        plain_headers[ORIGINAL_ID] = escape_invalid_bytes(original_id)
+    if SOURCE in plain_headers:
+        plain_headers[SOURCE] = escape_invalid_bytes(plain_headers[SOURCE])
+    content_type = plain_headers.pop(CONTENT_TYPE, JSON)
+    aggregate_type, aggregate_id = plain_headers.pop(AGGREGATE_TYPE, None), plain_headers.pop(AGGREGATE_ID, None)
+    key = plain_headers.pop(KEY, key)
+    custom_headers = json.dumps(plain_headers, ensure_ascii=False, separators=(",", ":")) if plain_headers else None
     return Message(
         event_id,
         event_type,
@@ -129,7 +155,7 @@ def from_wire(
         aggregate_id,
         key,
         occurred_at,
-        own,
+        custom_headers,
         content_type,
         body,
         source,
@@ -137,14 +163,11 @@ def from_wire(
     )
 
 
-# JOINED What AMQP has beside headers of text, for readers that insist on it. It is stored as JSON in one header.
-PROPERTIES: Final = "amqpProperties"
-CORRELATION_ID: Final = "correlation_id"
-"""On RabbitMQ this header is the property of its name, too."""
-
-
 class AmqpProperties(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Properties of a message on RabbitMQ. ``headers`` have any JSON type, and win over others of their names.
+    """AMQP properties and typed headers, for RabbitMQ consumers that require them, such as Celery.
+
+    The outbox stores them as JSON in one header. Values in ``headers`` can have any JSON type, and replace the event's
+    headers of the same name.
 
     >>> AmqpProperties(priority=5).as_header()
     {'amqpProperties': '{"priority":5}'}
@@ -156,13 +179,13 @@ class AmqpProperties(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unk
     headers: dict[str, Any] = {}
 
     def as_header(self) -> dict[str, str]:
-        """For ``Event(headers=…)``."""
+        """Return the properties as a header for ``Event(headers=…)``."""
         return {PROPERTIES: msgspec.json.encode(self).decode()}
 
     @classmethod
     def read(cls, text: str) -> AmqpProperties:
-        """From the header's value; ValueError if it is something else."""
+        """Parse the value of the header. Raise ValueError if it is invalid."""
         try:
             return msgspec.json.decode(text, type=cls)
         except msgspec.DecodeError as error:
-            raise ValueError(f"the header {PROPERTIES} is unusable: {error}") from error
+            raise ValueError(f"the header {PROPERTIES} is invalid: {error}") from error

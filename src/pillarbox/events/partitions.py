@@ -1,8 +1,7 @@
-"""Ordering key to hash, hash to partition.
+"""Compute an event's key hash and partition from its ordering key.
 
-Computable in SQL and in any language (unlike Python's ``hash``); test vectors are in ``tests/unit/events/test_partitions.py``
-and ``docs/tables.md``. An event without a key is its own key: its event id. SHA-256, because MySQL 9.7 has no MD5() any
-more, while every server that Pillarbox runs on can compute this one in SQL.
+Unlike Python's ``hash``, the result can be computed in SQL and in any language; ``docs/tables.md`` has test vectors. The
+hash is SHA-256 because every supported server has it as a SQL function, whereas MySQL 9.7 no longer has MD5().
 """
 
 from __future__ import annotations
@@ -11,31 +10,31 @@ from hashlib import sha256
 from typing import Final
 
 PARTITIONS: Final = 16
-"""Partitions of the outbox. Stored in ``outbox_meta``; it changes only with writers stopped and the table drained."""
+"""The default number of partitions. To change the number in ``outbox_meta``, stop all writers and drain the outbox."""
 
 HASH_NAME: Final = "sha256-60"
 
 UNORDERED: Final = 1 << 60
-"""Set beside the 60 bits of the hash where an event has a key and yet no place in its order."""
+"""A flag above the 60 bits of the hash. It marks an event that has a key but was added with ``ordered=False``."""
 
 
 def hash_of(text: str) -> int:
-    """The first 15 hex digits of SHA-256 over the UTF-8 bytes: 60 bits, positive in any database."""
+    """Return the first 60 bits of the SHA-256 of the UTF-8 text, which fit a positive BIGINT in every database."""
     return int(sha256(text.encode("utf-8")).hexdigest()[:15], 16)
 
 
 def key_hash_of(key: str | None, event_id: str, *, ordered: bool = True) -> int:
-    """What decides an event's partition, and with which others it stays in order: its key, or else itself alone."""
+    """Return the hash that determines an event's partition and order. An unordered event uses the hash of its ID."""
     if key is None:
         return hash_of(event_id)
     return hash_of(key) if ordered else hash_of(event_id) | UNORDERED
 
 
 def is_ordered(key: str | None, key_hash: int) -> bool:
-    """Whether other events may have to wait for this one."""
+    """Return True if the event is ordered with the other events of its key."""
     return key is not None and key_hash < UNORDERED
 
 
 def partition_of(key_hash: int, partitions: int = PARTITIONS) -> int:
-    """The partition of a hashed key, from 0 to ``partitions`` - 1."""
+    """Return the partition of a key hash, from 0 to ``partitions - 1``."""
     return key_hash % partitions

@@ -1,4 +1,4 @@
-"""Event types: the name and schema version that a payload class carries."""
+"""The ``@event_type`` decorator, which gives a payload class its type name and schema version."""
 
 from __future__ import annotations
 
@@ -9,57 +9,76 @@ from pillarbox.errors import InvalidEventError, UndeclaredEventTypeError
 from pillarbox.events.limits import check_name
 
 C = TypeVar("C", bound=type)
-_ATTRIBUTE = "__pillarbox_event_type__"
-_NEWER = "__pillarbox_accepts_newer__"
+_TYPE_ATTRIBUTE = "__pillarbox_event_type__"
+_ACCEPT_NEWER_ATTRIBUTE = "__pillarbox_accepts_newer__"
 
 
 class EventType(NamedTuple):
-    """A type's name on the wire and the version of its schema (from 1)."""
+    """The name of an event type and the version of its schema, starting at 1."""
 
     name: str
     version: int = 1
 
 
 def event_type(name: str, *, version: int = 1, accept_newer: bool = False) -> Callable[[C], C]:
-    """Class decorator: instances of the class are payloads of events of this type.
+    """Declare a class as the payload of an event type.
 
-    A consumer that receives a lower version lifts it (:func:`pillarbox.upcaster`); a higher one goes where its
-    ``newer`` says, unless ``accept_newer``: producers only ever add fields, which this reader may leave out.
+    The decorator works on dataclasses (including those with slots), msgspec Structs and Pydantic models. A consumer
+    converts events of an older version with the class's :func:`pillarbox.upcaster` functions.
 
-    The class is returned unchanged. Works on dataclasses (slots too), msgspec Structs and pydantic models.
+    Args:
+        name: The type's name in the outbox and on the broker, such as ``order.created``.
+        version: The version of the payload's schema. Defaults to 1.
+        accept_newer: Decode events of a newer version into this class, ignoring the fields that it lacks. Use this if
+            producers only ever add fields. By default, the consumer's policy for newer versions applies.
+
+    Returns:
+        A class decorator that returns the same class.
+
+    Raises:
+        InvalidEventError: The name or the version is invalid (PB-010).
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> from pillarbox import Event
+        >>> @event_type("order.created")
+        ... @dataclass(frozen=True)
+        ... class OrderCreated:
+        ...     total: str
+        >>> event = Event(OrderCreated("19.90"), aggregate=("order", 7))
     """
     declared = EventType(check_name("event type", name), check_version(version))
 
-    def mark(cls: C) -> C:
-        setattr(cls, _ATTRIBUTE, declared)
-        setattr(cls, _NEWER, accept_newer)
+    def decorate(cls: C) -> C:
+        setattr(cls, _TYPE_ATTRIBUTE, declared)
+        setattr(cls, _ACCEPT_NEWER_ATTRIBUTE, accept_newer)
         return cls
 
-    return mark
+    return decorate
 
 
 def declared_type(cls: type) -> EventType:
-    """The event type of a decorated class; UndeclaredEventTypeError (PB-015) when it has none of its own."""
-    found = cls.__dict__.get(_ATTRIBUTE) if isinstance(cls, type) else None
-    if not isinstance(found, EventType):
-        raise UndeclaredEventTypeError(f"{getattr(cls, '__qualname__', cls)!s} carries no event type.")
-    return found
+    """Return the event type that a class declares, or raise UndeclaredEventTypeError (PB-015). It is not inherited."""
+    declared = cls.__dict__.get(_TYPE_ATTRIBUTE) if isinstance(cls, type) else None
+    if not isinstance(declared, EventType):
+        raise UndeclaredEventTypeError(f"{getattr(cls, '__qualname__', cls)!s} does not declare an event type.")
+    return declared
 
 
 def has_event_type(cls: type) -> bool:
-    """Whether the class itself is decorated with ``@event_type``."""
-    return _ATTRIBUTE in cls.__dict__
+    """Return True if the class itself, not only a base class, is decorated with ``@event_type``."""
+    return _TYPE_ATTRIBUTE in cls.__dict__
 
 
 def accepts_newer(cls: type) -> bool:
-    """Whether the class of an event type reads higher versions as its own."""
-    return bool(cls.__dict__.get(_NEWER, False))
+    """Return True if the class was declared with ``accept_newer=True``."""
+    return bool(cls.__dict__.get(_ACCEPT_NEWER_ATTRIBUTE, False))
 
 
 def check_version(version: object) -> int:
-    """Schema versions are whole numbers from 1 to 2**31 - 1."""
+    """Return ``version`` if it is an integer from 1 to 2**31 - 1, or raise InvalidEventError (PB-010)."""
     if not isinstance(version, int) or isinstance(version, bool) or not 1 <= version < 2**31:
         raise InvalidEventError(
-            f"The schema version must be a whole number from 1, got {version!r}.", fix="Pass e.g. version=1."
+            f"The schema version must be a positive integer, got {version!r}.", fix="Pass a number such as version=1."
         )
     return version

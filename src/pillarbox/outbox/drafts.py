@@ -12,7 +12,7 @@ from pillarbox import tracing
 from pillarbox.clock import Clock
 from pillarbox.errors import InvalidEventError, NoDestinationError
 from pillarbox.events.destination import Destination, To, destinations
-from pillarbox.events.event import Event, to_message, type_of
+from pillarbox.events.event import Event, get_event_type, to_message
 from pillarbox.events.ids import EventIds
 from pillarbox.events.message import Message
 from pillarbox.events.types import declared_type
@@ -62,7 +62,7 @@ class Drafter:
         return Draft(event.id or made, message, more, event.ordered)
 
     def _route(self, event: Event[Any]) -> tuple[Destination, ...]:
-        name = type_of(event).name if isinstance(event, Event) else type(event).__name__
+        name = get_event_type(event).name if isinstance(event, Event) else type(event).__name__
         if name not in self._routes:
             raise NoDestinationError(f"The event {name!r} has no destination: no `to`, and no route for its type.")
         return self._routes[name]
