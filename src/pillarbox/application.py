@@ -87,7 +87,7 @@ class Pillarbox:
         self._prefix = table_prefix
         self._async = AsyncOutbox(routes=routes, table_prefix=table_prefix, **outbox)
         self.outbox = self._async.sync
-        self.outbox.on_engine = self._note_engine
+        self.outbox._on_engine = self._note_engine
         self._used: Engine | None = None
         self._warned = False
         self._lock = threading.RLock()

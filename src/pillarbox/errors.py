@@ -282,7 +282,7 @@ class DeserializationError(EventError, code="PB-016"):
 class NewerSchemaVersionError(DeserializationError, code="PB-017"):
     """The event has a higher schema version than the consumer supports."""
 
-    fix = "Deploy a consumer for this version and replay the dead letter, or set FailurePolicy(on_newer_version=...)."
+    fix = "Update the consumer and replay the dead letter, or set FailurePolicy(on_newer_version=...)."
 
 
 class UnsupportedWithDebeziumError(EventError, code="PB-114"):

@@ -49,8 +49,9 @@ def add(
     """Write one event in the open ``atomic`` block; it is sent if, and after, the outermost one commits.
 
     ``using`` is an alias, or a model or instance whose database the routers know. Else as :meth:`.Outbox.add`.
-    Raises NoTransactionError (PB-020) outside ``atomic``, TransactionAbortedError (PB-029) in a broken one, ConfigError (PB-001) for a
-    database without relay. Errors of the database are Django's, and break the block as those of ``save()`` do.
+    Raises NoTransactionError (PB-020) outside ``atomic``, TransactionAbortedError (PB-029) in a broken one, ConfigError
+    (PB-001) for a database without relay. Errors of the database are Django's, and break the block as those of
+    ``save()`` do.
     """
     return add_all((event,), to, using=using, available_at=available_at)[0]
 
@@ -84,13 +85,13 @@ def add_all(
     except tuple(_FIXES) as error:
         error.how_to_fix = _FIXES[type(error)]
         raise
-    if tables.narrow_text:
-        guards.check_narrow(rows)
+    if tables.is_utf8mb3:
+        guards.check_utf8mb3(rows)
     with transaction.mark_for_rollback_on_error(django.alias), django.cursor() as cursor:
         if due is not None and due <= datetime.now(UTC):
-            rows = guards.due_or_later(OverCursor(cursor), django.vendor, rows)
+            rows = guards.clear_expired_delay(OverCursor(cursor), django.vendor, rows)
         with django.wrap_database_errors:  # the mode is asked past Django's cursor, as the tables are
-            mode = tables.writer_of("").write(OverCursor(cursor), rows, added.mode, OverCursor(cursor.cursor))
+            mode = tables.get_writer("").write(OverCursor(cursor), rows, added.mode, OverCursor(cursor.cursor))
     django.on_commit(replace(added, mode=mode))
     written.send(django.alias, rows=rows)
     faultpoints.reach("outbox.before-commit")
@@ -98,10 +99,10 @@ def add_all(
 
 
 @cache
-def _tables(alias: str, _name: object) -> guards.TableFacts:
+def _tables(alias: str, _name: object) -> guards.TableInfo:
     """Once for each database, and past Django's cursor: ``assertNumQueries`` counts the same in every test."""
     with joined(alias) as connection:
-        return guards.read_tables(connection, PLAIN)
+        return guards.inspect_tables(connection, PLAIN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +126,7 @@ class _Added:
         events, size = (last.events, last.size) if last and last.test_savepoint == savepoint else (0, 0)
         mode = last.mode if last else modes.POLLING
         return cls(
-            django.alias, savepoint, events + len(rows), size + guards.size_of(rows), first=not events, mode=mode
+            django.alias, savepoint, events + len(rows), size + guards.total_size(rows), first=not events, mode=mode
         )
 
     def __call__(self) -> None:

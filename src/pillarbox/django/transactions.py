@@ -74,8 +74,8 @@ def _outside(django: Any, call: str) -> OutsideAtomicError:
 
 # JOINED Our SQL on Django's own connection. Django stays its owner: a transaction of ours is an ``atomic`` block.
 # JOINED
-# JOINED The store speaks SQLAlchemy Core. Here it gets an engine whose connection is that of Django in the same thread, and
-# JOINED whose begin, commit and rollback enter and leave ``transaction.atomic``. So the ORM shares the transaction,
+# JOINED The store speaks SQLAlchemy Core. Here it gets an engine whose connection is that of Django in the same thread,
+# and JOINED whose begin, commit and rollback enter and leave ``transaction.atomic``. So the ORM shares the transaction,
 # JOINED ``on_commit`` works, and within a ``TestCase`` it is a savepoint.
 _BLOCK: Final = "pillarbox.atomic"
 

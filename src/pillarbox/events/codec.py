@@ -1,7 +1,8 @@
 """Encode payloads as JSON and decode them again.
 
 Encoding is lossless, or it fails. Decimal, UUID, date and datetime values become strings, large integers keep every
-digit, NaN and Infinity are rejected, and text is UTF-8. A payload of bytes is not encoded and needs its own content type.
+digit, NaN and Infinity are rejected, and text is UTF-8. A payload of bytes is not encoded and needs its own content
+type.
 """
 
 from __future__ import annotations
@@ -99,7 +100,10 @@ def _to_json(value: object, hook: Callable[[Any], object]) -> bytes:
 
 
 def _find_unencodable_field(value: Any, hook: Callable[[Any], object]) -> tuple[object, ...]:
-    """Return the path of the field that cannot be encoded. The encoders' errors omit it, so try each field separately."""
+    """Return the path of the field that cannot be encoded.
+
+    The encoders' errors omit it, so try each field separately.
+    """
     path: tuple[object, ...] = ()
     while len(path) < _MAX_PATH_LENGTH:
         is_model = hasattr(value, "model_dump")

@@ -36,7 +36,8 @@ class Event(Generic[P]):
         id: The event's unique ID. Defaults to a new version 7 UUID.
         type: The name of the event's type. Defaults to the name declared with ``@event_type``.
         version: The payload's schema version. Defaults to the declared version, or to 1 if ``type`` is passed.
-        content_type: The payload's media type. It is required for bytes, and otherwise defaults to ``application/json``.
+        content_type: The payload's media type. It is required for bytes, and otherwise defaults to
+            ``application/json``.
         ordered: Pass False to send the key to the broker without ordering by it. The event then neither waits for nor
             blocks other events with that key. Defaults to True.
 
@@ -153,7 +154,10 @@ def _choose_id(event: Event[object], default: UUID) -> UUID:
 
 
 def to_utc(name: str, value: object) -> datetime:
-    """Convert the value of the argument ``name`` to UTC. Raise InvalidEventError (PB-010) unless it is timezone-aware."""
+    """Convert the value of the argument ``name`` to UTC.
+
+    Raise InvalidEventError (PB-010) unless it is timezone-aware.
+    """
     if not isinstance(value, datetime) or value.utcoffset() is None:
         raise InvalidEventError(
             f"{name} must be a datetime with a time zone, got {value!r}.", fix="Use datetime.now(timezone.utc)."

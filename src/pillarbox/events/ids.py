@@ -1,8 +1,8 @@
 """Generate event IDs, and read them from received messages so that consumers can recognize duplicates.
 
-Events from an outbox have a UUID, which consumers use unchanged. Other producers may send IDs that the inbox table cannot
-store or compare exactly, and a CloudEvent is identified by its source together with its ID. Those events get a derived
-ID: the start of the original ID, followed by a hash of the whole identity.
+Events from an outbox have a UUID, which consumers use unchanged. Other producers may send IDs that the inbox table
+cannot store or compare exactly, and a CloudEvent is identified by its source together with its ID. Those events get a
+derived ID: the start of the original ID, followed by a hash of the whole identity.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ _UNSAFE_CHARACTER: Final = re.compile(r"[^A-Za-z0-9.:/_-]")
 class EventIds:
     """Generates version 7 UUIDs that always increase, even if the clock moves backward (RFC 9562, section 6.2).
 
-    The generator is thread-safe. A forked child process picks a new random counter, so it cannot repeat the parent's IDs.
+    The generator is thread-safe. A forked child process picks a new random counter, so it cannot repeat the parent's
+    IDs.
     """
 
     def __init__(self) -> None:

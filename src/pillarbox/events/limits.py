@@ -5,7 +5,10 @@ from __future__ import annotations
 from pillarbox.errors import InvalidEventError
 
 MAX_NAME = 255
-"""The maximum number of characters in a type, aggregate, key, topic or routing key. This is the width of the columns."""
+"""The maximum number of characters in a type, aggregate, key, topic or routing key.
+
+This is the width of the columns.
+"""
 
 _AMQP_SHORT_STRINGS = frozenset({"routing key", "exchange", "topic", "event type"})
 """Fields that can become an exchange or a routing key. AMQP limits these to 255 bytes, not characters."""

@@ -1,7 +1,7 @@
 """Compute an event's key hash and partition from its ordering key.
 
-Unlike Python's ``hash``, the result can be computed in SQL and in any language; ``docs/tables.md`` has test vectors. The
-hash is SHA-256 because every supported server has it as a SQL function, whereas MySQL 9.7 no longer has MD5().
+Unlike Python's ``hash``, the result can be computed in SQL and in any language; ``docs/tables.md`` has test vectors.
+The hash is SHA-256 because every supported server has it as a SQL function, whereas MySQL 9.7 no longer has MD5().
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``add`` in the caller's transaction: :class:`Outbox` and :class:`AsyncOutbox`."""
+"""Adding events in the caller's transaction, with guards that keep them from committing separately."""
 
 from pillarbox.outbox.drafts import Routes
 from pillarbox.outbox.outbox import AsyncOutbox, Outbox, Queued

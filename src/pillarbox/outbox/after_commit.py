@@ -1,7 +1,6 @@
-"""Run a function after the commit, and never without one: for what may be lost.
+"""The ``after_commit`` function, which runs a callback after a SQLAlchemy session commits.
 
-It cannot replace the outbox. Between the commit and the hook the process can die, and then nobody remembers that there
-was something to do. What must follow the commit is an event: ``outbox.add(session, event)``.
+It does not replace the outbox: if the process crashes between the commit and the callback, the callback is lost.
 """
 
 from __future__ import annotations
@@ -15,62 +14,72 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
+from pillarbox.db.private_sqlalchemy import get_session_binds
 from pillarbox.errors import ConfigError, SessionTypeError
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.after_commit")
+log = get_logger("pillarbox.outbox")
 
 Fallback = Literal["skip", "run"]
-"""What becomes of a function when there is no transaction to wait for."""
+"""What to do with a callback when there is no transaction to wait for."""
 
 AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session[Any]
 
-_STATE: Final = "pillarbox.after_commit"
+_HOOKS_KEY: Final = "pillarbox.after_commit"
 
-COMMIT_IS_FINAL: Final = "pillarbox.last_word"
-"""In ``Session.info``: its commit counts, though somebody else will roll it back. Tests do that. In
-``Connection.info``: a weak reference to the transaction within which that holds for each session."""
+COMMIT_IS_FINAL: Final = "pillarbox.commit_is_final"
+"""A key that test helpers set when a fixture's outer transaction will roll back the commits of the code under test.
+
+In ``Session.info``, it makes that session's commits count as final. In ``Connection.info``, its value is a weak
+reference to the outer transaction, and the commits of all sessions inside that transaction count as final.
+"""
 
 
 def after_commit(session: AnySession, function: Callable[[], object], *, fallback: Fallback = "skip") -> bool:
-    """Call ``function()`` once, after the session's outermost transaction has committed; True: it waits for that.
+    """Call a function once, after the session's outermost transaction has committed.
 
-    It is not called when the transaction rolls back or is closed without a commit, nor when the savepoint
-    (``begin_nested``) in which it was registered does. Functions run in the order in which they were registered, in the
-    thread of the commit, before ``commit()`` returns: keep them short, and give their network calls a deadline. With an
-    async session the function may be ``async def``; it is awaited within ``await session.commit()``.
+    **The call can be lost.** If the process crashes between the commit and the call, nothing repeats it. Use this
+    function for optional work, such as clearing a cache. For work that must happen, add an event to the outbox.
 
-    What it raises is logged (logger ``pillarbox.after_commit``) and goes no further: the commit stands, and its caller
-    is not disturbed. In the function, use another session: this one has no transaction any more.
+    The function is not called if the transaction rolls back or is closed without a commit, or if it was registered in a
+    savepoint (``begin_nested``) that rolls back. Functions run in the order of registration, in the committing thread,
+    before ``commit()`` returns. Keep them short, and give their network calls a timeout. Their exceptions are logged to
+    ``pillarbox.outbox`` and do not affect the commit or its caller.
 
-    Without a transaction (none begun, or one that belongs to somebody outside of the session: a session on a Connection
-    that goes on after the session's commit) there is no outcome to wait for, and the function is not called; the log
-    says so. ``fallback="run"`` calls it nevertheless, at once.
+    Args:
+        session: The session whose commit to wait for. The function must use a different session for its own queries.
+        function: A function without arguments. With an async session it can be ``async def``, and is then awaited
+            inside ``await session.commit()``.
+        fallback: What to do if the session has no transaction, or if it is bound to a Connection whose outer
+            transaction continues after the session's commit. ``"skip"`` (the default) logs a warning instead of calling
+            the function. ``"run"`` calls it immediately.
 
-    **What it cannot do:** if the process dies between the commit and the call, or within it, the call is lost, and
-    nothing will make up for it. Use it for what may be missed: clearing a cache, waking a worker, a counter. For what
-    must happen, add an event to the outbox.
+    Returns:
+        True if the function was registered, or False if the session has no transaction.
 
-    Raises SessionTypeError (PB-027) for anything but a session, and for an async function where nothing could await it.
+    Raises:
+        SessionTypeError: ``session`` is not a session, or ``function`` is async and cannot be awaited (PB-027).
+        ConfigError: ``fallback`` is invalid (PB-001).
 
-    >>> from pillarbox import sqlite_engine
-    >>> with Session(sqlite_engine("sqlite://")) as session, session.begin():
-    ...     after_commit(session, lambda: print("committed"))
-    True
-    committed
+    Example:
+        >>> from pillarbox import sqlite_engine
+        >>> with Session(sqlite_engine("sqlite://")) as session, session.begin():
+        ...     after_commit(session, lambda: print("committed"))
+        True
+        committed
     """
     if fallback not in ("skip", "run"):
-        raise ConfigError(f"fallback is 'skip' or 'run', not {fallback!r}.", fix="Leave it out, or pass 'run'.")
-    sync, is_async = _sync_session(session)
+        raise ConfigError(f"fallback must be 'skip' or 'run', got {fallback!r}.", fix="Leave it out, or pass 'run'.")
+    sync_session, is_async = _unwrap_session(session)
     hook = _Hook(function, fallback, is_async)
     if inspect.iscoroutinefunction(function):
-        _check_awaitable(hook, within_transaction=sync.in_transaction())
-    if not sync.in_transaction():
-        _without_transaction(hook, "the session has no transaction")
+        _check_awaitable(hook, within_transaction=sync_session.in_transaction())
+    if not sync_session.in_transaction():
+        _apply_fallback(hook, "the session has no transaction")
         return False
-    transaction = sync.get_nested_transaction() or sync.get_transaction()
+    transaction = sync_session.get_nested_transaction() or sync_session.get_transaction()
     assert transaction is not None
-    _hooks_of(sync).waiting.append((hook, transaction))
+    _get_hooks(sync_session).waiting.append((hook, transaction))
     return True
 
 
@@ -84,8 +93,8 @@ class _Hook(NamedTuple):
         return str(getattr(self.function, "__qualname__", None) or repr(self.function))
 
 
-class _Hooks:
-    """What one session has registered, each with the transaction or savepoint in which it was."""
+class _SessionHooks:
+    """The callbacks of one session, each with the transaction or savepoint in which it was registered."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[_Hook, SessionTransaction]] = []
@@ -93,19 +102,22 @@ class _Hooks:
         self.committed: list[_Hook] = []
 
 
-def _hooks_of(session: Session) -> _Hooks:
-    found: _Hooks | None = session.info.get(_STATE)
-    if found is None:
-        found = session.info[_STATE] = _Hooks()
-        # First of all listeners: one that raises must not make us miss a commit.
+def _get_hooks(session: Session) -> _SessionHooks:
+    hooks: _SessionHooks | None = session.info.get(_HOOKS_KEY)
+    if hooks is None:
+        hooks = session.info[_HOOKS_KEY] = _SessionHooks()
+        # Run before the other listeners, because an exception in one of them would hide the commit.
         event.listen(session, "after_commit", _on_commit, insert=True)
-        event.listen(session, "after_transaction_end", _on_end)
-    return found
+        event.listen(session, "after_transaction_end", _on_transaction_end)
+    return hooks
 
 
 def _on_commit(session: Session) -> None:
-    """After each commit, a savepoint's release included. The transaction still has the session; it ends next."""
-    hooks = _hooks_of(session)
+    """Collect the callbacks to run when the transaction ends.
+
+    SQLAlchemy also calls this when it releases a savepoint.
+    """
+    hooks = _get_hooks(session)
     nested = session.get_nested_transaction()
     if nested is not None:
         hooks.released.add(nested)
@@ -115,31 +127,33 @@ def _on_commit(session: Session) -> None:
     if (
         hooks.committed
         and not session.info.get(COMMIT_IS_FINAL)
-        and not all(map(_is_a_tests, outer_connections(session)))
+        and not all(map(_is_in_fixture_transaction, outer_connections(session)))
     ):
-        waiting, hooks.committed = hooks.committed, []
-        for hook in waiting:
-            _without_transaction(hook, "the session's commit was not the last word: its connection is in a transaction")
+        uncommitted, hooks.committed = hooks.committed, []
+        for hook in uncommitted:
+            _apply_fallback(
+                hook, "the session's commit is not final, because its connection is in an outer transaction"
+            )
 
 
-def _is_a_tests(connection: Connection) -> bool:
-    marked = None if connection.invalidated else connection.info.get(COMMIT_IS_FINAL)
-    return marked is not None and marked() is connection.get_transaction()
+def _is_in_fixture_transaction(connection: Connection) -> bool:
+    reference = None if connection.invalidated else connection.info.get(COMMIT_IS_FINAL)
+    return reference is not None and reference() is connection.get_transaction()
 
 
-def _on_end(session: Session, transaction: SessionTransaction) -> None:
-    """Whatever ended it. A savepoint that was not released takes what was registered within it along."""
-    hooks = _hooks_of(session)
+def _on_transaction_end(session: Session, transaction: SessionTransaction) -> None:
+    """Drop the callbacks of a savepoint that rolled back, or run the callbacks of a transaction that committed."""
+    hooks = _get_hooks(session)
     if transaction.nested:
         if transaction in hooks.released:
             hooks.released.remove(transaction)
         else:
-            hooks.waiting = [one for one in hooks.waiting if not _is_within(one[1], transaction)]
+            hooks.waiting = [(hook, owner) for hook, owner in hooks.waiting if not _is_within(owner, transaction)]
     elif transaction.parent is None:
-        ready, hooks.committed = hooks.committed, []
+        committed, hooks.committed = hooks.committed, []
         hooks.waiting.clear()
         hooks.released.clear()
-        for hook in ready:
+        for hook in committed:
             _run(hook, "after the commit")
 
 
@@ -150,49 +164,50 @@ def _is_within(inner: SessionTransaction | None, outer: SessionTransaction) -> b
 
 
 def outer_connections(session: Session) -> list[Connection]:
-    """Those of the session that somebody else has begun: what it "committed" there can still be rolled back."""
-    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
-    return [one for one in (session.bind, *binds.values()) if isinstance(one, Connection) and one.in_transaction()]
+    """Return the session's connections that are in an outer transaction, which can still undo the session's commit."""
+    binds = (session.bind, *get_session_binds(session))
+    return [bind for bind in binds if isinstance(bind, Connection) and bind.in_transaction()]
 
 
-def _without_transaction(hook: _Hook, why: str) -> None:
+def _apply_fallback(hook: _Hook, reason: str) -> None:
     if hook.fallback == "run":
         _run(hook, "without a transaction")
         return
-    log.warning("%s is not called: %s. Pass fallback='run' to call it nevertheless.", hook.name, why)
+    log.warning("%s is not called: %s. Pass fallback='run' to call it anyway.", hook.name, reason)
 
 
 def _run(hook: _Hook, when: str) -> None:
     try:
-        answer = hook.function()
-        if inspect.isawaitable(answer):
-            _finish(hook, answer)
+        result = hook.function()
+        if inspect.isawaitable(result):
+            _await_result(hook, result)
     except Exception:
-        log.exception("%s failed, called %s", hook.name, when)
+        log.exception("%s failed when it was called %s", hook.name, when)
 
 
-def _finish(hook: _Hook, answer: Any) -> None:
+def _await_result(hook: _Hook, result: Any) -> None:
     if hook.is_async:
-        await_only(answer)
+        await_only(result)
         return
-    if inspect.iscoroutine(answer):
-        answer.close()
-    raise TypeError("It returned an awaitable, which nobody awaits here; use an AsyncSession.")
+    if inspect.iscoroutine(result):
+        result.close()
+    raise TypeError("A synchronous session cannot await the function's result. Use an AsyncSession.")
 
 
 def _check_awaitable(hook: _Hook, *, within_transaction: bool) -> None:
     if not hook.is_async:
         raise SessionTypeError(
-            f"{hook.name} is async, the session is not: nobody would await it.", fix="Register a plain function."
+            f"{hook.name} is async, but a synchronous session cannot await it.", fix="Register a synchronous function."
         )
     if hook.fallback == "run" and not within_transaction:
         raise SessionTypeError(
-            f"{hook.name} is async, and without a transaction there is no commit to await it in.",
+            f"{hook.name} is async, but the session has no transaction whose commit could await it.",
             fix="Await it yourself: `if not session.in_transaction(): await …`.",
         )
 
 
-def _sync_session(session: AnySession) -> tuple[Session, bool]:
+def _unwrap_session(session: AnySession) -> tuple[Session, bool]:
+    """Return the underlying synchronous session, and whether the caller's session is async."""
     if isinstance(session, (scoped_session, async_scoped_session)):
         session = session()
     if isinstance(session, AsyncSession):
@@ -201,8 +216,5 @@ def _sync_session(session: AnySession) -> tuple[Session, bool]:
         return session, False
     raise SessionTypeError(
         f"after_commit takes a Session or AsyncSession, got {type(session).__name__}.",
-        fix="Pass the session: a connection does not tell when it has committed.",
+        fix="Pass the session. SQLAlchemy has no event after the commit of a Connection.",
     )
-
-
-__all__ = ["after_commit"]

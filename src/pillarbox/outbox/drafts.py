@@ -1,4 +1,4 @@
-"""The part of ``add`` that needs no database: events are routed, checked, encoded and given their ids."""
+"""The steps of ``add`` that need no database: route, validate and encode events, and assign their IDs."""
 
 from __future__ import annotations
 
@@ -22,62 +22,64 @@ Routes = Mapping[str | type, To]
 
 
 class Draft(NamedTuple):
-    """An event that was checked and encoded; nothing is written yet."""
+    """An event that is validated and encoded, but not written yet."""
 
     id: UUID
     message: Message
-    more: Sequence[Destination]
+    other_destinations: Sequence[Destination]
     ordered: bool
 
     def row(self, partitions: int, due: datetime | None) -> Row:
-        """As it is written to an outbox with so many partitions."""
-        return build_row(self.message, self.more, ordered=self.ordered, partitions=partitions, due=due)
+        """Return the row to insert into an outbox that has this number of partitions."""
+        return build_row(self.message, self.other_destinations, ordered=self.ordered, partitions=partitions, due=due)
 
 
 class Drafter:
-    """Makes the drafts of one outbox."""
+    """Turns events into drafts, using the routes and the size limit of one outbox."""
 
     def __init__(self, routes: Routes, max_payload_bytes: int, clock: Clock) -> None:
-        self._routes = _by_name(routes)
+        self._routes = _normalize_routes(routes)
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
         self._ids = EventIds()
 
     def drafts(self, events: Iterable[Event[Any]], to: To | None) -> list[Draft]:
-        """One for each event, or the first error (PB-010 to PB-015)."""
+        """Return a draft for each event, or raise an EventError for the first invalid one (PB-010 to PB-015)."""
         drafts = [self._draft(event, to) for event in events]
-        _refuse_doubles(drafts)
+        _check_unique_ids(drafts)
         return drafts
 
     def _draft(self, event: Event[Any], to: To | None) -> Draft:
-        first, *more = self._route(event) if to is None else destinations(to)
-        made = self._ids.new()
+        first, *other_destinations = self._route(event) if to is None else destinations(to)
+        new_id = self._ids.new()
         message = to_message(
-            event, first, event_id=made, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
+            event, first, event_id=new_id, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
         )
         if tracing.is_on():
             from pillarbox.tracing.propagation import with_current_trace
 
             message = with_current_trace(message, event.headers or {})
-        return Draft(event.id or made, message, more, event.ordered)
+        return Draft(event.id or new_id, message, other_destinations, event.ordered)
 
     def _route(self, event: Event[Any]) -> tuple[Destination, ...]:
         name = get_event_type(event).name if isinstance(event, Event) else type(event).__name__
         if name not in self._routes:
-            raise NoDestinationError(f"The event {name!r} has no destination: no `to`, and no route for its type.")
+            raise NoDestinationError(
+                f"The event {name!r} has no destination: `to` is missing and its type has no route."
+            )
         return self._routes[name]
 
 
-def _refuse_doubles(drafts: Sequence[Draft]) -> None:
+def _check_unique_ids(drafts: Sequence[Draft]) -> None:
     if len({draft.id for draft in drafts}) == len(drafts):
         return
-    ((twice, _),) = Counter(draft.id for draft in drafts).most_common(1)
+    ((duplicate_id, _),) = Counter(draft.id for draft in drafts).most_common(1)
     raise InvalidEventError(
-        f"An event id is twice in the list: {twice}.", fix="Leave the ids out, or make each its own."
+        f"The event id {duplicate_id} is in the list twice.", fix="Omit the IDs, or give each event a unique ID."
     )
 
 
-def _by_name(routes: Routes) -> dict[str, tuple[Destination, ...]]:
+def _normalize_routes(routes: Routes) -> dict[str, tuple[Destination, ...]]:
     return {
         name if isinstance(name, str) else declared_type(name).name: destinations(to) for name, to in routes.items()
     }

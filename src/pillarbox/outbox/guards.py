@@ -1,4 +1,4 @@
-"""The write, behind its guards: each refuses what would store an event apart from its business row."""
+"""Write events to the outbox, after checking that they will commit together with the caller's data."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from pillarbox.db import modes
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error, server_message, translate_error
 from pillarbox.db.inspection import check_id_allocation, check_schema
 from pillarbox.db.naming import Naming
@@ -28,24 +29,24 @@ from pillarbox.errors import (
 from pillarbox.events.partitions import HASH_NAME
 from pillarbox.outbox.sql.insert import ConnectionExecutor, Executor, Row, is_past
 from pillarbox.outbox.sql.writer import Writer
-from pillarbox.outbox.transaction_state import TENANT, Ledger, get_transaction_state
+from pillarbox.outbox.transaction_state import TENANT_KEY, TransactionState, get_transaction_state
 
-_PACKET_TOO_LARGE = 1153
-_TENANTS = 10_000
+_PACKET_TOO_LARGE = 1153  # MySQL's ER_NET_PACKET_TOO_LARGE
+_MAX_CACHED_TENANTS = 10_000
 
 
 class Limits(NamedTuple):
-    """Bytes of one payload; events, and bytes of payloads and headers, of one transaction."""
+    """The size limit for one payload, and the limits on the number and total size of one transaction's events."""
 
     max_payload_bytes: int
     max_events: int
     max_bytes: int
 
     def check(self, events: int, size: int) -> None:
-        """Refuse a transaction with so many events and bytes of them: TransactionTooLargeError (PB-025)."""
+        """Raise TransactionTooLargeError (PB-025) if this number of events, or their size in bytes, is too large."""
         if events > self.max_events:
             raise TransactionTooLargeError(
-                f"This transaction would hold {events:,} events, the limit is {self.max_events:,}."
+                f"This transaction would contain {events:,} events, the limit is {self.max_events:,}."
             )
         if size > self.max_bytes:
             raise TransactionTooLargeError(
@@ -53,161 +54,180 @@ class Limits(NamedTuple):
             )
 
 
-def size_of(rows: Sequence[Row]) -> int:
-    """The bytes that count towards the limit."""
+def total_size(rows: Sequence[Row]) -> int:
+    """Return the size in bytes of the rows' payloads and headers."""
     return sum(len(row.message.payload) + len((row.message.headers or "").encode()) for row in rows)
 
 
-class TableFacts(NamedTuple):
-    """What is known of an engine once its tables were looked at.
+class TableInfo(NamedTuple):
+    """Information about an outbox's tables, read once per engine.
 
-    ``naming`` is that of the outbox that writes.
-    ``narrow_text``: the connection speaks MySQL's three-byte utf8, which may silently turn an emoji into ``????``.
-    ``writer_of`` a tenant, "" for none: each has a mode of its own.
+    Attributes:
+        partitions: The outbox's number of partitions.
+        is_utf8mb3: The connection uses MySQL's three-byte utf8, which can silently turn an emoji into ``????``.
+        naming: The names of the outbox's tables.
+        get_writer: Returns the writer for a tenant ("" for none). Each tenant's outbox has its own mode.
     """
 
     partitions: int
-    narrow_text: bool
+    is_utf8mb3: bool
     naming: Naming
-    writer_of: Callable[[str], Writer]
+    get_writer: Callable[[str], Writer]
 
 
-def read_tables(connection: Connection, naming: Naming) -> TableFacts:
-    """Check the tables, once for an engine: TablesMissingError (PB-006), SchemaMismatchError (PB-007), UnorderedIdsError (PB-156)."""
+def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
+    """Check that this release can write to the outbox's tables, and read their settings.
+
+    Raises:
+        TablesMissingError: The tables do not exist (PB-006).
+        SchemaMismatchError: The tables have an unsupported version, hash function or mode (PB-007).
+        UnorderedIdsError: The database does not allocate row IDs in order (PB-156).
+    """
     check_schema(connection, naming=naming)
     naming = naming.on(connection.dialect)
     check_id_allocation(connection, naming)
     sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE singleton = 1")
-    found = connection.execute(text(sql)).one()
-    if found.hash_name != HASH_NAME or found.mode not in modes.KNOWN:
+    meta = connection.execute(text(sql)).one()
+    if meta.hash_name != HASH_NAME or meta.mode not in modes.KNOWN:
         raise SchemaMismatchError(
-            f"The outbox uses the hash {found.hash_name!r} in mode {found.mode!r}; this release writes "
+            f"The outbox uses the hash {meta.hash_name!r} in mode {meta.mode!r}; this release writes "
             f"{HASH_NAME!r} in the modes {', '.join(sorted(modes.KNOWN))}."
         )
-    dialect, first = connection.dialect.name, _tenant(connection, naming)
+    dialect, first_tenant = connection.dialect.name, _get_tenant(connection, naming)
 
-    @lru_cache(_TENANTS)
-    def writer_of(tenant: str) -> Writer:
-        return Writer(dialect, found.mode if tenant == first else modes.LOG)  # which it does not believe unasked
+    @lru_cache(_MAX_CACHED_TENANTS)
+    def get_writer(tenant: str) -> Writer:
+        # The mode of another tenant is unknown. A writer that starts in log mode verifies the mode before relying on
+        # it.
+        return Writer(dialect, meta.mode if tenant == first_tenant else modes.LOG)
 
-    return TableFacts(found.partitions, _has_narrow_text(connection), naming, writer_of)
-
-
-def _tenant(connection: Connection, naming: Naming) -> str:
-    return "" if naming.schema else connection.info.get(TENANT, "")
+    return TableInfo(meta.partitions, _uses_utf8mb3(connection), naming, get_writer)
 
 
-def _has_narrow_text(connection: Connection) -> bool:
-    if connection.dialect.name not in ("mysql", "mariadb"):
+def _get_tenant(connection: Connection, naming: Naming) -> str:
+    return "" if naming.schema else connection.info.get(TENANT_KEY, "")
+
+
+def _uses_utf8mb3(connection: Connection) -> bool:
+    if not dialect_of(connection).has_utf8mb3:
         return False
     return connection.exec_driver_sql("SELECT @@character_set_client").scalar_one() in ("utf8", "utf8mb3")
 
 
 def write(
-    connection: Connection, rows: Sequence[Row], tables: TableFacts, limits: Limits, *, perhaps_past: bool = False
+    connection: Connection, rows: Sequence[Row], tables: TableInfo, limits: Limits, *, may_be_due: bool = False
 ) -> None:
-    """Insert the rows in the connection's transaction, or say why not.
+    """Insert the rows in the connection's transaction, or raise an error that explains why that is unsafe.
 
-    ``perhaps_past``: rows that are to go later may be due already, which the database's clock decides.
+    Pass ``may_be_due`` if delayed rows may already be due. The database's clock then decides.
     """
-    if tables.narrow_text:
-        check_narrow(rows)
+    if tables.is_utf8mb3:
+        check_utf8mb3(rows)
     if not connection.in_transaction():
-        connection.begin()  # what the first statement would do: the ledger opens with the transaction
-    ledger, driver = get_transaction_state(connection), driver_of(connection)
-    _check_transaction(connection, driver, ledger)
-    size = size_of(rows)
-    limits.check(len(ledger.events) + len(rows), ledger.size + size)
-    execute, begun = ConnectionExecutor(connection, tables.naming), driver.in_transaction(connection)
-    tenant = _tenant(connection, tables.naming)
+        connection.begin()  # The first statement would do this too, but tracking has to start before it.
+    state, driver = get_transaction_state(connection), driver_of(connection)
+    _check_transaction(connection, driver, state)
+    size = total_size(rows)
+    limits.check(len(state.event_ids) + len(rows), state.size + size)
+    executor, was_in_transaction = ConnectionExecutor(connection, tables.naming), driver.in_transaction(connection)
+    tenant = _get_tenant(connection, tables.naming)
     try:
-        if perhaps_past:
-            rows = due_or_later(execute, connection.dialect.name, rows)
-        mode = tables.writer_of(tenant).write(execute, rows, ledger.mode_of(tables.naming, tenant))
+        if may_be_due:
+            rows = clear_expired_delay(executor, connection.dialect.name, rows)
+        mode = tables.get_writer(tenant).write(executor, rows, state.get_mode(tables.naming, tenant))
     except BaseException as error:
-        lost = bool(begun) and not connection.invalidated and not driver.in_transaction(connection)
-        ledger.torn = ledger.torn or lost or _is_broken(connection, execute)
-        explained = _explained(error, connection)
-        if explained is None:
+        transaction_ended = (
+            bool(was_in_transaction) and not connection.invalidated and not driver.in_transaction(connection)
+        )
+        state.partially_written = (
+            state.partially_written or transaction_ended or _failure_breaks_transaction(connection, executor)
+        )
+        translated = _translate_error(error, connection)
+        if translated is None:
             raise
-        raise explained from error
-    ledger.record([row.message.event_id for row in rows], size, tables.naming, mode, tenant)
+        raise translated from error
+    state.record_events([row.message.event_id for row in rows], size, tables.naming, mode, tenant)
 
 
-def due_or_later(execute: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:
-    """Rows whose time has passed by the database's clock go at once."""
+def clear_expired_delay(executor: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:
+    """Remove the rows' delay if it has already expired according to the database's clock."""
     due = next((row.later.due for row in rows if row.later is not None), None)
-    if due is None or not is_past(execute, dialect_name, due):
+    if due is None or not is_past(executor, dialect_name, due):
         return rows
     return [row._replace(later=None) for row in rows]
 
 
-def _check_transaction(connection: Connection, driver: Driver, ledger: Ledger) -> None:
+def _check_transaction(connection: Connection, driver: Driver, state: TransactionState) -> None:
     if is_autocommit(connection):
-        raise NoTransactionError("The connection is in AUTOCOMMIT: the event would be committed alone, at once.")
-    if connection.dialect.name == "sqlite" and _is_trapped(connection, ledger):
+        raise NoTransactionError("The connection is in AUTOCOMMIT mode, so the event would be committed by itself.")
+    if dialect_of(connection).driver_delays_begin and _has_unsafe_savepoint(connection, state):
         raise UnsafeSavepointError(
-            "The SAVEPOINT of this session is no part of a transaction: its release would commit the event."
+            "This session's SAVEPOINT is not inside a transaction, so releasing it would commit the event."
         )
-    if ledger.undone:
+    if state.rolled_back_by_server:
         raise TransactionAbortedError(
-            "A deadlock has rolled this transaction back, and its error was swallowed: the event's rows may be gone.",
+            "A deadlock has rolled this transaction back, and its error was caught. Your earlier writes may be lost.",
             fix="Roll back, and run the whole transaction again.",
         )
-    if ledger.is_open and driver.in_transaction(connection) is False:
-        ledger.end("A statement since the last add", connection)
-    refusal = ledger.refusal()
-    if refusal is not None:
-        raise refusal
+    if state.has_pending_events and driver.in_transaction(connection) is False:
+        state.mark_ended("A statement since the last add", connection)
+    if (error := state.find_error()) is not None:
+        raise error
 
 
-def _is_trapped(connection: Connection, ledger: Ledger) -> bool:
-    """Where the begin was not seen, any SAVEPOINT may have come before it."""
-    unseen = not ledger.watched_from_begin and connection.in_nested_transaction()
-    return ledger.loose_savepoint or (unseen and begins_implicitly(connection))
+def _has_unsafe_savepoint(connection: Connection, state: TransactionState) -> bool:
+    """Return True if a SAVEPOINT was set before BEGIN, or may have been because tracking started later."""
+    may_precede_begin = not state.tracked_from_begin and connection.in_nested_transaction()
+    return state.unsafe_savepoint or (may_precede_begin and begins_implicitly(connection))
 
 
-def _is_broken(connection: Connection, execute: ConnectionExecutor) -> bool:
-    """After a failed add. PostgreSQL gives up the transaction, and its COMMIT would roll back without a word. On MySQL
-    and SQLite only the failed statement is undone, and the one before it stands."""
-    return connection.dialect.name == "postgresql" or execute.statements > 0
+def _failure_breaks_transaction(connection: Connection, executor: ConnectionExecutor) -> bool:
+    """Return True if a failed add leaves the transaction unable to commit completely.
+
+    PostgreSQL aborts the transaction, and a later COMMIT would silently roll back. MySQL and SQLite undo only the
+    failed statement, so the earlier statements of the add remain.
+    """
+    return dialect_of(connection).error_aborts_transaction or executor.statements > 0
 
 
-def check_narrow(rows: Sequence[Row]) -> None:
-    """InvalidEventError (PB-010) for text that three-byte utf8 cannot carry."""
+def check_utf8mb3(rows: Sequence[Row]) -> None:
+    """Raise InvalidEventError (PB-010) if the rows contain text that MySQL's three-byte utf8 cannot represent."""
     for row in rows:
-        for text_of in (*row.message, row.more_destinations):
-            if isinstance(text_of, str) and text_of and max(text_of) > "\uffff":
-                raise _unspeakable(repr(text_of[:40]))
+        for value in (*row.message, row.more_destinations):
+            if isinstance(value, str) and value and max(value) > "\uffff":
+                raise _charset_error(repr(value[:40]))
 
 
-def _unspeakable(what: str) -> InvalidEventError:
+def _charset_error(detail: str) -> InvalidEventError:
     return InvalidEventError(
-        f"The database connection's character set cannot carry a name, key or header of this event: {what}.",
+        f"The database connection's character set cannot represent a name, key or header of this event: {detail}.",
         fix="Add ?charset=utf8mb4 to the engine's URL (Django: \"charset\" in the database's OPTIONS).",
     )
 
 
-def _explained(error: BaseException, connection: Connection) -> PillarboxError | None:
-    """Conflicts (deadlock, lock time-out) stay SQLAlchemy's own errors: callers' retries look for these."""
+def _translate_error(error: BaseException, connection: Connection) -> PillarboxError | None:
+    """Return the Pillarbox error for a failed write, or None to let the original error propagate.
+
+    Deadlocks and lock timeouts remain SQLAlchemy errors, because the callers' retry logic looks for those.
+    """
     if isinstance(error, UnicodeEncodeError):
-        return _unspeakable(str(error))
+        return _charset_error(str(error))
     if not isinstance(error, DBAPIError) or classify_error(error) is ErrorKind.LOCK_CONFLICT:
         return None
     if isinstance(error, IntegrityError) and "event_id" in str(error.orig):
         return InvalidEventError(
-            "The outbox already holds an event with this id.", fix="Leave the id out, or use a new one."
+            "The outbox already contains an event with this id.", fix="Omit the ID, or use a new one."
         )
     if "outbox_ready_partition" in str(error.orig):
         return SchemaMismatchError(
-            "The number of partitions of this outbox was changed while this process runs.", fix="Restart it."
+            "The number of partitions of this outbox changed after this process started.", fix="Restart the process."
         )
     if error.orig is not None and error.orig.args[:1] == (_PACKET_TOO_LARGE,):
         return PayloadTooLargeError(
             f"The server refuses a statement of this size: {server_message(error, connection.engine.url)}.",
-            fix="Raise max_allowed_packet, or send a reference.",
+            fix="Raise max_allowed_packet, or store the body elsewhere and send a reference.",
         )
-    if classify_error(error) is ErrorKind.NO_TABLE:  # they were there when this engine was first used
+    if classify_error(error) is ErrorKind.NO_TABLE:  # The tables existed when this engine was first used.
         return TablesMissingError(
             f"The outbox's tables are no longer found: {server_message(error, connection.engine.url)}.",
             fix='If the search_path was changed, name their schema: Outbox(schema="public"). '

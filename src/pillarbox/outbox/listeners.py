@@ -1,7 +1,7 @@
-"""Listeners on an engine that add: they keep the ledger, and refuse a commit that would tell half of the story.
+"""SQLAlchemy event listeners that track each transaction and refuse to commit one that is incomplete.
 
-They are set once for an engine, at its first outbox, and stay: a few attribute look-ups for each transaction. Their
-state is in ``Connection.info``, so they hold nothing of an Outbox.
+The listeners are installed once per engine and never removed. They cost a few attribute lookups per transaction. All
+their state is in ``Connection.info``, so they keep no reference to an Outbox.
 """
 
 from __future__ import annotations
@@ -16,186 +16,192 @@ from sqlalchemy.exc import DBAPIError
 
 from pillarbox import faultpoints
 from pillarbox.db import sessions
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.db.listen_notify import notify
+from pillarbox.db.private_sqlalchemy import get_root_engine
 from pillarbox.db.transaction_state import DRIVERS, driver_of, rolled_back_transaction
 from pillarbox.errors import PillarboxError, TransactionAbortedError
 from pillarbox.logs import get_logger
-from pillarbox.outbox.transaction_state import TENANT, Ledger, close_ledger, find, open_ledger, own
+from pillarbox.outbox.transaction_state import (
+    TENANT_KEY,
+    TransactionState,
+    find_transaction_state,
+    record_process,
+    start_tracking,
+    stop_tracking,
+)
 
 log = get_logger("pillarbox.outbox")
 
-_COMMITTED: Final = "pillarbox.committed"
-_USE: Final = re.compile(r"""\s*use\b\s*[`"]?([^`";\s]+)""", re.I)
+_AFTER_COMMIT_KEY: Final = "pillarbox.committed"
+_USE_STATEMENT: Final = re.compile(r"""\s*use\b\s*[`"]?([^`";\s]+)""", re.I)
 
 
-def watch(engine: Engine) -> None:
-    """Listen to the engine; a second call does nothing. Copies made by ``execution_options`` are heard, too."""
-    while hasattr(engine, "_proxied"):
-        engine = engine._proxied
-    if event.contains(engine, "begin", _begin):
+def install_listeners(engine: Engine) -> None:
+    """Install the listeners on an engine and its ``execution_options()`` copies, unless they are already installed."""
+    engine = get_root_engine(engine)
+    if event.contains(engine, "begin", _on_begin):
         return
+    commits_implicitly = not dialect_of(engine).has_transactional_ddl
     for name, listener in _LISTENERS.items():
         event.listen(engine, name, listener)
-    if engine.dialect.name in ("mysql", "mariadb") and engine.dialect.driver in DRIVERS:
-        event.listen(engine, "after_cursor_execute", _statement)
+    if commits_implicitly and engine.dialect.driver in DRIVERS:
+        event.listen(engine, "after_cursor_execute", _after_statement)
 
 
-def _begin(connection: Connection, *_xid: object) -> None:
-    _reached_after_commit(connection.info)
-    open_ledger(connection)
+def _on_begin(connection: Connection, *_xid: object) -> None:
+    _run_after_commit(connection.info)
+    start_tracking(connection)
 
 
-def _commit(connection: Connection) -> None:
-    """Before the commit. A refusal rolls back first: the DBAPI connection must not carry half a transaction on."""
-    ledger = find(connection)
+def _on_commit(connection: Connection) -> None:
+    """Check the transaction before it commits. On failure, roll back so that the next user cannot commit its writes."""
+    state = find_transaction_state(connection)
     try:
-        _prepare(connection)
-        if ledger is not None and ledger.events:
-            for channel in sorted(ledger.channels):
-                notify(connection, channel)  # not in two phases: PostgreSQL prepares none that has notified
+        _check_before_commit(connection)
+        if state is not None and state.event_ids:
+            for channel in sorted(state.channels):
+                notify(connection, channel)  # Only here: PostgreSQL cannot PREPARE a transaction that has used NOTIFY.
     except BaseException:
-        _rollback(connection)
+        _on_rollback(connection)
         connection.dialect.do_rollback(connection.connection)
         raise
 
 
-def _prepare(connection: Connection, *_xid: object) -> None:
-    """Before the commit, or before its first phase: SQLAlchemy rolls that back itself when refused."""
-    ledger = find(connection)
-    if ledger is not None and ledger.is_open and not _has_transaction(connection):
-        ledger.end("A statement before this commit", connection)
-    if ledger is not None and ledger.is_open and ledger.shaken:
-        _check_standing(connection, ledger)
-    refusal = sessions.not_awaited_error(connection.info) or (ledger.refusal() if ledger is not None else None)
-    if refusal is not None:
-        raise refusal
-    if ledger is not None and ledger.events:
+def _check_before_commit(connection: Connection, *_xid: object) -> None:
+    """Raise if the transaction must not commit. In a two-phase commit, SQLAlchemy then rolls back by itself."""
+    state = find_transaction_state(connection)
+    if state is not None and state.has_pending_events and not _has_transaction(connection):
+        state.mark_ended("A statement before this commit", connection)
+    if state is not None and state.has_pending_events and state.maybe_aborted:
+        _check_events_exist(connection, state)
+    error = sessions.not_awaited_error(connection.info) or (state.find_error() if state is not None else None)
+    if error is not None:
+        raise error
+    if state is not None and state.event_ids:
         faultpoints.reach("outbox.before-commit")
-        connection.info[_COMMITTED] = tuple(ledger.wakes)
-    close_ledger(connection)
+        connection.info[_AFTER_COMMIT_KEY] = tuple(state.wake_callbacks)
+    stop_tracking(connection)
 
 
-def _check_standing(connection: Connection, ledger: Ledger) -> None:
-    """After an error that the caller swallowed: are the events still there?"""
+def _check_events_exist(connection: Connection, state: TransactionState) -> None:
+    """Check that the events still exist after a database error that the caller caught."""
     try:
-        lost = len(ledger.events) - len(ledger.standing(connection))
-    except DBAPIError:  # PostgreSQL refuses everything but the end of the transaction, and makes COMMIT a ROLLBACK
-        lost = len(ledger.events)
+        lost = len(state.event_ids) - len(state.find_stored_events(connection))
+    except DBAPIError:  # In an aborted transaction, PostgreSQL rejects all queries and turns COMMIT into ROLLBACK.
+        lost = len(state.event_ids)
     if lost:
         raise TransactionAbortedError(
-            f"A statement failed in this transaction and its error was swallowed; the server has rolled back {lost} "
-            "event(s) and what was written beside them.",
+            f"A statement failed in this transaction and its error was caught. The server has rolled back {lost} "
+            "event(s) and the data that was written with them.",
             fix="Let that error end the transaction, or wrap the statement in session.begin_nested().",
         )
 
 
-def _error(context: ExceptionContext) -> None:
-    """Have connections that lead to a replica replaced. Note an error after which the server may have ended the
-    transaction without telling SQLAlchemy: on PostgreSQL any that the server sent, on MySQL a deadlock."""
+def _on_error(context: ExceptionContext) -> None:
+    """Record errors that may have aborted the transaction unknown to SQLAlchemy, and drop read-only connections."""
     connection, error = context.connection, context.original_exception
     if classify_error(error) is ErrorKind.READ_ONLY and not context.is_disconnect:
-        # After a failover the pool is full of connections to a server that takes no writes any more, and answers.
+        # After a failover, the pool is full of working connections to a server that no longer accepts writes.
         context.is_disconnect = True
-    ledger = None if connection is None else find(connection)
-    if ledger is None:
+    state = None if connection is None else find_transaction_state(connection)
+    if state is None:
         return
-    ledger.undone |= rolled_back_transaction(error)
-    sent = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-    ledger.shaken |= classify_error(error) is ErrorKind.LOCK_CONFLICT or (
-        context.dialect.name == "postgresql" and sent is not None
-    )
+    state.rolled_back_by_server |= rolled_back_transaction(error)
+    from_server = (getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)) is not None
+    aborts = from_server and dialect_of(context.dialect.name).error_aborts_transaction
+    state.maybe_aborted |= aborts or classify_error(error) is ErrorKind.LOCK_CONFLICT
 
 
-def _rollback(connection: Connection, *_xid: object) -> None:
+def _on_rollback(connection: Connection, *_xid: object) -> None:
     if not (connection.closed or connection.invalidated):
         sessions.discard_pending_calls(connection.info)
-        connection.info.pop(_COMMITTED, None)
-    close_ledger(connection)
+        connection.info.pop(_AFTER_COMMIT_KEY, None)
+    stop_tracking(connection)
 
 
-def _savepoint(connection: Connection, _name: str | None) -> None:
-    ledger = find(connection)
-    if ledger is not None:
-        # SQLite's driver does not begin for a SAVEPOINT: alone, it is a transaction that its RELEASE commits.
-        if connection.dialect.name == "sqlite" and not _has_transaction(connection):
-            ledger.loose_savepoint = True
-        ledger.savepoint()
+def _on_savepoint(connection: Connection, _name: str | None) -> None:
+    state = find_transaction_state(connection)
+    if state is not None:
+        # SQLite's driver does not send BEGIN before SAVEPOINT. The savepoint then acts as a transaction of its own,
+        # which RELEASE commits.
+        if dialect_of(connection).driver_delays_begin and not _has_transaction(connection):
+            state.unsafe_savepoint = True
+        state.push_savepoint()
 
 
-def _rollback_savepoint(connection: Connection, _name: str, _context: None) -> None:
-    ledger = find(connection)
-    if ledger is not None:
-        ledger.roll_back_to_savepoint()
+def _on_rollback_savepoint(connection: Connection, _name: str, _context: None) -> None:
+    state = find_transaction_state(connection)
+    if state is not None:
+        state.roll_back_to_savepoint()
 
 
-def _release_savepoint(connection: Connection, _name: str, _context: None) -> None:
-    ledger = find(connection)
-    if ledger is not None:
-        ledger.release()
+def _on_release_savepoint(connection: Connection, _name: str, _context: None) -> None:
+    state = find_transaction_state(connection)
+    if state is not None:
+        state.release_savepoint()
 
 
-def _statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
-    """MySQL: DDL and other statements commit implicitly; the flag in the answer tells, whatever the statement was."""
-    if used := _USE.match(statement):
-        connection.info[TENANT] = "" if used[1] == connection.engine.url.database else used[1]
-    ledger = find(connection)
-    if ledger is None or not ledger.is_open or _has_transaction(connection):
+def _after_statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
+    """Track USE statements on MySQL, and detect implicit commits from the status flag in the server's response."""
+    if match := _USE_STATEMENT.match(statement):
+        connection.info[TENANT_KEY] = "" if match[1] == connection.engine.url.database else match[1]
+    state = find_transaction_state(connection)
+    if state is None or not state.has_pending_events or _has_transaction(connection):
         return
-    ledger.end(" ".join(statement.split()[:2]), connection)
-    refusal = ledger.refusal()
-    if refusal is not None:
-        raise refusal
+    state.mark_ended(" ".join(statement.split()[:2]), connection)
+    if (error := state.find_error()) is not None:
+        raise error
 
 
 def _has_transaction(connection: Connection) -> bool:
-    """As far as the driver tells."""
+    """Return False only if the driver reports that no transaction is open. Some drivers cannot report this."""
     return driver_of(connection).in_transaction(connection) is not False
 
 
-def _connect(_dbapi_connection: Any, record: Any) -> None:
-    own(record.info)
+def _on_connect(_dbapi_connection: Any, record: Any) -> None:
+    record_process(record.info)
 
 
-def _reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
-    if record is not None:  # else it was detached from its pool
-        _reached_after_commit(record.info)  # a round trip earlier than _checkin
+def _on_reset(_dbapi_connection: Any, record: Any, _state: Any) -> None:
+    if record is not None:  # None means that the connection was detached from its pool.
+        _run_after_commit(record.info)  # The reset event comes one round trip earlier than the checkin event.
 
 
-def _checkin(_dbapi_connection: Any, record: Any) -> None:
-    sessions.discard_pending_calls(
-        record.info
-    )  # without a begin there was no rollback, and the next user is another one
-    _reached_after_commit(record.info)
+def _on_checkin(_dbapi_connection: Any, record: Any) -> None:
+    # If no transaction began, no rollback has cleared the unawaited calls. They must not affect the next user.
+    sessions.discard_pending_calls(record.info)
+    _run_after_commit(record.info)
 
 
-def _reached_after_commit(info: dict[str, Any]) -> None:
-    """SQLAlchemy has no event after a connection's commit: the next thing that happens to it tells."""
-    wakes: tuple[Callable[[], None], ...] | None = info.pop(_COMMITTED, None)
-    if wakes is None:
+def _run_after_commit(info: dict[str, Any]) -> None:
+    """Wake relays if the last transaction committed. SQLAlchemy has no event for this, so the next event calls it."""
+    wake_callbacks: tuple[Callable[[], None], ...] | None = info.pop(_AFTER_COMMIT_KEY, None)
+    if wake_callbacks is None:
         return
     faultpoints.reach("outbox.after-commit")
-    for wake in wakes:
+    for wake in wake_callbacks:
         try:
             wake()
         except PillarboxError as error:
-            log.error("a wake after the commit was refused: %s", error)
-        except Exception:  # the commit stands, and polling finds what it wrote
-            log.exception("a wake after the commit failed")
+            log.error("could not wake the relay after the commit: %s", error)
+        except Exception:  # The commit succeeded, and the relay will find the events by polling.
+            log.exception("waking the relay after the commit failed")
 
 
 _LISTENERS: Final[Mapping[str, Callable[..., None]]] = {
-    "begin": _begin,
-    "begin_twophase": _begin,
-    "commit": _commit,
-    "prepare_twophase": _prepare,
-    "rollback": _rollback,
-    "rollback_twophase": _rollback,
-    "savepoint": _savepoint,
-    "rollback_savepoint": _rollback_savepoint,
-    "release_savepoint": _release_savepoint,
-    "connect": _connect,
-    "reset": _reset,
-    "checkin": _checkin,
-    "handle_error": _error,
+    "begin": _on_begin,
+    "begin_twophase": _on_begin,
+    "commit": _on_commit,
+    "prepare_twophase": _check_before_commit,
+    "rollback": _on_rollback,
+    "rollback_twophase": _on_rollback,
+    "savepoint": _on_savepoint,
+    "rollback_savepoint": _on_rollback_savepoint,
+    "release_savepoint": _on_release_savepoint,
+    "connect": _on_connect,
+    "reset": _on_reset,
+    "checkin": _on_checkin,
+    "handle_error": _on_error,
 }

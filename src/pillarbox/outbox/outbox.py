@@ -1,4 +1,4 @@
-"""``Outbox.add``: the event into the caller's own transaction, or an error that says what to change."""
+"""The Outbox and AsyncOutbox classes, which store events in the caller's SQLAlchemy transaction."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from sqlalchemy.engine import Dialect
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
 from pillarbox.clock import Clock, SystemClock
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.listen_notify import channel
 from pillarbox.db.multi_engine import track_multi_engine_sessions
 from pillarbox.db.naming import Naming
@@ -35,7 +36,7 @@ from pillarbox.events.event import Event, to_utc
 from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
 from pillarbox.outbox import guards
 from pillarbox.outbox.drafts import Drafter, Routes
-from pillarbox.outbox.listeners import watch
+from pillarbox.outbox.listeners import install_listeners
 from pillarbox.outbox.transaction_state import check_process, get_transaction_state
 
 MAX_EVENTS: Final = 1_000
@@ -49,36 +50,53 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Queued:
-    """An event that will leave when its transaction commits. ``id`` is what the consumer sees; log it.
+    """The result of adding an event. A relay publishes the event after its transaction commits.
 
-    >>> str(Queued(UUID("0198f3a0-0000-7000-8000-000000000001")).id)
-    '0198f3a0-0000-7000-8000-000000000001'
+    Attributes:
+        id: The event's ID, which consumers also see. Log it to trace the event later.
+
+    Example:
+        Log the ID of a new event::
+
+            queued = outbox.add(session, Event(OrderCreated(order.total)), to="orders")
+            log.info("order %s added event %s", order.id, queued.id)
     """
 
     id: UUID
 
 
 class Outbox:
-    """Writes events in the caller's transaction: they exist exactly if its commit does.
+    """Stores events in the caller's transaction, so that they exist only if that transaction commits.
 
-    ``bind`` is the engine of the sessions that add; another one is refused. ``routes`` gives destinations by event type
-    (its name or its class) where ``to`` is left out. ``max_payload_bytes`` limits one payload; ``max_events`` and
-    ``max_bytes`` (payloads and headers) limit one transaction. ``notify`` makes PostgreSQL wake relays that listen, at
-    the price of one lock at each commit (:mod:`pillarbox.db.listen_notify`). ``table_prefix`` goes before the
-    names of the tables: one schema can hold several outboxes, and one transaction may add to more than one. ``schema``
-    says where they are, whatever the search_path of the session is (on MySQL and MariaDB: another database of the
-    server). One Outbox serves any number of threads. Raises InvalidTablePrefixError (PB-033).
+    Most applications use :class:`pillarbox.Pillarbox`, which contains an Outbox and also runs the relay. An Outbox is
+    thread-safe.
 
-    >>> from sqlalchemy.orm import Session
-    >>> from pillarbox.db.engines import sqlite_engine
-    >>> from pillarbox.db.migrations.install import install
-    >>> engine = sqlite_engine("sqlite://")
-    >>> done = install(engine)
-    >>> outbox = Outbox(bind=engine)
-    >>> with Session(engine) as session, session.begin():
-    ...     queued = outbox.add(session, Event({"total": "19.90"}, type="order.created"), to="orders")
-    >>> queued.id.version
-    7
+    Args:
+        bind: The engine of the sessions that add events. Sessions of any other engine are rejected. By default, any
+            engine is accepted.
+        routes: Maps an event type (its name or its class) to the destinations to use when ``to`` is omitted.
+        max_payload_bytes: The maximum size of one encoded payload, in bytes. Defaults to 1,000,000.
+        max_events: The maximum number of events in one transaction. Defaults to 1,000.
+        max_bytes: The maximum size of all payloads and headers in one transaction, in bytes. Defaults to 16 MiB.
+        notify: On PostgreSQL, send NOTIFY with each commit to wake the relays that listen. This takes a server-wide
+            lock during the commit. Defaults to False.
+        table_prefix: A prefix for the table names, so that one schema can contain several outboxes. A transaction can
+            add events to more than one. Defaults to no prefix.
+        schema: The schema that contains the tables (on MySQL and MariaDB, the database). Defaults to the session's
+            ``search_path`` or current database.
+        clock: The source of ``occurred_at`` timestamps. Defaults to the system clock.
+
+    Raises:
+        InvalidTablePrefixError: ``table_prefix`` is invalid (PB-033).
+
+    Example:
+        >>> from sqlalchemy.orm import Session
+        >>> from pillarbox import install, sqlite_engine
+        >>> engine = sqlite_engine("sqlite://")
+        >>> applied = install(engine)
+        >>> outbox = Outbox(bind=engine)
+        >>> with Session(engine) as session, session.begin():
+        ...     queued = outbox.add(session, Event({"total": "19.90"}, type="order.created"), to="orders")
     """
 
     def __init__(
@@ -99,30 +117,42 @@ class Outbox:
         self._limits = guards.Limits(max_payload_bytes, max_events, max_bytes)
         self._notify = notify
         self._wake: Callable[[], None] | None = None
-        self.on_engine: Callable[[Engine], None] | None = None
-        """Told at each add through which engine it goes."""
+        # Pillarbox sets this callback to learn which engine each event is added through.
+        self._on_engine: Callable[[Engine], None] | None = None
         self._clock = clock or SystemClock()
         self._drafter = Drafter(routes or {}, max_payload_bytes, self._clock)
-        # Engines are known by their dialect, which copies made by execution_options() share.
-        self._known: WeakKeyDictionary[Dialect, guards.TableFacts] = WeakKeyDictionary()
-        self._inherited: list[object] = []
-        """Connections that a fork brought here: closed, they would end the parent's sessions."""
+        # The key is the engine's dialect object, because copies made by execution_options() share it.
+        self._table_info: WeakKeyDictionary[Dialect, guards.TableInfo] = WeakKeyDictionary()
+        # Connections inherited through a fork. Garbage collection would close them and end the parent's sessions.
+        self._inherited_connections: list[object] = []
         if self._bind is not None:
-            watch(self._bind)
+            install_listeners(self._bind)
         track_multi_engine_sessions()
 
     def add(
         self, session: Target, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
     ) -> Queued:
-        """Write one event in the transaction of ``session`` (Session, scoped_session or Connection), begun if needed.
+        """Store an event in the caller's transaction, beginning the transaction if necessary.
 
-        Nothing is sent: the relay does that after the commit, and not before ``available_at`` (a datetime with a zone;
-        by the database's clock), if that is given. Such an event enters the order of its key when it is due.
+        Nothing is published here. A relay publishes the event after the transaction commits. If the transaction rolls
+        back, the event is rolled back with it.
 
-        Raises InvalidEventError (PB-010), SerializationError (PB-011), PayloadTooLargeError (PB-012), AggregateIdMissingError (PB-013),
-        NoDestinationError (PB-014), UndeclaredEventTypeError (PB-015) for the event; TablesMissingError (PB-006), SchemaMismatchError (PB-007),
-        NoTransactionError (PB-020), EngineMismatchError (PB-021), SessionClosedError (PB-022), ImplicitCommitError (PB-023), UnsafeSavepointError
-        (PB-024), TransactionTooLargeError (PB-025), SessionTypeError (PB-027), UsedAfterForkError (PB-028) for the transaction.
+        Args:
+            session: The Session, scoped_session or Connection that writes your business data.
+            event: The event to store.
+            to: A topic name, a destination, or a list of them. Defaults to the route for the event's type.
+            available_at: Do not publish before this time (timezone-aware, compared with the database's clock). The
+                event takes its place in the order of its key when it becomes due. Defaults to no delay.
+
+        Returns:
+            The stored event's ID.
+
+        Raises:
+            EventError: The event is invalid, too large or has no destination (PB-010 to PB-015).
+            TransactionError: The event would not commit together with your data, for example in AUTOCOMMIT mode, or
+                the transaction is too large (PB-020 to PB-029).
+            DatabaseError: The tables are missing or have another schema version (PB-006, PB-007).
+            UsedAfterForkError: The connection was opened before ``os.fork()`` (PB-028).
         """
         return self.add_all(session, (event,), to, available_at=available_at)[0]
 
@@ -134,59 +164,97 @@ class Outbox:
         *,
         available_at: datetime | None = None,
     ) -> list[Queued]:
-        """Write several events in the order of the list, with a constant number of statements; all of them or none."""
+        """Store several events in the given order, either all of them or none.
+
+        The number of SQL statements does not depend on the number of events.
+
+        Args:
+            session: The Session, scoped_session or Connection that writes your business data.
+            events: The events to store.
+            to: The destinations of every event. Defaults to the route for each event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            The IDs of the stored events, in the same order.
+
+        Raises:
+            PillarboxError: For the same reasons as :meth:`add`.
+        """
         due = None if available_at is None else to_utc("available_at", available_at)
         drafts = self._drafter.drafts(events, to)
         connection = connection_of(session, self._bind, _SYNC)
-        check_process(connection, self._inherited)
-        tables = self._known.get(connection.dialect) or self._meet(connection)
-        if self.on_engine is not None:
-            self.on_engine(connection.engine)
+        check_process(connection, self._inherited_connections)
+        tables = self._table_info.get(connection.dialect) or self._check_engine(connection)
+        if self._on_engine is not None:
+            self._on_engine(connection.engine)
         rows = [draft.row(tables.partitions, due) for draft in drafts]
-        # Only where it may be past by the database's clock, too, is that worth a question.
-        guards.write(connection, rows, tables, self._limits, perhaps_past=due is not None and due <= self._clock.now())
-        self._arrange_waking(connection)
+        # Query the database's clock only if the local clock suggests that the events are already due.
+        guards.write(connection, rows, tables, self._limits, may_be_due=due is not None and due <= self._clock.now())
+        self._schedule_wakeups(connection)
         return [Queued(draft.id) for draft in drafts]
 
     def wake_on_commit(self, wake: Callable[[], None] | None) -> None:
-        """From now on, call ``wake`` (a relay's ``wake``) after each commit that holds an event added here.
+        """Wake a relay in this process after each commit that contains an event from this outbox.
 
-        Not after a rollback. It is called when the connection goes back to its pool or begins its next transaction; one
-        that is kept open and idle leaves the event to the relay's polling. None ends it.
+        The function is called when the connection returns to its pool or begins its next transaction, and never after a
+        rollback. If the connection stays open and idle, the relay finds the event by polling.
+
+        Args:
+            wake: The function to call, usually ``relay.wake``. Pass None to stop calling it.
         """
         self._wake = wake
 
-    def _arrange_waking(self, connection: Connection) -> None:
+    def _schedule_wakeups(self, connection: Connection) -> None:
         if self._wake is None and not self._notify:
             return
-        ledger = get_transaction_state(connection)
-        if self._notify and connection.dialect.name == "postgresql":
-            ledger.channels.add(channel(self._naming.prefix))
+        state = get_transaction_state(connection)
+        if self._notify and dialect_of(connection).has_notify:
+            state.channels.add(channel(self._naming.prefix))
         if self._wake is not None:
-            ledger.wakes.add(self._wake)
+            state.wake_callbacks.add(self._wake)
 
-    def _meet(self, connection: Connection) -> guards.TableFacts:
-        """The first add on an engine: are the tables there, and of this release?"""
-        watch(connection.engine)
+    def _check_engine(self, connection: Connection) -> guards.TableInfo:
+        """Install the listeners and check the tables when the first event is added through an engine."""
+        install_listeners(connection.engine)
         if connection.dialect.driver not in DRIVERS:
             warnings.warn(
                 f"Pillarbox is not tested with the database driver {connection.dialect.driver!r}, only with "
-                f"{', '.join(DRIVERS)}: AUTOCOMMIT and implicit commits may go unseen.",
+                f"{', '.join(DRIVERS)}. It may fail to detect AUTOCOMMIT and implicit commits.",
                 PillarboxWarning,
                 stacklevel=4,
             )
-        tables = guards.read_tables(connection, self._naming)
-        self._known[connection.dialect] = tables
+        tables = guards.inspect_tables(connection, self._naming)
+        self._table_info[connection.dialect] = tables
         return tables
 
 
 class AsyncOutbox:
-    """The same for AsyncSession, async_scoped_session and AsyncConnection: ``await outbox.add(session, event)``.
+    """The :class:`Outbox` for AsyncSession, async_scoped_session and AsyncConnection.
 
-    A call that is never awaited makes the commit fail with NotAwaitedError (PB-026).
+    If a call is never awaited, the commit fails with NotAwaitedError (PB-026).
 
-    >>> AsyncOutbox(routes={"order.created": "orders"}).add.__name__
-    'add'
+    Args:
+        bind: The engine of the sessions that add events. By default, any engine is accepted.
+        routes: Maps an event type (its name or its class) to the destinations to use when ``to`` is omitted.
+        max_payload_bytes: The maximum size of one encoded payload, in bytes. Defaults to 1,000,000.
+        max_events: The maximum number of events in one transaction. Defaults to 1,000.
+        max_bytes: The maximum size of all payloads and headers in one transaction, in bytes. Defaults to 16 MiB.
+        notify: On PostgreSQL, send NOTIFY with each commit to wake the relays that listen. Defaults to False.
+        table_prefix: A prefix for the table names. Defaults to no prefix.
+        schema: The schema that contains the tables. Defaults to the session's ``search_path`` or current database.
+        clock: The source of ``occurred_at`` timestamps. Defaults to the system clock.
+
+    Attributes:
+        sync: An :class:`Outbox` with the same settings, for synchronous sessions.
+
+    Raises:
+        InvalidTablePrefixError: ``table_prefix`` is invalid (PB-033).
+
+    Example:
+        >>> outbox = AsyncOutbox(routes={"order.created": "orders"})
+        >>> async def create_order(session: AsyncSession) -> None:
+        ...     async with session.begin():
+        ...         await outbox.add(session, Event({"total": "19.90"}, type="order.created"))
     """
 
     def __init__(
@@ -217,8 +285,23 @@ class AsyncOutbox:
     def add(
         self, session: AsyncTarget, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
     ) -> Coroutine[Any, Any, Queued]:
-        """Write one event in the session's transaction; see :meth:`Outbox.add`. Await it."""
-        return self._later(session, "add()", lambda sync: self.sync.add(sync, event, to, available_at=available_at))
+        """Store an event in the caller's transaction, like :meth:`Outbox.add`.
+
+        Args:
+            session: The AsyncSession, async_scoped_session or AsyncConnection that writes your business data.
+            event: The event to store.
+            to: A topic name, a destination, or a list of them. Defaults to the route for the event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            A coroutine that you must await. Its result has the stored event's ID.
+
+        Raises:
+            PillarboxError: For the same reasons as :meth:`Outbox.add`.
+        """
+        return self._run_when_awaited(
+            session, "add()", lambda sync: self.sync.add(sync, event, to, available_at=available_at)
+        )
 
     def add_all(
         self,
@@ -228,34 +311,54 @@ class AsyncOutbox:
         *,
         available_at: datetime | None = None,
     ) -> Coroutine[Any, Any, list[Queued]]:
-        """Write several events in the order of the list; see :meth:`Outbox.add_all`. Await it."""
-        return self._later(
+        """Store several events in the given order, like :meth:`Outbox.add_all`.
+
+        Args:
+            session: The AsyncSession, async_scoped_session or AsyncConnection that writes your business data.
+            events: The events to store.
+            to: The destinations of every event. Defaults to the route for each event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            A coroutine that you must await. Its result has the IDs of the stored events, in the same order.
+
+        Raises:
+            PillarboxError: For the same reasons as :meth:`Outbox.add`.
+        """
+        return self._run_when_awaited(
             session, "add_all()", lambda sync: self.sync.add_all(sync, events, to, available_at=available_at)
         )
 
     def wake_on_commit(self, wake: Callable[[], None] | None) -> None:
-        """Call ``wake`` after each commit that holds an event added here; see :meth:`Outbox.wake_on_commit`."""
+        """Wake a relay in this process after each commit, like :meth:`Outbox.wake_on_commit`.
+
+        Args:
+            wake: The function to call, usually ``relay.wake``. Pass None to stop calling it.
+        """
         self.sync.wake_on_commit(wake)
 
-    def _later(self, session: AsyncTarget, what: str, write: Callable[[Target], T]) -> Coroutine[Any, Any, T]:
-        side = unwrap_async(session, _ASYNC)
-        return PendingCall(pending_calls_of(side.sync), what, lambda: side.run(write))
-
-
-# JOINED What integrations share on the way in: an event with its address and time, and one call for either colour.
+    def _run_when_awaited(
+        self, session: AsyncTarget, call_name: str, write: Callable[[Target], T]
+    ) -> Coroutine[Any, Any, T]:
+        adapter = unwrap_async(session, _ASYNC)
+        return PendingCall(pending_calls_of(adapter.sync), call_name, lambda: adapter.run(write))
 
 
 class OutgoingEvent(NamedTuple):
-    """The arguments of an ``add``."""
+    """The arguments for ``add``, as the Celery and Dramatiq integrations build them from a task call."""
 
     event: Event[Any]
     to: To
     available_at: datetime | None = None
 
 
-def run_in_session(session: Target | AsyncTarget, what: str, write: Callable[[Any], object]) -> Any:
-    """``write(session)``. For an async session that is to be awaited, or its commit fails (PB-026) naming ``what``."""
+def run_in_session(session: Target | AsyncTarget, call_name: str, write: Callable[[Any], object]) -> Any:
+    """Call ``write`` with a synchronous session, whether ``session`` is synchronous or async.
+
+    For an async session, return an awaitable. If it is never awaited, the commit fails with an error that names
+    ``call_name`` (PB-026).
+    """
     if not isinstance(session, (AsyncSession, async_scoped_session, AsyncConnection)):
         return write(session)
-    side = unwrap_async(session, ApiClass("AsyncOutbox", "Outbox"))
-    return PendingCall(pending_calls_of(side.sync), what, lambda: side.run(write))
+    adapter = unwrap_async(session, _ASYNC)
+    return PendingCall(pending_calls_of(adapter.sync), call_name, lambda: adapter.run(write))

@@ -1,191 +1,199 @@
-"""What was added in a connection's current transaction: the count, the ids, and whether it can still commit."""
+"""Track the events in a connection's current transaction, and whether that transaction can still commit."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from sqlalchemy import Connection
 
 from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN, Naming
+from pillarbox.db.private_sqlalchemy import get_pool_entry
 from pillarbox.errors import ImplicitCommitError, PillarboxError, TransactionAbortedError, UsedAfterForkError
 from pillarbox.outbox.sql.insert import ConnectionExecutor, find_stored_ids
 
-_LEDGER: Final = "pillarbox.ledger"
-_PROCESS: Final = "pillarbox.process"
+_STATE_KEY: Final = "pillarbox.transaction_state"
+_PROCESS_KEY: Final = "pillarbox.process"
 
-TENANT: Final = "pillarbox.tenant"
-"""In ``Connection.info``: the database that MySQL's USE has put in place of the URL's."""
+TENANT_KEY: Final = "pillarbox.tenant"
+"""The key in ``Connection.info`` for the database that a MySQL USE statement selected instead of the URL's database."""
 
 
 class _Savepoint(NamedTuple):
-    events: int
+    event_count: int
     size: int
-    torn: bool
+    partially_written: bool
 
 
 @dataclass(slots=True)
-class Ledger:
-    """One per transaction, kept in ``Connection.info``, which belongs to the DBAPI connection.
+class TransactionState:
+    """The state of one transaction. It is stored in ``Connection.info``, which belongs to the DBAPI connection.
 
-    ``watched_from_begin`` False: the first add on this engine came when the transaction was already under way.
-    ``torn``: an add failed after its first statement, so an event may stand there without its delivery; or it took
-    the transaction with it (PostgreSQL always, SQLite when the disk is full).
-    ``ended_by``: the statement after which the server no longer had a transaction.
-    ``was_still_open``: the server reported that wrongly, and the transaction was then rolled back.
-    ``shaken``: a statement failed in a way that may have ended the transaction (PostgreSQL: any; MySQL: a deadlock).
-    ``undone``: MySQL has rolled it back, and goes on in a new one.
-    ``loose_savepoint``: on SQLite a SAVEPOINT was set before any BEGIN, and its release commits.
-    ``namings`` says for each event in which outbox it is. ``wakes`` are called after the commit; on ``channels``
-    PostgreSQL tells listeners with it.
-    ``alone``, by tenant and table prefix: from which event on they have no ready rows, and in which mode.
+    Attributes:
+        tracked_from_begin: False if the listeners were installed on the engine after this transaction had begun.
+        event_ids: The IDs of the events added so far.
+        namings: For each event, the table names of the outbox that it was added to.
+        log_only: For each tenant and table prefix whose events are written without ready rows, the index of the first
+            such event and the outbox's mode.
+        size: The total size of the payloads and headers, in bytes.
+        partially_written: An add failed after its first statement, so an event may exist without its delivery. This is
+            also set if the failure aborted the transaction (always on PostgreSQL, and on SQLite when the disk is full).
+        ended_by: A description of the statement after which the server reported that no transaction was open.
+        was_still_open: That report was wrong, and Pillarbox then rolled the transaction back.
+        maybe_aborted: A statement failed in a way that may have aborted the transaction: any error on PostgreSQL, or a
+            lock conflict on MySQL.
+        rolled_back_by_server: MySQL rolled the transaction back and silently continues in a new one.
+        unsafe_savepoint: On SQLite, a SAVEPOINT was set before BEGIN, so releasing it would commit.
+        wake_callbacks: The functions to call after the commit.
+        channels: The PostgreSQL channels to notify as part of the commit.
     """
 
-    watched_from_begin: bool = True
-    events: list[str] = field(default_factory=list)
+    tracked_from_begin: bool = True
+    event_ids: list[str] = field(default_factory=list)
     namings: list[Naming] = field(default_factory=list)
-    alone: dict[tuple[str, str], tuple[int, str]] = field(default_factory=dict)
+    log_only: dict[tuple[str, str], tuple[int, str]] = field(default_factory=dict)
     size: int = 0
-    torn: bool = False
+    partially_written: bool = False
     ended_by: str | None = None
     was_still_open: bool = False
-    shaken: bool = False
-    undone: bool = False
-    loose_savepoint: bool = False
-    wakes: set[Callable[[], None]] = field(default_factory=set)
+    maybe_aborted: bool = False
+    rolled_back_by_server: bool = False
+    unsafe_savepoint: bool = False
+    wake_callbacks: set[Callable[[], None]] = field(default_factory=set)
     channels: set[str] = field(default_factory=set)
     _savepoints: list[_Savepoint] = field(default_factory=list)
 
     @property
-    def is_open(self) -> bool:
-        """There are events, and nothing says yet that their transaction cannot commit."""
-        return bool(self.events) and self.ended_by is None and not self.torn
+    def has_pending_events(self) -> bool:
+        """True if the transaction contains events and is not yet known to have failed."""
+        return bool(self.event_ids) and self.ended_by is None and not self.partially_written
 
-    def record(
+    def record_events(
         self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN, mode: str = modes.POLLING, tenant: str = ""
     ) -> None:
         if mode in modes.LOG_ONLY:
-            self.alone.setdefault((tenant, naming.front), (len(self.events), mode))
-        self.events.extend(event_ids)
+            self.log_only.setdefault((tenant, naming.front), (len(self.event_ids), mode))
+        self.event_ids.extend(event_ids)
         self.namings.extend([naming] * len(event_ids))
         self.size += size
 
-    def mode_of(self, naming: Naming, tenant: str = "") -> str:
-        """How this transaction has written to that outbox so far."""
-        return self.alone.get((tenant, naming.front), (0, modes.POLLING))[1]
+    def get_mode(self, naming: Naming, tenant: str = "") -> str:
+        """Return the mode in which this transaction has written to an outbox so far."""
+        return self.log_only.get((tenant, naming.front), (0, modes.POLLING))[1]
 
-    def savepoint(self) -> None:
-        self._savepoints.append(_Savepoint(len(self.events), self.size, self.torn))
+    def push_savepoint(self) -> None:
+        self._savepoints.append(_Savepoint(len(self.event_ids), self.size, self.partially_written))
 
-    def release(self) -> None:
+    def release_savepoint(self) -> None:
         if self._savepoints:
             self._savepoints.pop()
 
     def roll_back_to_savepoint(self) -> None:
-        """One that was set before this ledger began encloses all that is in it."""
-        kept, self.size, self.torn = self._savepoints.pop() if self._savepoints else _Savepoint(0, 0, False)
-        del self.events[kept:], self.namings[kept:]
-        self.alone = {place: first for place, first in self.alone.items() if first[0] < kept}
+        """Forget the events since the last savepoint, or all events if it was set before tracking began."""
+        savepoint = self._savepoints.pop() if self._savepoints else _Savepoint(0, 0, False)
+        count, self.size, self.partially_written = savepoint
+        del self.event_ids[count:], self.namings[count:]
+        self.log_only = {outbox: (index, mode) for outbox, (index, mode) in self.log_only.items() if index < count}
 
-    def refusal(self) -> PillarboxError | None:
-        """Why the transaction must not go on, or None."""
-        if self.torn:
-            return TransactionAbortedError("An add failed in this transaction, which can no longer commit as a whole.")
+    def find_error(self) -> PillarboxError | None:
+        """Return the error that prevents the transaction from continuing, or None."""
+        if self.partially_written:
+            return TransactionAbortedError("An add failed in this transaction, so it can no longer commit completely.")
         if self.was_still_open:
             return ImplicitCommitError(
                 "The server reported that no transaction was open, although one was. Pillarbox cannot detect implicit "
-                f"commits on this connection, so it rolled the transaction back; {len(self.events)} of its events "
+                f"commits on this connection, so it rolled the transaction back; {len(self.event_ids)} of its events "
                 "were committed.",
                 fix="Connect directly to the database, or through a proxy that forwards the transaction status flag.",
             )
         if self.ended_by is not None:
-            return ImplicitCommitError(self._what_stands())
+            return ImplicitCommitError(self._describe_early_end())
         return None
 
-    def end(self, by: str, connection: Connection) -> None:
-        """The server reports that no transaction is open: find out which of the events were committed.
+    def mark_ended(self, statement: str, connection: Connection) -> None:
+        """Find out which events were committed, after the server has reported that no transaction is open.
 
         The report can be wrong, for example behind a proxy, and a connection sees its own uncommitted rows. So only
         the events that still exist after a rollback count as committed. The commit is refused in either case.
         """
-        self.ended_by = by
-        visible = self.standing(connection)
+        self.ended_by = statement
+        visible = self.find_stored_events(connection)
         connection.dialect.do_rollback(connection.connection)
-        self.events = self.standing(connection)
-        self.was_still_open = len(self.events) < len(visible)
+        self.event_ids = self.find_stored_events(connection)
+        self.was_still_open = len(self.event_ids) < len(visible)
         self.namings.clear()
 
-    def find_stored_ids(self, connection: Connection) -> list[str]:
-        """Those of the events that are in the table of their outbox now, outbox by outbox."""
-        found: list[str] = []
+    def find_stored_events(self, connection: Connection) -> list[str]:
+        """Return the IDs of this transaction's events that currently exist, grouped by outbox."""
+        stored: list[str] = []
         for naming in dict.fromkeys(self.namings):
-            own = [one for one, its in zip(self.events, self.namings, strict=True) if its is naming]
-            found += find_stored_ids(
-                ConnectionExecutor(connection, naming), own
-            )  # raises in an aborted PostgreSQL transaction
-        return found
+            ids = [event_id for event_id, target in zip(self.event_ids, self.namings, strict=True) if target is naming]
+            stored += find_stored_ids(
+                ConnectionExecutor(connection, naming), ids
+            )  # Raises in an aborted PostgreSQL transaction.
+        return stored
 
-    def _what_stands(self) -> str:
-        if not self.events:
-            return f"{self.ended_by} ended the transaction. None of its events stands committed."
-        ids = ", ".join(self.events[:5]) + (", …" if len(self.events) > 5 else "")
+    def _describe_early_end(self) -> str:
+        if not self.event_ids:
+            return f"{self.ended_by} ended the transaction. None of its events were committed."
+        ids = ", ".join(self.event_ids[:5]) + (", …" if len(self.event_ids) > 5 else "")
         return (
-            f"{self.ended_by} ended the transaction. What was written before stands committed, "
-            f"{len(self.events)} event(s) among it ({ids}); what comes after is not part of it."
+            f"{self.ended_by} ended the transaction. The earlier writes are committed, including "
+            f"{len(self.event_ids)} event(s) ({ids}). Later writes are not part of that transaction."
         )
 
 
-def get_transaction_state(connection: Connection) -> Ledger:
-    """The ledger of the transaction under way; a new one where watching began too late to see its begin."""
-    found: Ledger | None = connection.info.get(_LEDGER)
-    if found is None:
-        found = connection.info[_LEDGER] = Ledger(watched_from_begin=False)
-    return found
+def get_transaction_state(connection: Connection) -> TransactionState:
+    """Return the state of the current transaction, creating it if the transaction began before tracking did."""
+    state: TransactionState | None = connection.info.get(_STATE_KEY)
+    if state is None:
+        state = connection.info[_STATE_KEY] = TransactionState(tracked_from_begin=False)
+    return state
 
 
-def find(connection: Connection) -> Ledger | None:
-    """The ledger, if the connection is there and has one."""
-    return None if connection.closed or connection.invalidated else connection.info.get(_LEDGER)
+def find_transaction_state(connection: Connection) -> TransactionState | None:
+    """Return the state of the current transaction, or None if there is none or the connection is unusable."""
+    return None if connection.closed or connection.invalidated else connection.info.get(_STATE_KEY)
 
 
-def open_ledger(connection: Connection) -> None:
-    connection.info[_LEDGER] = Ledger()
+def start_tracking(connection: Connection) -> None:
+    connection.info[_STATE_KEY] = TransactionState()
 
 
-def close_ledger(connection: Connection) -> None:
+def stop_tracking(connection: Connection) -> None:
     if not (connection.closed or connection.invalidated):
-        connection.info.pop(_LEDGER, None)
+        connection.info.pop(_STATE_KEY, None)
 
 
-# Fork -------------------------------------------------------------------------------------------------------------
+# Detecting use after a fork -------------------------------------------------------------------------------------------
 
 
-def own(info: dict[str, object]) -> None:
-    """Note that this process opened the connection."""
-    info[_PROCESS] = os.getpid()
+def record_process(info: dict[str, object]) -> None:
+    """Record in ``Connection.info`` that this process opened the connection."""
+    info[_PROCESS_KEY] = os.getpid()
 
 
 def check_process(connection: Connection, inherited: list[object]) -> None:
-    """UsedAfterForkError (PB-028) for a connection that another process opened or used before.
+    """Raise UsedAfterForkError (PB-028) if another process opened or used this connection.
 
-    The connection goes to ``inherited``, to be kept and never closed.
+    The DBAPI connection is then appended to ``inherited``, which must keep it alive so that it is never closed.
     """
-    opened_by = connection.info.setdefault(_PROCESS, os.getpid())
+    opened_by = connection.info.setdefault(_PROCESS_KEY, os.getpid())
     if opened_by != os.getpid():
-        inherited.append(_let_go(connection))
+        inherited.append(_detach_silently(connection))
         raise UsedAfterForkError(f"The connection was opened by process {opened_by}, this is process {os.getpid()}.")
 
 
-def _let_go(connection: Connection) -> object:
-    """Take the DBAPI connection out of SQLAlchemy's hands without a byte on its socket, which the parent uses, too.
+def _detach_silently(connection: Connection) -> object:
+    """Take the DBAPI connection away from SQLAlchemy without writing to its socket, which the parent process shares.
 
-    The rollback at the end of the caller's block would end the parent's transaction, and closing it the session.
+    Otherwise the rollback at the end of the caller's block would end the parent's transaction, and closing the
+    connection would end the parent's session.
     """
-    fairy: Any = connection.connection
-    kept: object = fairy.dbapi_connection
-    fairy._connection_record.dbapi_connection = None  # as in SQLAlchemy's recipe for pools and fork()
+    dbapi_connection = connection.connection.dbapi_connection
+    get_pool_entry(connection).dbapi_connection = None  # As in SQLAlchemy's recipe for pools and fork().
     connection.invalidate()
-    return kept
+    return dbapi_connection

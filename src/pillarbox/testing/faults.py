@@ -2,7 +2,8 @@
 
 The points are those of :data:`pillarbox.faultpoints.POINTS`, and your own: ``reach("shop.paid")`` in your code names
 one. Each fault hits one passage, the first unless ``times`` says another, in whatever thread makes it. A block that
-ends without its point having been reached raises :class:`FaultPointNotReachedError`: a fault that never came proves nothing.
+ends without its point having been reached raises :class:`FaultPointNotReachedError`: a fault that never came proves
+nothing.
 """
 
 from __future__ import annotations

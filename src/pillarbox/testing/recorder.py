@@ -22,10 +22,10 @@ from pillarbox.consumer.handlers import event_type_name
 from pillarbox.consumer.received import decode_payload
 from pillarbox.db import sessions
 from pillarbox.db.schema import outbox_event
-from pillarbox.events.destination import Destination
-from pillarbox.events.message import Message
+from pillarbox.event_ids.destination import Destination
+from pillarbox.event_ids.message import Message
 from pillarbox.outbox.after_commit import COMMIT_IS_FINAL, outer_connections
-from pillarbox.outbox.transaction_state import find
+from pillarbox.outbox.transaction_state import find_transaction_state
 
 P = TypeVar("P")
 
@@ -116,13 +116,13 @@ class OutboxRecorder:
 
     def _record(self, connection: Connection) -> list[Stored]:
         """Note the events of the connection's transaction that are not noted yet."""
-        ledger = find(connection)
-        if ledger is None or not ledger.is_open or sessions.not_awaited_error(connection.info) is not None:
+        state = find_transaction_state(connection)
+        if state is None or not state.has_pending_events or sessions.not_awaited_error(connection.info) is not None:
             return []  # nothing to commit, or the outbox will refuse it
         with self._lock:
             known = {message.event_id for one in self._stored for message in one.messages}
         try:
-            stored = _read(connection, [one for one in ledger.events if one not in known])
+            stored = _read(connection, [one for one in state.event_ids if one not in known])
         except DBAPIError:
             return []  # a transaction that cannot read any more cannot commit either
         with self._lock:

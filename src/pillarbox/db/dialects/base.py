@@ -45,6 +45,8 @@ class Dialect(ABC):
         has_transactional_ddl: False if DDL statements commit the open transaction.
         has_notify: Whether LISTEN and NOTIFY are available.
         error_aborts_transaction: Whether any failed statement makes the rest of its transaction fail.
+        driver_delays_begin: Whether the driver sends BEGIN only before the first write, and not before a SAVEPOINT.
+        has_utf8mb3: Whether a connection can use a three-byte UTF-8 character set, which cannot represent emoji.
     """
 
     name: str
@@ -55,6 +57,8 @@ class Dialect(ABC):
     has_transactional_ddl = True
     has_notify = False
     error_aborts_transaction = False
+    driver_delays_begin = False
+    has_utf8mb3 = False
 
     # Time
 

@@ -20,6 +20,7 @@ class MysqlDialect(Dialect):
     now = "UTC_TIMESTAMP(6)"
     straight_join = " STRAIGHT_JOIN"
     has_transactional_ddl = False
+    has_utf8mb3 = True
 
     def now_plus(self, seconds: str) -> str:
         return f"{self.now} + INTERVAL ROUND(({seconds}) * 1000000) MICROSECOND"

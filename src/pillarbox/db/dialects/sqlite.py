@@ -19,6 +19,7 @@ class SqliteDialect(Dialect):
     now = "strftime('%Y-%m-%d %H:%M:%f', 'now')"
     placeholder = "?"
     has_row_locks = False
+    driver_delays_begin = True
 
     def now_plus(self, seconds: str) -> str:
         return f"strftime('%Y-%m-%d %H:%M:%f', 'now', ({seconds}) || ' seconds')"
