@@ -38,7 +38,7 @@ _FIXES: Final = {
     AggregateIdMissingError: "Call save() first: it gives the row its primary key.",
     NoDestinationError: 'Pass to="topic", or name the event type in PILLARBOX["ROUTES"].',
     TransactionTooLargeError: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
-    TablesMissingError: "Run `manage.py migrate` for this database. On PostgreSQL, keep their schema in the search_path.",
+    TablesMissingError: "Run `manage.py migrate` for this database. On PostgreSQL, also check the search_path.",
     SchemaMismatchError: "Run `manage.py migrate` with the newest release in use.",
 }
 

@@ -28,7 +28,7 @@ JSON = "application/json"
 T = TypeVar("T")
 
 _CUSTOM_ENCODED_TYPES: Final = (Decimal, datetime)
-"""msgspec would corrupt these: it accepts Decimal("NaN"), and rounds UTC offsets that have seconds (historical times)."""
+"""msgspec would corrupt these types: it accepts Decimal("NaN"), and rounds UTC offsets that include seconds."""
 
 _ENCODING_ERRORS: Final = (TypeError, ValueError, AttributeError, RecursionError, OverflowError, msgspec.MsgspecError)
 _MAX_PATH_LENGTH: Final = 12

@@ -97,8 +97,7 @@ def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
 
     @lru_cache(_MAX_CACHED_TENANTS)
     def get_writer(tenant: str) -> Writer:
-        # The mode of another tenant is unknown. A writer that starts in log mode verifies the mode before relying on
-        # it.
+        # Another tenant's mode is unknown. Log mode is a safe guess, because the writer always verifies it.
         return Writer(dialect, meta.mode if tenant == first_tenant else modes.LOG)
 
     return TableInfo(meta.partitions, _uses_utf8mb3(connection), naming, get_writer)

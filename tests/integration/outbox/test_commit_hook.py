@@ -158,7 +158,7 @@ def test_a_session_that_joined_anothers_transaction_has_no_last_word(
             if outer.is_active:
                 outer.rollback()
         assert seen == ["control_fully"]  # there the session's commit is the connection's
-        assert "its connection is in a transaction" in caplog.text
+        assert "its connection is in an outer transaction" in caplog.text
         with Session(connection) as session:
             session.execute(text("SELECT 1"))
             after_commit(session, lambda: seen.append("its own"))
@@ -265,4 +265,4 @@ def test_a_plain_function_that_returns_an_awaitable_is_logged(caplog: pytest.Log
     caplog.set_level(logging.ERROR)
     with Session(sqlite_engine("sqlite://")) as session, session.begin():
         after_commit(session, lambda: later())
-    assert "returned an awaitable" in caplog.text
+    assert "cannot await the function's result" in caplog.text

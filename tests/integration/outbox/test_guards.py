@@ -233,7 +233,7 @@ def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Eng
         insert_order(session.connection(), name)
         queued = outbox.add(session, order_created(name), to="orders")
         with pytest.raises(
-            ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*stands committed.*1 event.*{queued.id}"
+            ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*are committed.*1 event.*{queued.id}"
         ):
             session.execute(text(statement))
         with pytest.raises(ImplicitCommitError):
@@ -429,7 +429,7 @@ def test_an_id_that_is_there_already_is_refused(engine: Engine) -> None:
     outbox, name = Outbox(engine), new_name()
     with Session(engine) as session, session.begin():
         queued = outbox.add(session, order_created(name), to="orders")
-    with Session(engine) as session, pytest.raises(InvalidEventError, match=r"PB-010.*already holds"):
+    with Session(engine) as session, pytest.raises(InvalidEventError, match=r"PB-010.*already contains"):
         outbox.add(session, order_created(name, id=queued.id), to="orders")
     assert events(engine, name) == 1
 

@@ -122,9 +122,9 @@ OUT_OF_RANGE = WITHOUT_ZONE.replace(year=9999, month=12, day=31, hour=23, tzinfo
 @pytest.mark.parametrize("moment", [WITHOUT_ZONE, "2100-01-01T00:00:00Z", 4102444800])
 def test_a_time_without_zone_or_no_time_at_all_is_refused(moment: Any, tmp_path: Any) -> None:
     with installed(f"sqlite:///{tmp_path}/a.db") as engine, engine.begin() as connection:
-        with pytest.raises(InvalidEventError, match=r"PB-010.*available_at must be a datetime with a zone"):
+        with pytest.raises(InvalidEventError, match=r"PB-010.*available_at must be a datetime with a time zone"):
             Outbox(engine).add(connection, event("x"), to="orders", available_at=moment)
-        with pytest.raises(InvalidEventError, match="available_at is no moment in UTC"):
+        with pytest.raises(InvalidEventError, match="available_at is out of range when converted to UTC"):
             Outbox(engine).add(connection, event("x"), to="orders", available_at=OUT_OF_RANGE)
 
 

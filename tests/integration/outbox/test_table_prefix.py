@@ -153,7 +153,7 @@ def test_an_id_that_is_there_already_is_recognised_in_its_own_outbox_only(engine
     with engine.begin() as connection:
         queued = SHOP.add(connection, some("a"), to="things")
         BILLING.add(connection, Event({}, type="t", id=queued.id), to="things")
-    with pytest.raises(InvalidEventError, match="already holds"), engine.begin() as connection:
+    with pytest.raises(InvalidEventError, match="already contains"), engine.begin() as connection:
         SHOP.add(connection, Event({}, type="t", id=queued.id), to="things")
 
 

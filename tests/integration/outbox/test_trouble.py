@@ -151,7 +151,7 @@ def test_a_full_disk_at_a_business_row_on_sqlite_is_found_before_the_commit(tmp_
         limit(connection)
         with pytest.raises(DBAPIError, match="full"):
             connection.execute(text("INSERT INTO orders (name) VALUES (zeroblob(500000))"))
-        with pytest.raises(ImplicitCommitError, match="None of its events stands committed"):
+        with pytest.raises(ImplicitCommitError, match="None of its events were committed"):
             connection.commit()
         assert events(engine, name) == 0
 

@@ -92,7 +92,7 @@ def test_a_nudge_that_fails_harms_nobody(engine: Engine, caplog: pytest.LogCaptu
     with Session(engine) as session, session.begin():
         nudging(fail).add(session, event(name), to="orders")
     assert events(engine, name) == 1
-    assert "wake after the commit failed" in caplog.text
+    assert "waking the relay after the commit failed" in caplog.text
 
 
 @through("sqlite-pysqlite")

@@ -58,7 +58,7 @@ def test_every_version_so_far_becomes_the_newest_by_the_chain(version: int, body
 
 
 def test_a_newer_version_is_refused_with_both_numbers_even_where_it_would_fit() -> None:
-    with pytest.raises(NewerSchemaVersionError, match=r"has version 5 of 'order.created', and this consumer knows 4"):
+    with pytest.raises(NewerSchemaVersionError, match=r"has version 5 of 'order.created', but this consumer supports up to 4"):
         decode_payload(of_version(5, b'{"amount": "19.90", "currency": "EUR"}'), Order)
 
 
@@ -87,7 +87,7 @@ def test_an_upcaster_that_fails_is_named() -> None:
 
 
 def test_an_upcaster_leads_to_its_class_once() -> None:
-    with pytest.raises(InvalidEventError, match="nothing leads there from 4"):
+    with pytest.raises(InvalidEventError, match="cannot have an upcaster from version 4"):
         upcaster(Order, version=4)
     with pytest.raises(InvalidEventError, match="has an upcaster from version 1"):
         upcaster(Order, version=1)(all_were_euros)
