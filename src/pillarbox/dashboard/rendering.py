@@ -1,36 +1,27 @@
 """From values to HTML. Whatever a template prints is escaped, cut, and rid of control characters."""
 
 from __future__ import annotations
-from datetime import UTC
-from datetime import datetime
-from functools import cache
-from functools import partial
-from importlib.resources import files
-from jinja2 import Environment
-from jinja2 import PackageLoader
-from jinja2 import StrictUndefined
-from markdown_it import MarkdownIt
-from markupsafe import Markup
-from markupsafe import escape
-from pillarbox.dashboard.language import Translator
-from pillarbox.dashboard.messages import Response
-from pillarbox.dashboard.messages import link
-from pillarbox.dashboard.overview import obstacle
-from pillarbox.dashboard.payloads import harmless
-from pillarbox.dashboard.payloads import masked
-from pillarbox.dashboard.payloads import trace_id
-from pillarbox.ops import previews
-from pillarbox.ops.dead_letters import reason_id
-from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
-from pillarbox.ops.diagnose import runbook
-from pillarbox.ops.diagnose import runbooks
-from pillarbox.ops.diagnose.relays import format_ranges
-from pillarbox.ops.diagnose.relays import is_unresponsive
-from pillarbox.ops.facts import LATE_SECONDS
-from typing import Any
-from typing import Final
+
 import hashlib
 import re
+from datetime import UTC, datetime
+from functools import cache, partial
+from importlib.resources import files
+from typing import Any, Final
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markdown_it import MarkdownIt
+from markupsafe import Markup, escape
+
+from pillarbox.dashboard.language import Translator
+from pillarbox.dashboard.messages import Response, link
+from pillarbox.dashboard.overview import obstacle
+from pillarbox.dashboard.payloads import harmless, masked, trace_id
+from pillarbox.ops import previews
+from pillarbox.ops.dead_letters import reason_id
+from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
+from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
+from pillarbox.ops.facts import LATE_SECONDS
 
 _TYPES: Final = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
 

@@ -1,41 +1,27 @@
 """From a request to its response: who may do what, which screen, and the steps that every action goes through."""
 
 from __future__ import annotations
+
+import threading
 from functools import partial
+from typing import Any, Final
+
 from pillarbox.config import Config
-from pillarbox.dashboard.actions import ACTIONS
-from pillarbox.dashboard.actions import Order
-from pillarbox.dashboard.actions import Outcome
+from pillarbox.dashboard.actions import ACTIONS, Order, Outcome
 from pillarbox.dashboard.language import preferred_language
-from pillarbox.dashboard.messages import Fields
-from pillarbox.dashboard.messages import MOST_BYTES
-from pillarbox.dashboard.messages import Refused
-from pillarbox.dashboard.messages import Request
-from pillarbox.dashboard.messages import Response
-from pillarbox.dashboard.messages import User
-from pillarbox.dashboard.messages import link
-from pillarbox.dashboard.messages import redirect
+from pillarbox.dashboard.messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
 from pillarbox.dashboard.options import DashboardOptions
 from pillarbox.dashboard.readings import BRIEF
-from pillarbox.dashboard.rendering import assets
-from pillarbox.dashboard.rendering import render
+from pillarbox.dashboard.rendering import assets, render
 from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
-from pillarbox.dashboard.tickets import Ticket
-from pillarbox.dashboard.tickets import Tickets
+from pillarbox.dashboard.tickets import Ticket, Tickets
 from pillarbox.dashboard.visibility import visible_to
-from pillarbox.errors import BrokerUnavailableError
-from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.errors import InvalidEventIdError
-from pillarbox.errors import PillarboxError
+from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidEventIdError, PillarboxError
 from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.ops import audit
-from pillarbox.ops.find import Query
-from pillarbox.ops.find import event_id_of
-from typing import Any
-from typing import Final
-import threading
+from pillarbox.ops.find import Query, event_id_of
 
 log = get_logger("pillarbox.dashboard")
 

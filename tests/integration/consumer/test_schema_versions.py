@@ -133,7 +133,7 @@ def test_an_unknown_newer_version_is_a_dead_letter_with_a_clear_reason(
     (letter,) = broker.records("orders.stock.dead")
     reason = letter.headers["deadLetterReason"]
     assert "PB-017" in reason
-    assert "has version 4 of 'order.created', and this consumer knows 3" in reason
+    assert "has version 4 of 'order.created', but this consumer supports up to 3" in reason
     assert (letter.body, letter.headers["schemaVersion"], seen) == (newer(1)[0], "4", [])
 
 

@@ -1,32 +1,24 @@
 """A shop with its page mounted in an application, and people who follow links and send forms without a browser."""
 
 from __future__ import annotations
-from contextlib import ExitStack
-from contextlib import closing
-from contextlib import suppress
+
+import html
+import re
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from pillarbox import Consumer
-from pillarbox import Event
-from pillarbox import FailurePolicy
-from pillarbox import Outbox
-from pillarbox import Received
-from pillarbox import Relay
-from pillarbox import RetryPolicy
-from pillarbox import relay_for
-from pillarbox.dashboard import Dashboard
-from pillarbox.dashboard import DashboardOptions
-from pillarbox.dashboard import User
-from pillarbox.db.engines import relay_engine
-from pillarbox.inbox.effects import Effects
+from typing import Any
+
+import pytest
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.routing import Mount
 from starlette.testclient import TestClient
+
+from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, RetryPolicy, relay_for
+from pillarbox.dashboard import Dashboard, DashboardOptions, User
+from pillarbox.db.engines import relay_engine
+from pillarbox.inbox.effects import Effects
 from tests.acceptance.events import Shop
-from typing import Any
-import html
-import pytest
-import re
 
 SECRET = "the same in all processes"
 SCREENS = ("now", "events", "dead", "waiting", "consumers", "doctor", "log")

@@ -1,28 +1,22 @@
 """Who gets in, which forms are taken, and what an event's content can do."""
 
-from pillarbox.dashboard import Dashboard
-from pillarbox.dashboard import DashboardOptions
-from pillarbox.dashboard import User
+import re
+import time
+
+import httpx
+import pytest
+
+from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.dashboard.actions import ACTIONS
 from pillarbox.dashboard.messages import Refused
 from pillarbox.dashboard.payloads import masked
 from pillarbox.dashboard.standalone import serving
-from pillarbox.dashboard.tickets import LASTS
-from pillarbox.dashboard.tickets import Ticket
-from pillarbox.dashboard.tickets import Tickets
-from pillarbox.errors import AuthenticationRequiredError
-from pillarbox.errors import ConfigError
+from pillarbox.dashboard.tickets import LASTS, Ticket, Tickets
+from pillarbox.errors import AuthenticationRequiredError, ConfigError
 from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
 from tests.acceptance.processes import Inline
-from tests.integration.dashboard.office import HOSTILE
-from tests.integration.dashboard.office import Office
-from tests.integration.dashboard.office import SCREENS
-from tests.integration.dashboard.office import SECRET
-import httpx
-import pytest
-import re
-import time
+from tests.integration.dashboard.office import HOSTILE, SCREENS, SECRET, Office
 
 
 def test_strangers_see_nothing_and_viewers_do_nothing(office: Office) -> None:

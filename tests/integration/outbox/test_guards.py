@@ -232,9 +232,7 @@ def test_an_implicit_commit_is_reported_by_the_statement_that_did_it(engine: Eng
     with Session(engine) as session:
         insert_order(session.connection(), name)
         queued = outbox.add(session, order_created(name), to="orders")
-        with pytest.raises(
-            ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*are committed.*1 event.*{queued.id}"
-        ):
+        with pytest.raises(ImplicitCommitError, match=rf"PB-023.*{statement[:6]}.*are committed.*1 event.*{queued.id}"):
             session.execute(text(statement))
         with pytest.raises(ImplicitCommitError):
             outbox.add(session, order_created(later), to="orders")

@@ -91,7 +91,7 @@ def test_bytes_pass_untouched_under_their_content_type() -> None:
         (plain({}, type=""), InvalidEventError, "event type is empty"),
         (plain({}, type=5), InvalidEventError, "event type must be a string, got int"),
         (plain({}, type="x" * 256), InvalidEventError, "event type has 256 characters, the limit is 255"),
-        (plain({}, type="é" * 128), InvalidEventError, "event type has 256 bytes, AMQP takes 255"),
+        (plain({}, type="é" * 128), InvalidEventError, "event type has 256 bytes, but AMQP allows only 255"),
         (plain({}, version=0), InvalidEventError, "positive integer, got 0"),
         (plain({}, version=True), InvalidEventError, "positive integer, got True"),
         (plain({}, version=2**31), InvalidEventError, "positive integer"),
@@ -105,14 +105,14 @@ def test_bytes_pass_untouched_under_their_content_type() -> None:
         (plain({}, aggregate=("order", True)), InvalidEventError, "must be str, int or UUID, got bool"),
         (plain({}, aggregate=("order", 1.5)), InvalidEventError, "must be str, int or UUID, got float"),
         (plain({}, aggregate=("order", 10**5000)), InvalidEventError, "too many digits"),
-        (plain({}, aggregate=("order", "a\0b")), InvalidEventError, "aggregate id holds a NUL"),
-        (plain({}, aggregate=("order", "\ud800")), InvalidEventError, "aggregate id holds a lone surrogate"),
+        (plain({}, aggregate=("order", "a\0b")), InvalidEventError, "aggregate id contains a NUL"),
+        (plain({}, aggregate=("order", "\ud800")), InvalidEventError, "aggregate id contains a lone surrogate"),
         (plain({}, aggregate=(5, 5)), InvalidEventError, "aggregate type must be a string, got int"),
         (plain({}, aggregate="order-7"), InvalidEventError, r"must be \(type, id\), got 'order-7'"),
         (plain({}, key="x" * 256), InvalidEventError, "key has 256 characters"),
         (plain({}, key=""), InvalidEventError, "key is empty"),
         (plain({}, key=7), InvalidEventError, "key must be a string, got int"),
-        (plain({}, key="k\0"), InvalidEventError, "key holds a NUL"),
+        (plain({}, key="k\0"), InvalidEventError, "key contains a NUL"),
         (plain({}, id="no"), InvalidEventError, "event id must be a UUID, got str"),
         (plain({}, occurred_at=datetime(2026, 1, 1)), InvalidEventError, "with a time zone"),  # noqa: DTZ001
         (plain({}, occurred_at=0), InvalidEventError, "with a time zone, got 0"),
@@ -125,15 +125,15 @@ def test_bytes_pass_untouched_under_their_content_type() -> None:
         (plain({}, headers={"a": 5}), InvalidEventError, "header 'a' must be a string, got int"),
         (plain({}, headers={5: "a"}), InvalidEventError, "header name must be a string"),
         (plain({}, headers={"": "a"}), InvalidEventError, "header name is empty"),
-        (plain({}, headers={"a": "\0"}), InvalidEventError, "header 'a' holds a NUL"),
-        (plain({}, headers={"eventType": "a"}), InvalidEventError, "'eventType' is written by Pillarbox itself"),
+        (plain({}, headers={"a": "\0"}), InvalidEventError, "header 'a' contains a NUL"),
+        (plain({}, headers={"eventType": "a"}), InvalidEventError, "'eventType' is reserved for Pillarbox"),
         (plain({}, headers={"a": "é" * 9_000}), InvalidEventError, "headers have 18,008 bytes, the limit is 16,384"),
         (plain(b"x"), InvalidEventError, "is bytes, but the event has no content type"),
         (plain({}, content_type="x" * 256), InvalidEventError, "content type has 256 characters"),
         (plain(object()), SerializationError, "'order.created' cannot be written as JSON: objects of type object"),
         (plain({"x": float("nan")}), SerializationError, "PB-011"),
         (plain("x" * 2_000_000), PayloadTooLargeError, "'order.created' has 2,000,002 bytes, the limit is 1,000,000"),
-        (Event({}), UndeclaredEventTypeError, "dict carries no event type"),
+        (Event({}), UndeclaredEventTypeError, "dict does not declare an event type"),
         (Event({}, version=2), UndeclaredEventTypeError, "PB-015"),
         ({"not": "an event"}, InvalidEventError, r"takes an Event, got dict.*Wrap it"),
     ],
@@ -166,7 +166,7 @@ def test_the_decorator_returns_the_class_itself_and_subclasses_do_not_inherit_th
 
     assert OrderCreated.__name__ == "OrderCreated"
     assert declared_type(OrderCreated) == EventType("order.created", 2)
-    with pytest.raises(UndeclaredEventTypeError, match="Later carries no event type"):
+    with pytest.raises(UndeclaredEventTypeError, match="Later does not declare an event type"):
         declared_type(Later)
 
 

@@ -58,7 +58,9 @@ def test_every_version_so_far_becomes_the_newest_by_the_chain(version: int, body
 
 
 def test_a_newer_version_is_refused_with_both_numbers_even_where_it_would_fit() -> None:
-    with pytest.raises(NewerSchemaVersionError, match=r"has version 5 of 'order.created', but this consumer supports up to 4"):
+    with pytest.raises(
+        NewerSchemaVersionError, match=r"has version 5 of 'order.created', but this consumer supports up to 4"
+    ):
         decode_payload(of_version(5, b'{"amount": "19.90", "currency": "EUR"}'), Order)
 
 

@@ -1,13 +1,10 @@
 """Dead letters that wait, and whether one would ring."""
 
 from __future__ import annotations
-from pillarbox.doctor.check import Seen
-from pillarbox.doctor.check import check
-from pillarbox.doctor.check import passed
-from pillarbox.doctor.check import warned
+
+from pillarbox.doctor.check import Seen, check, passed, warned
 from pillarbox.doctor.installation import Installation
-from pillarbox.doctor.prometheus import DEAD
-from pillarbox.doctor.prometheus import alert_on
+from pillarbox.doctor.prometheus import DEAD, alert_on
 from pillarbox.doctor.sql import rows
 from pillarbox.i18n import gettext
 from pillarbox.wording import counted

@@ -4,18 +4,14 @@ To add a cause, write a rule, list it in `RULES` and `CAUSES`, and add a runbook
 """
 
 from __future__ import annotations
+
 from dataclasses import replace
 from importlib.resources import files
+from typing import Final, get_args
+
 from pillarbox.errors import ConfigError
-from pillarbox.ops.diagnose import cdc
-from pillarbox.ops.diagnose import database
-from pillarbox.ops.diagnose import events
-from pillarbox.ops.diagnose import relays
-from pillarbox.ops.facts import Facts
-from pillarbox.ops.facts import Finding
-from pillarbox.ops.facts import Severity
-from typing import Final
-from typing import get_args
+from pillarbox.ops.diagnose import cdc, database, events, relays
+from pillarbox.ops.facts import Facts, Finding, Severity
 
 RULES: Final = (
     database.check_read_errors,

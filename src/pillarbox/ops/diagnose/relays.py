@@ -1,20 +1,18 @@
 """Findings about relays: none is running, they are blocked, they crash, or they are too slow."""
 
 from __future__ import annotations
+
 from collections import defaultdict
-from collections.abc import Iterable
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import groupby
+from typing import Final
+
 from pillarbox.i18n import gettext
 from pillarbox.ops.diagnose.cdc import CDC_ERROR
 from pillarbox.ops.diagnose.database import ACCESS_DENIED
-from pillarbox.ops.facts import Facts
-from pillarbox.ops.facts import Finding
-from pillarbox.ops.facts import LATE_SECONDS
-from pillarbox.ops.facts import RelayFacts
+from pillarbox.ops.facts import LATE_SECONDS, Facts, Finding, RelayFacts
 from pillarbox.wording import counted
-from typing import Final
 
 UNRESPONSIVE_SECONDS: Final = 7.0
 """Within this time, a healthy relay with pending events settles a batch or reports an error."""
