@@ -22,8 +22,8 @@ from pillarbox.consumer.handlers import event_type_name
 from pillarbox.consumer.received import decode_payload
 from pillarbox.db import sessions
 from pillarbox.db.schema import outbox_event
-from pillarbox.event_ids.destination import Destination
-from pillarbox.event_ids.message import Message
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
 from pillarbox.outbox.after_commit import COMMIT_IS_FINAL, outer_connections
 from pillarbox.outbox.transaction_state import find_transaction_state
 
