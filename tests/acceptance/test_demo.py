@@ -1,6 +1,5 @@
 """The demo as a stranger runs it: real processes, real kills, and a verdict that can be trusted."""
 
-import errno
 import json
 import os
 import signal
@@ -33,11 +32,11 @@ def demo(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_the_demo_shows_ghosts_and_losses_of_the_naive_ways_and_none_of_the_outbox() -> None:
     done = demo("--orders", "80", "--kills", "2", "--json")
     assert done.returncode == 0, done.stderr[-2000:]
-    ways = json.loads(done.stdout)["ways"]
-    assert ways["inside"]["ghosts"] > 0
-    assert ways["after"]["losses"] > 0
-    assert ways["inside"]["applied_twice"] > 0
-    outbox = ways["outbox"]
+    strategies = json.loads(done.stdout)["strategies"]
+    assert strategies["inside"]["ghosts"] > 0
+    assert strategies["after"]["losses"] > 0
+    assert strategies["inside"]["applied_twice"] > 0
+    outbox = strategies["outbox"]
     assert (outbox["ghosts"], outbox["losses"], outbox["applied_twice"]) == (0, 0, 0)
     assert outbox["orders"] == outbox["events"] == outbox["published"] == outbox["applied"] > 0
     assert outbox["duplicates_delivered"] > 0  # the kills were real
@@ -77,13 +76,10 @@ def test_the_processes_of_a_demo_that_was_killed_end_with_it(tmp_path: Path) -> 
 
 
 def test_without_a_temporary_folder_it_says_so(inline: Inline, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(**_: str) -> str:
-        raise FileNotFoundError(errno.ENOENT, "No usable temporary directory found")
-
-    monkeypatch.setattr(tempfile, "mkdtemp", refuse)
+    monkeypatch.setattr(tempfile, "tempdir", "/nonexistent")
     refused = inline.run("demo", "--only", "outbox")
     assert refused.code == 1
-    refused.says("error [PB-060]", "No usable temporary directory", "TMPDIR")
+    refused.says("error [PB-100]", "No such file or directory", "TMPDIR")
 
 
 @contextmanager
@@ -94,14 +90,18 @@ def a_running_demo(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], list
         command, env=os.environ | {"TMPDIR": str(folder)}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     ) as running:
         try:
-            wait_until(lambda: len(children_of(running.pid)) == 3)
-            yield running, children_of(running.pid)
+            wait_until(lambda: len(descendants_of(running.pid)) == 4)  # with the fork server
+            yield running, descendants_of(running.pid)
         finally:
             running.kill()
 
 
-def children_of(pid: int) -> list[int]:
-    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+def descendants_of(pid: int) -> list[int]:
+    try:
+        children = [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+    return children + [descendant for child in children for descendant in descendants_of(child)]
 
 
 def is_alive(pid: int) -> bool:

@@ -6,7 +6,7 @@ only, so that a failure names the place.
 
 import pytest
 
-from pillarbox_lab.demo.comparison import run_way
+from pillarbox_lab.demo.comparison import run_strategy
 from pillarbox_lab.demo.options import DemoOptions
 from pillarbox_lab.demo.services import failing_orders
 from pillarbox_lab.verdict import Tally
@@ -39,9 +39,9 @@ def test_a_process_killed_there_makes_no_ghost_no_loss_and_no_second_effect(
     options: DemoOptions, role: str, point: str, times: int
 ) -> None:
     """M01, M05, M12 and C001, C002, C006, C084: whatever dies, and wherever, nothing is missing or too much."""
-    faults = {"shop": [], "relay": [], "stock": []} | {role: [f"{point}:{times}"]}
+    faults = {"shop": [], "relay": [], "stock": []} | {role: [(point, times)]}
 
-    tally, kills = run_way("outbox", options, lambda glance: None, faults)
+    tally, kills = run_strategy("outbox", options, lambda progress: None, faults)
 
     assert kills[role] == 1, f"the {role} never came to {point}"
     assert (tally.ghosts, tally.losses, tally.applied_twice) == (0, 0, 0), tally

@@ -1,81 +1,81 @@
-"""What the facts of one event say. Pure: no server is asked, and no log of the code under test is believed.
+"""Classify events as ghosts, losses or duplicates by comparing what the servers store.
 
-Facts are read at rest, when every process that is to go on has come to an end of its work. So an event that still
-waits in an outbox is not lost: it is told as soon as a relay runs. One that was set aside (DEAD, DISCARDED) is not lost
-either: it stands in a list that people look at, and can be replayed. Lost is what nobody will ever be told of.
+The lab reads the servers after all processes have finished their work, and never trusts the logs of the code under
+test. An event that still waits in the outbox is not lost, because the next relay will publish it. A dead letter is not
+lost either, because an operator can replay it.
 
-============  ==================================================================================================
-ghost         no business row, and a record in the broker or an effect with a consumer
-loss          a business row, no record, no effect, and nothing in the outbox that could still lead to one
-duplicate     more than one record of the event
-applied twice a consumer has more than one effect of it
-not applied   a record, and a consumer without an effect
-nothing       none of these
-============  ==================================================================================================
+============= =================================================================================
+ghost         The broker or a consumer has the event, but there is no business row.
+loss          There is a business row, but no message, no effect, and nothing left to publish.
+duplicate     The broker has more than one message for the event.
+applied twice A consumer has applied the event more than once.
+not applied   The broker has the event, but a consumer has not applied it.
+nothing       None of the above.
+============= =================================================================================
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
 from pillarbox_lab.model import Facts, NotVisible, Outcome, Row, Verdict
 
 
-class Prospect(Enum):
-    """What the outbox still holds for an event that was not told."""
+class OutboxState(Enum):
+    """Whether the outbox can still publish an event. The values are clauses of a verdict's description."""
 
-    NONE = "nothing in the outbox will tell of it"
-    WAITING = "it waits in the outbox and is told as soon as a relay runs"
-    SET_ASIDE = "the outbox has set it aside, where people see it and can replay it"
-    UNKNOWN = "whether the outbox still holds it is not visible"
+    NONE = "the outbox has nothing left to publish"
+    WAITING = "the event waits in the outbox and will be published when a relay runs"
+    DEAD_LETTERED = "the event is a dead letter, which an operator can replay"
+    UNKNOWN = "the outbox could not be read"
 
 
 _WAITING: Final = frozenset({"PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD"})
-_SET_ASIDE: Final = frozenset({"DEAD", "DISCARDED"})
+_DEAD_LETTERED: Final = frozenset({"DEAD", "DISCARDED"})
 
 
 def judge(facts: Facts, consumers: Sequence[str]) -> Verdict:
-    """The verdict on one event. ``consumers`` are those that were to apply it; others play no part.
+    """Return the verdict on one event. ``consumers`` names the consumers that should have applied it.
 
     >>> from pillarbox_lab.model import EventId, Record, Row
     >>> lost = judge(Facts(EventId("e"), Row("lab_alarm", {}), records=()), [])
     >>> lost.database, lost.broker, sorted(lost.outcomes)
     (True, False, [<Outcome.LOSS: 'loss'>])
     """
-    row = facts.business is not None
+    committed = facts.business is not None
     copies = None if isinstance(facts.records, NotVisible) else len(facts.records)
     applied = {consumer: len(facts.effects.get(consumer, ())) for consumer in consumers}
-    prospect = prospect_of(facts.outbox)
-    outcomes = frozenset(_outcomes(row, copies, applied, prospect)) or frozenset({Outcome.NOTHING})
+    state = outbox_state(facts.outbox)
+    outcomes = frozenset(_classify(committed, copies, applied, state)) or frozenset({Outcome.NOTHING})
     return Verdict(
         facts.event_id,
-        database=row,
+        database=committed,
         broker=None if copies is None else copies > 0,
         outcomes=outcomes,
         applied=applied,
-        sentence=_sentence(facts, copies, applied, prospect, outcomes),
+        sentence=_describe(facts, copies, applied, state, outcomes),
     )
 
 
-def prospect_of(outbox: Row | NotVisible | None) -> Prospect:
-    """What the event's row in the outbox says of its future. SENT and ORPHAN lead to nothing any more."""
+def outbox_state(outbox: Row | NotVisible | None) -> OutboxState:
+    """Interpret the event's row of ``outbox_status``. A SENT or ORPHAN event will not be published again."""
     if isinstance(outbox, NotVisible):
-        return Prospect.UNKNOWN
+        return OutboxState.UNKNOWN
     status = None if outbox is None else outbox.columns.get("status")
     if status in _WAITING:
-        return Prospect.WAITING
-    return Prospect.SET_ASIDE if status in _SET_ASIDE else Prospect.NONE
+        return OutboxState.WAITING
+    return OutboxState.DEAD_LETTERED if status in _DEAD_LETTERED else OutboxState.NONE
 
 
-def _outcomes(row: bool, copies: int | None, applied: Mapping[str, int], prospect: Prospect) -> Iterator[Outcome]:
-    done = any(applied.values())
-    if not row and (copies or done):
+def _classify(committed: bool, copies: int | None, applied: Mapping[str, int], state: OutboxState) -> Iterator[Outcome]:
+    was_applied = any(applied.values())
+    if not committed and (copies or was_applied):
         yield Outcome.GHOST
-    if row and copies == 0 and not done and prospect is Prospect.NONE:
+    if committed and copies == 0 and not was_applied and state is OutboxState.NONE:
         yield Outcome.LOSS
     if copies is not None and copies > 1:
         yield Outcome.DUPLICATE
@@ -85,46 +85,51 @@ def _outcomes(row: bool, copies: int | None, applied: Mapping[str, int], prospec
         yield Outcome.SKIPPED
 
 
-def _sentence(
-    facts: Facts, copies: int | None, applied: Mapping[str, int], prospect: Prospect, outcomes: frozenset[Outcome]
+def _describe(
+    facts: Facts, copies: int | None, applied: Mapping[str, int], state: OutboxState, outcomes: frozenset[Outcome]
 ) -> str:
     clauses = [
         "The database has the row" if facts.business is not None else "The database has no row",
-        _told(facts, copies),
+        _describe_broker(facts, copies),
     ]
     if facts.business is not None and copies == 0 and not any(applied.values()):
-        clauses.append(prospect.value)
+        clauses.append(state.value)
     if copies is None or copies or any(applied.values()):
-        clauses += [_applied(consumer, times) for consumer, times in applied.items()]
-    said = "; ".join(clauses)
-    named = ", ".join(str(one) for one in Outcome if one in outcomes and one is not Outcome.NOTHING)
-    return f"{said}: {named}." if named else f"{said}."
+        clauses += [_describe_consumer(consumer, times) for consumer, times in applied.items()]
+    description = "; ".join(clauses)
+    outcome_names = ", ".join(
+        str(outcome) for outcome in Outcome if outcome in outcomes and outcome is not Outcome.NOTHING
+    )
+    return f"{description}: {outcome_names}." if outcome_names else f"{description}."
 
 
-def _told(facts: Facts, copies: int | None) -> str:
+def _describe_broker(facts: Facts, copies: int | None) -> str:
     if isinstance(facts.records, NotVisible):
-        return f"what the broker holds is not visible ({facts.records.why})"
+        return f"the broker could not be read ({facts.records.why})"
     if not copies:
         return "the broker holds nothing"
     places = ", ".join(record.place for record in facts.records)
     return f"the broker holds {'one record' if copies == 1 else f'{copies} records'} ({places})"
 
 
-def _applied(consumer: str, times: int) -> str:
+def _describe_consumer(consumer: str, times: int) -> str:
     count = {0: "has not applied it", 1: "applied it once", 2: "applied it twice"}
     return f"{consumer} {count.get(times, f'applied it {times} times')}"
 
 
-# JOINED What was ordered, published and applied, compared by event id. Pure.
-
-
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """What one way came to.
+    """The totals of a run with one consumer.
 
-    A ghost is an event that the broker or the stock service has, without an order. A loss is an order whose event never
-    arrived. ``duplicates_delivered`` counts what the consumer was handed again (None: nobody counted);
-    ``applied_twice`` what it did again.
+    Attributes:
+        orders: Committed business rows.
+        events: Events in the outbox.
+        published: Distinct events in the broker.
+        applied: Distinct events that the consumer applied.
+        ghosts: Events that were published or applied without a business row.
+        losses: Business rows whose event the consumer never applied.
+        duplicates_delivered: Repeated deliveries to the consumer, or None if deliveries were not counted.
+        applied_twice: Events that the consumer applied more than once.
     """
 
     orders: int
@@ -138,26 +143,36 @@ class Tally:
 
     @property
     def balanced(self) -> bool:
-        """True when the promise holds."""
+        """Whether each business row had exactly one effect, and there was no other effect."""
         return self.ghosts == 0 and self.losses == 0 and self.applied_twice == 0
-
-    def as_dict(self) -> dict[str, int | None]:
-        """By name, for JSON."""
-        return asdict(self)
 
 
 def tally(
     orders: Collection[str], events: int, published: Sequence[str], applied: Sequence[str], deliveries: int | None
 ) -> Tally:
-    """Compare event ids: of the orders in the database, in the broker, and of the stock movements that were made."""
-    ordered, told, done = set(orders), set(published), Counter(applied)
+    """Classify every event by the rules of :func:`judge`, and add up the outcomes.
+
+    Args:
+        orders: The event ID of each business row.
+        events: The number of events in the outbox.
+        published: The event ID of each message in the broker.
+        applied: The event ID of each row that the consumer wrote.
+        deliveries: The number of messages that the consumer received, if known.
+    """
+    committed, copies, effects = set(orders), Counter(published), Counter(applied)
+    outcomes = Counter(
+        outcome
+        for event_id in committed | copies.keys() | effects.keys()
+        for outcome in _classify(event_id in committed, copies[event_id], {"": effects[event_id]}, OutboxState.NONE)
+        if outcome is not Outcome.SKIPPED or event_id in committed  # a ghost that was not applied is not a loss
+    )
     return Tally(
-        orders=len(ordered),
+        orders=len(committed),
         events=events,
-        published=len(told),
-        applied=len(done),
-        ghosts=len((told | set(done)) - ordered),
-        losses=len(ordered - set(done)),
-        duplicates_delivered=None if deliveries is None else max(0, deliveries - len(done)),
-        applied_twice=sum(1 for times in done.values() if times > 1),
+        published=len(copies),
+        applied=len(effects),
+        ghosts=outcomes[Outcome.GHOST],
+        losses=outcomes[Outcome.LOSS] + outcomes[Outcome.SKIPPED],
+        duplicates_delivered=None if deliveries is None else max(0, deliveries - len(effects)),
+        applied_twice=outcomes[Outcome.TWICE],
     )

@@ -1,7 +1,7 @@
 """Makes the README's pictures of the page, from five real minutes of the demo: `make picture`."""
 
-from pillarbox_lab.demo import DemoOptions
-from pillarbox_lab.demo.dashboard_tour import living_shop
+from pillarbox_lab.demo.dashboard_tour import running_shop
+from pillarbox_lab.demo.options import DemoOptions
 from tests.integration.dashboard.chromium import DESK, chromium, settled
 from tests.paths import ROOT
 
@@ -10,17 +10,17 @@ FIGURES = ROOT / "docs" / "figures"
 
 def main() -> None:
     urls: list[str] = []
-    with living_shop(DemoOptions(), urls.append) as shop, chromium() as browser:
+    with running_shop(DemoOptions(), urls.append) as shop, chromium() as browser:
         page = browser.new_page(viewport=DESK, device_scale_factor=1.5, locale="en", timezone_id="Europe/Berlin")
-        shop.trade(200)
-        shop.large_invoices()
-        shop.trade(20)
+        shop.take_orders(200)
+        shop.issue_large_invoices()
+        shop.take_orders(20)
         page.goto(urls[-1])
         settled(page)
         page.get_by_role("link", name="I am on it").last.click()
         page.fill("[name=reason]", "raising the limit")
         page.get_by_role("button", name="I am on it").click()
-        shop.trade(70)
+        shop.take_orders(70)
         page.goto(urls[-1])
         settled(page)
         page.evaluate("document.fonts.ready")

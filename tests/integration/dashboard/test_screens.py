@@ -136,7 +136,7 @@ def test_a_consumers_own_figures_come_from_its_metrics(office: Office, cli: Cli)
 @pytest.mark.timeout(400)
 def test_the_demo_tells_its_story_on_the_page_and_leaves_nothing(cli: Cli) -> None:
     with (
-        cli.started("demo", "--web", env={"TMPDIR": str(cli.folder)}) as demo,
+        cli.started("demo", "--dashboard", env={"TMPDIR": str(cli.folder)}) as demo,
         httpx.Client(follow_redirects=True, timeout=60, trust_env=False) as client,
     ):
         demo.until(lambda: "token=" in demo.out, 120)
@@ -148,4 +148,4 @@ def test_the_demo_tells_its_story_on_the_page_and_leaves_nothing(cli: Cli) -> No
         until(lambda: "Given up by relays 0" in (text := now.go("now").text) and "held" not in text, "the cure")
         demo.interrupt()
         assert demo.ended(60).says().code == 130
-    assert not [*cli.folder.glob("pillarbox_demo_*")]
+    assert not [*cli.folder.glob("pillarbox_lab_*")]

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pillarbox_lab.model import EventId, Facts, NotVisible, Outcome, Record, Row
-from pillarbox_lab.verdict import Prospect, judge, prospect_of
+from pillarbox_lab.verdict import OutboxState, judge, outbox_state
 
 EVENT = EventId("0198c0de-0000-7000-8000-000000000001")
 WAITING = ("PENDING", "PROCESSING", "RETRY", "SCHEDULED", "HELD")
@@ -70,16 +70,16 @@ def test_each_picture_has_its_name(
 def test_what_the_outbox_still_holds_is_not_lost_and_the_sentence_says_where_it_is(status: str) -> None:
     verdict = judge(_facts(row=True, copies=0, effects={"bell": 0}, outbox=status), ["bell"])
     assert verdict.outcomes == {Outcome.NOTHING}
-    where = Prospect.WAITING if status in WAITING else Prospect.SET_ASIDE
+    where = OutboxState.WAITING if status in WAITING else OutboxState.DEAD_LETTERED
     assert where.value in verdict.sentence
 
 
 def test_every_status_of_the_outbox_has_its_prospect() -> None:
-    assert {prospect_of(Row("outbox_status", {"status": one})) for one in WAITING} == {Prospect.WAITING}
-    assert {prospect_of(Row("outbox_status", {"status": one})) for one in SET_ASIDE} == {Prospect.SET_ASIDE}
-    assert {prospect_of(Row("outbox_status", {"status": one})) for one in FINISHED} == {Prospect.NONE}
-    assert prospect_of(None) is Prospect.NONE
-    assert prospect_of(UNSEEN) is Prospect.UNKNOWN
+    assert {outbox_state(Row("outbox_status", {"status": one})) for one in WAITING} == {OutboxState.WAITING}
+    assert {outbox_state(Row("outbox_status", {"status": one})) for one in SET_ASIDE} == {OutboxState.DEAD_LETTERED}
+    assert {outbox_state(Row("outbox_status", {"status": one})) for one in FINISHED} == {OutboxState.NONE}
+    assert outbox_state(None) is OutboxState.NONE
+    assert outbox_state(UNSEEN) is OutboxState.UNKNOWN
 
 
 def test_consumers_that_were_not_asked_about_play_no_part() -> None:
@@ -91,7 +91,7 @@ def test_consumers_that_were_not_asked_about_play_no_part() -> None:
 
 def test_a_fact_that_was_not_visible_is_told_as_that() -> None:
     verdict = judge(_facts(row=True, copies=None, effects={"bell": 0}), ["bell"])
-    assert "not visible (the test hides it)" in verdict.sentence
+    assert "could not be read (the test hides it)" in verdict.sentence
     assert verdict.broker is None
 
 
@@ -103,7 +103,7 @@ def test_the_sentence_is_plain_english() -> None:
     )
     lost = judge(_facts(row=True, copies=0, effects={"bell": 0}), ["bell"])
     assert lost.sentence == (
-        "The database has the row; the broker holds nothing; nothing in the outbox will tell of it: loss."
+        "The database has the row; the broker holds nothing; the outbox has nothing left to publish: loss."
     )
     good = judge(_facts(row=True, copies=1, effects={"bell": 1}), ["bell"])
     assert good.sentence == (

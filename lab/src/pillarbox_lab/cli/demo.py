@@ -1,4 +1,4 @@
-"""`pillarbox demo`: orders and stock, with processes killed on the way, and the count of what went wrong."""
+"""`pillarbox demo`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pillarbox_lab.cli.check_servers import check_broker, checked_database
 
 
 class Only(StrEnum):
-    """Which ways of sending are run."""
+    """The strategies to run."""
 
     ALL = "all"
     OUTBOX = "outbox"
@@ -21,32 +21,33 @@ class Only(StrEnum):
 
 
 def demo(
-    only: Annotated[Only, option("--only", "outbox, or the naive ways it is compared with.")] = Only.ALL,
-    database: Annotated[str | None, option("--database URL", "A server to make pillarbox_lab_ databases on.")] = None,
-    broker: Annotated[
-        str | None, option("--broker URL", "kafka:// or amqp://, for pillarbox_lab_ destinations.")
-    ] = None,
-    orders: Annotated[int, option("--orders N", "How many orders are placed.", min=1, max=100_000)] = 1000,
-    kills: Annotated[int, option("--kills N", "How often each process is killed.", min=0, max=20)] = 3,
-    seed: Annotated[int, option("--seed N", "Decides which orders fail and where the kills strike.")] = 7,
-    web: Annotated[bool, option("--web", "Instead: a shop in which things go wrong, and the page.")] = False,
+    only: Annotated[Only, option("--only", "Run only the outbox, or only the two naive strategies.")] = Only.ALL,
+    database: Annotated[str | None, option("--database URL", "Use this database server instead of SQLite.")] = None,
+    broker: Annotated[str | None, option("--broker URL", "Use this broker instead of the embedded one.")] = None,
+    orders: Annotated[int, option("--orders N", "Number of orders to place.", min=1, max=100_000)] = 1000,
+    kills: Annotated[int, option("--kills N", "Number of times to kill each process.", min=0, max=20)] = 3,
+    seed: Annotated[int, option("--seed N", "Random seed for failed orders and kills.")] = 7,
+    dashboard: Annotated[bool, option("--dashboard", "Run a shop with staged incidents and its dashboard.")] = False,
     json: AsJson = False,
 ) -> None:
     """Run a demo shop while its processes are killed.
 
-    Needs no server. Neither file nor environment is read, so that no real database is ever met by accident.
+    The demo needs no server. It ignores pillarbox.toml and the environment, so it cannot reach a real database by
+    accident. On a server that you name, it creates and removes its own pillarbox_lab_* databases and topics.
     """
-    from pillarbox_lab.demo import run, run_with_page
+    from pillarbox_lab.demo import run, run_dashboard_tour
     from pillarbox_lab.demo.options import DemoOptions
 
-    if web and (broker or json):
-        raise typer.BadParameter("not together with --broker or --json", param_hint="--web")
+    if dashboard and (broker or json):
+        raise typer.BadParameter("cannot be combined with --broker or --json", param_hint="--dashboard")
     server = checked_database(database) if database else None
-    if broker and not broker.startswith("embedded:"):
+    if broker and broker.startswith("embedded:"):
+        broker = None
+    if broker:
         check_broker(broker)
     options = DemoOptions(
         only=only.value, database=server, broker=broker, orders=orders, kills=kills, seed=seed, json=json
     )
-    code = run_with_page(options) if web else run(options)
+    code = run_dashboard_tour(options) if dashboard else run(options)
     if code != ExitCode.OK:
         raise typer.Exit(code)

@@ -1,7 +1,6 @@
-"""The story in one command: an order service, a stock service, and what becomes of 1,000 orders when processes die.
+"""``pillarbox demo``: an order service notifies a stock service while both are killed repeatedly.
 
-Three ways of telling the stock service: inside the transaction, after the commit, and through the outbox. Every process
-is real and is killed with SIGKILL at named points while it works.
+The demo compares three strategies: publishing inside the transaction, publishing after the commit, and the outbox.
 """
 
 from __future__ import annotations
@@ -11,32 +10,36 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import asdict
 from functools import partial
 from types import FrameType
 
+from pillarbox_lab.demo import screen
+from pillarbox_lab.demo.comparison import run_strategy
 from pillarbox_lab.demo.options import DemoOptions
 
 
 def run(options: DemoOptions) -> int:
-    """Run it, print the tables (or JSON), and return 0 when the outbox kept its promise, else 1.
+    """Run the chosen strategies and print the results.
 
-    The naive ways are shown, not judged. The last line is ``ghosts 0, losses 0, applied twice 0`` of the outbox way.
+    Returns:
+        The exit status: 1 if the outbox produced a ghost, a loss or a repeated effect, and 0 otherwise. The naive
+        strategies are expected to fail, so they do not affect it.
     """
-    from pillarbox_lab.demo.comparison import run_way
-    from pillarbox_lab.demo.screen import TITLES, announce, console, live, report
-
-    screen = console(quiet=options.json)
-    announce(screen, options)
+    console = screen.console(quiet=options.json)
+    screen.announce(console, options)
     tallies, kills = {}, {}
-    with _ended_by_signals(), live(screen) as show:
-        for way in options.ways:
-            tallies[way], kills[way] = run_way(way, options, show)
-    killed = {TITLES[way]: sum(kills[way].values()) for way in kills}
-    report(screen, {TITLES[way]: tallies[way] for way in tallies}, killed)
+    with _exit_on_signals(), screen.live_progress(console) as show:
+        for strategy in options.strategies:
+            tallies[strategy], kills[strategy] = run_strategy(strategy, options, show)
+    screen.report(
+        console,
+        {screen.TITLES[strategy]: tally for strategy, tally in tallies.items()},
+        {screen.TITLES[strategy]: sum(by_role.values()) for strategy, by_role in kills.items()},
+    )
     if options.json:
-        result = {way: {**tallies[way].as_dict(), "kills": kills[way]} for way in tallies}
-        json.dump({"ways": result, "titles": dict(TITLES)}, sys.stdout, indent=2)
-        print()
+        results = {strategy: {**asdict(tally), "kills": kills[strategy]} for strategy, tally in tallies.items()}
+        print(json.dumps({"strategies": results, "titles": dict(screen.TITLES)}, indent=2))
     if "outbox" not in tallies:
         return 0
     outbox = tallies["outbox"]
@@ -45,33 +48,31 @@ def run(options: DemoOptions) -> int:
     return 0 if outbox.balanced else 1
 
 
-def run_with_page(options: DemoOptions) -> int:
-    """A shop in which things go wrong, and the page on which to mend them, until Ctrl-C or for an hour."""
-    from pillarbox_lab.demo.dashboard_tour import living_shop
+def run_dashboard_tour(options: DemoOptions) -> int:
+    """Run a shop with staged incidents and its dashboard, for an hour or until Ctrl-C."""
+    from pillarbox_lab.demo.dashboard_tour import running_shop  # needs the `dashboard` extra
 
-    announce = partial(print, "Open the page (each address works once):", flush=True)
-    with _ended_by_signals(), living_shop(options, announce) as shop:
+    announce = partial(print, "Open the dashboard (each link works once):", flush=True)
+    with _exit_on_signals(), running_shop(options, announce) as shop:
         shop.play(partial(print, flush=True))
     return 0
 
 
 @contextmanager
-def _ended_by_signals() -> Iterator[None]:
-    """Ctrl-C, SIGTERM and a closed terminal unwind the stack, so that what was made is removed; the exit code tells."""
+def _exit_on_signals() -> Iterator[None]:
+    """Turn SIGINT, SIGTERM and SIGHUP into SystemExit, so that the demo removes its databases and files."""
 
-    def end(number: int, _frame: FrameType | None) -> None:
-        for each in before:  # an impatient second one must not interrupt the removal; its steps have deadlines
-            signal.signal(each, signal.SIG_IGN)
-        before.clear()  # nor the process on its way out
+    def exit_once(number: int, _frame: FrameType | None) -> None:
+        # Ignore further signals for good, so that they cannot interrupt the clean-up. Its steps have timeouts.
+        for handled in previous_handlers:
+            signal.signal(handled, signal.SIG_IGN)
+        previous_handlers.clear()
         sys.exit(128 + number)
 
-    names = ("SIGINT", "SIGTERM", "SIGHUP")  # Windows has no SIGHUP
-    before = {each: signal.signal(each, end) for name in names if (each := getattr(signal, name, None)) is not None}
+    signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    previous_handlers = {number: signal.signal(number, exit_once) for number in signals}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
-
-
-__all__ = ["DemoOptions", "run", "run_with_page"]

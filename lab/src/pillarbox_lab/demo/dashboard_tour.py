@@ -1,4 +1,4 @@
-"""The demo with the page: a shop that keeps taking orders while things go wrong, for a person to mend."""
+"""``pillarbox demo --dashboard``: a shop with staged incidents, which the user resolves in the dashboard."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ from pillarbox.outbox.drafts import Routes
 from pillarbox.relay_factory import config_for
 from pillarbox.retry import RetryPolicy
 from pillarbox.telemetry.server import ListenAddress
-from pillarbox_lab.demo.comparison import RELAY, Service
+from pillarbox_lab.demo.comparison import Environment, demo_environment
 from pillarbox_lab.demo.options import DemoOptions
-from pillarbox_lab.demo.servers import World, engine_for, new_world
-from pillarbox_lab.demo.services import Movement, PlacedOrder, ShopTables, StockTables
+from pillarbox_lab.demo.servers import engine_for
+from pillarbox_lab.demo.services import Movement, PlacedOrder
+from pillarbox_lab.processes import Process
+from pillarbox_lab.sandboxes.claims import own_folder
 
 _ROUTES: Final[Routes] = {
     "order.placed": "orders",
@@ -38,8 +40,8 @@ _ROUTES: Final[Routes] = {
     "invoice.paid": "billing",
     "review.asked": "mail",
 }
-_LIMIT: Final = 16_384
-_NEWS: Final = {
+_MAX_RECORD_BYTES: Final = 16_384
+_COLLEAGUE_COMMENTS: Final = {
     "dead-letters": "I raised the limit: please replay",
     "consumer-dead-letters": "The handler is fixed: please replay",
     "effects-in-doubt": "The bank says that it charged nothing",
@@ -47,78 +49,76 @@ _NEWS: Final = {
 
 
 class Shop:
-    """Orders are placed by the caller's thread, relays are processes, consumers are threads."""
+    """Places orders on the calling thread, and starts and kills two relay processes."""
 
-    def __init__(self, world: World, engine: Engine) -> None:
-        self._world, self._engine = world, engine
-        self._outbox = Outbox(bind=engine, routes=_ROUTES)
+    def __init__(self, environment: Environment) -> None:
+        self._environment, self._engine = environment, environment.shop
+        self._outbox = Outbox(bind=self._engine, routes=_ROUTES)
         self._numbers = count(10_001)
-        self._relays: list[Service] = []
-        self.mended = False
+        self._relays: list[Process] = []
+        self.fixed = False
 
     def play(self, say: Callable[[str], None]) -> None:
-        """The whole story, in an hour; all that goes wrong does so in its first two minutes."""
-        say("Orders come in, two relays send their events, two consumers apply them. Ctrl-C ends it.")
-        say("Keep this terminal in view: it says what breaks, and when it is your turn (in about 80 seconds).")
-        self.trade(20)
-        say("Some invoices are too large for the broker, a handler has a bug, and a payment gets no answer.")
-        self.large_invoices()
-        self.odd_orders()
-        self.trade(30)
-        say("Both relays are killed with SIGKILL. Just watch: new ones start in 25 seconds.")
+        """Stage the incidents during the first two minutes, then keep taking orders for an hour."""
+        say("The shop takes orders, two relays publish their events, and two consumers apply them. Ctrl-C stops it.")
+        say("Watch this terminal: it reports each incident, and tells you when to act (in about 80 seconds).")
+        self.take_orders(20)
+        say("Some invoices are too large for the broker, a handler has a bug, and a payment request times out.")
+        self.issue_large_invoices()
+        self.place_failing_orders()
+        self.take_orders(30)
+        say("Both relays are killed with SIGKILL. New ones will start in 25 seconds.")
         self.kill_relays()
-        self.trade(25)
-        say("New relays start, the broker's limit is raised, the handler is mended. The rest is yours, on the page.")
-        say("The bank says that the unanswered payment did not take place.")
-        self.mended = True
+        self.take_orders(25)
+        say("New relays start, the broker's limit is raised, and the handler is fixed. Now use the dashboard.")
+        say("The bank confirms that the payment that timed out was not made.")
+        self.fixed = True
         self.start_relays()
         with self._engine.begin() as connection:
-            for cause, news in _NEWS.items():
-                acknowledge(connection, cause, by="Bo", reason=news)
-        self.trade(3_500)
+            for cause, comment in _COLLEAGUE_COMMENTS.items():
+                acknowledge(connection, cause, by="Bo", reason=comment)
+        self.take_orders(3_500)
 
     def warm_up(self, stock: Engine) -> None:
-        """Until an order has gone all the way, for at most a minute: the page should open on a shop at work."""
-        self._order()
+        """Wait up to a minute until one order has been applied, so that the dashboard opens on a working shop."""
+        self._place_order()
         for _ in range(300):
             with stock.connect() as connection:
                 if connection.scalar(select(Movement.id).limit(1)):
                     return
             time.sleep(0.2)
 
-    def trade(self, seconds: float) -> None:
-        """Five orders a second, more or less."""
+    def take_orders(self, seconds: float) -> None:
+        """Place about five orders a second."""
         end = time.monotonic() + seconds
         while time.monotonic() < end:
-            self._order()
+            self._place_order()
             time.sleep(0.2 + 0.06 * math.sin(time.monotonic() / 50))
 
-    def large_invoices(self) -> None:
+    def issue_large_invoices(self) -> None:
         for pages in range(20, 26):
-            self._order(pdf="JVBERi0xLjcK" * 100 * pages)
+            self._place_order(pdf="JVBERi0xLjcK" * 100 * pages)
 
-    def odd_orders(self) -> None:
-        for odd in ("gift", "gift", "gift", "slow bank"):
-            self._order(remark=odd)
+    def place_failing_orders(self) -> None:
+        for remark in ("gift", "gift", "gift", "slow bank"):
+            self._place_order(remark=remark)
 
     def start_relays(self) -> None:
-        world, limit = self._world, None if self.mended else {"max_record_bytes": _LIMIT}
-        task = {"shop_url": world.shop_url, "broker_url": world.broker_url, "relay": RELAY, "publisher": limit}
-        self._relays = [Service("relay", task, (), world.folder / "log") for _ in range(2)]
-        for one in self._relays:
-            one.start()
+        publisher_options = None if self.fixed else {"max_record_bytes": _MAX_RECORD_BYTES}
+        task, launcher = {**self._environment.task, "publisher": publisher_options}, self._environment.launcher
+        self._relays = [launcher.start("relay", task, log=launcher.log_of("demo"), tells=False) for _ in range(2)]
 
     def kill_relays(self) -> None:
-        for one in self._relays:
-            one.kill()
+        for relay in self._relays:
+            relay.kill()
 
-    def _order(self, remark: str = "", pdf: str = "") -> None:
+    def _place_order(self, remark: str = "", pdf: str = "") -> None:
         number = next(self._numbers)
         order = {"order": number, "total": f"{number % 90 + 9}.90", "email": "ann@example.org", "remark": remark}
         with self._engine.begin() as connection:
 
-            def add(kind: str, at: datetime | None = None, **more: str) -> str:
-                event = Event(order | more, type=kind, aggregate=("order", number))
+            def add(event_type: str, at: datetime | None = None, **fields: str) -> str:
+                event = Event(order | fields, type=event_type, aggregate=("order", number))
                 return str(self._outbox.add(connection, event, available_at=at).id)
 
             connection.execute(
@@ -131,24 +131,22 @@ class Shop:
 
 
 @contextmanager
-def living_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterator[Shop]:
-    """Everything started, and removed at the end. ``announce`` gets the page's addresses."""
-    with new_world(options) as world, ExitStack() as stack:
-        urls = world.shop_url, world.stock_url, f"sqlite:///{(world.folder / 'effects.db').as_posix()}"
-        orders, stock, calls = engines = [engine_for(url) for url in urls]
-        for engine in engines:
-            stack.callback(engine.dispose)
-            install(engine, parts=("outbox",) if engine is orders else ("inbox",))
-        ShopTables.metadata.create_all(orders)
-        StockTables.metadata.create_all(stock)
-        get_logger("pillarbox.consumer").addHandler(logging.NullHandler())  # the page tells of what fails
-        shop = Shop(world, orders)
-        stack.callback(shop.kill_relays)
+def running_shop(options: DemoOptions, announce: Callable[[str], None]) -> Iterator[Shop]:
+    """Start the shop, its consumers and the dashboard. ``announce`` receives the dashboard's login links."""
+    with demo_environment(options) as environment, own_folder("demo") as folder, ExitStack() as stack:
+        # Effects are recorded while the handler's transaction is open, so on SQLite they need their own file.
+        effects_url = f"sqlite:///{folder / 'effects.db'}"
+        effects = engine_for(effects_url)
+        stack.callback(effects.dispose)
+        install(effects, parts=("inbox",))
+        get_logger("pillarbox.consumer").addHandler(logging.NullHandler())  # the dashboard shows the failures
+        shop, broker_url = Shop(environment), environment.broker.url
         shop.start_relays()
-        for consumer in _consumers(shop, stock, Effects("payments", calls), world.broker_url):
+        for consumer in _consumers(shop, environment.stock, Effects("payments", effects), broker_url):
             stack.enter_context(consumer.start(60))
-        shop.warm_up(stock)
-        config, page = config_for(world.shop_url, world.broker_url), DashboardOptions("shop", inboxes=urls[1:])
+        shop.warm_up(environment.stock)
+        config = config_for(environment.task["shop_url"], broker_url)
+        page = DashboardOptions("shop", inboxes=(environment.task["stock_url"], effects_url))
         with serving(config, page, User("Ann", "operator"), ListenAddress("127.0.0.1", 0), announce):
             yield shop
 
@@ -166,15 +164,15 @@ def _consumers(shop: Shop, engine: Engine, effects: Effects, broker: str) -> tup
     )
 
     @stock.on("order.placed")
-    def take(event: Received[Any], session: Session) -> None:
-        if event.payload["remark"] == "gift" and not shop.mended:
+    def reserve_stock(event: Received[Any], session: Session) -> None:
+        if event.payload["remark"] == "gift" and not shop.fixed:
             raise KeyError("wrapping_paper")
         session.execute(insert(Movement).values(event_id=event.id, number=event.payload["order"]))
 
     @payments.on("order.placed")
     def charge(event: Received[Any], session: Session) -> None:
         def call(key: str) -> str:
-            if event.payload["remark"] == "slow bank" and not shop.mended:
+            if event.payload["remark"] == "slow bank" and not shop.fixed:
                 raise TimeoutError("the bank did not answer")
             return "paid"
 

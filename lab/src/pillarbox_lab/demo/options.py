@@ -1,4 +1,4 @@
-"""What a run of the demo is asked to do."""
+"""The options of the demo."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Literal
 
 from pillarbox.errors import ConfigError
 
-Way = Literal["inside", "after", "outbox"]
-WAYS: dict[str, tuple[Way, ...]] = {
+Strategy = Literal["inside", "after", "outbox"]
+STRATEGIES: dict[str, tuple[Strategy, ...]] = {
     "all": ("inside", "after", "outbox"),
     "naive": ("inside", "after"),
     "outbox": ("outbox",),
@@ -17,10 +17,17 @@ WAYS: dict[str, tuple[Way, ...]] = {
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """``only`` picks the ways that run. Without ``database`` and ``broker``: SQLite files and an embedded log.
+    """The options of ``pillarbox demo``.
 
-    ``failing`` is the share of orders that fail after their event was written or sent; ``kills`` how often each process
-    (shop, relay, stock) is killed with SIGKILL. ``seed`` decides which orders fail and where the kills strike.
+    Attributes:
+        only: The strategies to run.
+        database: The URL of a database server. The default is temporary SQLite files.
+        broker: The URL of a broker. The default is the embedded broker.
+        orders: The number of orders for each strategy.
+        failing: The fraction of orders that roll back after their event was stored or published.
+        kills: How many times each process (shop, relay, stock) is killed with SIGKILL.
+        seed: The random seed that decides which orders fail and when processes are killed.
+        json: Print the results as JSON.
     """
 
     only: Literal["all", "naive", "outbox"] = "all"
@@ -33,12 +40,11 @@ class DemoOptions:
     json: bool = False
 
     def __post_init__(self) -> None:
-        if self.only not in WAYS:
-            raise ConfigError(f"--only takes all, naive or outbox, got {self.only!r}.")
+        if self.only not in STRATEGIES:
+            raise ConfigError(f"--only must be all, naive or outbox, not {self.only!r}.")
         if not 1 <= self.orders <= 100_000 or not 0 <= self.failing < 1 or not 0 <= self.kills <= 20:
-            raise ConfigError("The demo takes 1 to 100,000 orders, a failing share below 1 and at most 20 kills.")
+            raise ConfigError("The demo needs 1 to 100,000 orders, a failing fraction below 1, and at most 20 kills.")
 
     @property
-    def ways(self) -> tuple[Way, ...]:
-        """The ways to run, in order."""
-        return WAYS[self.only]
+    def strategies(self) -> tuple[Strategy, ...]:
+        return STRATEGIES[self.only]

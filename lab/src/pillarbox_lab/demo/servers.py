@@ -1,77 +1,50 @@
-"""Databases and broker destinations that the demo makes for itself, reads back, and removes again.
-
-On a real server they are the fault lab's: every name begins with ``pillarbox_lab_`` and carries a random part; nothing
-else is touched.
-"""
+"""The temporary databases and broker destination that one run of the demo uses."""
 
 from __future__ import annotations
 
 import base64
 import secrets
-import shutil
-import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from sqlalchemy import Engine, create_engine
 
-from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.tls import enforce_tls
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination, Topic
-from pillarbox_lab.demo.options import DemoOptions
-from pillarbox_lab.errors import DemoFailedError
+from pillarbox_lab.sandboxes import broker_sandbox
+from pillarbox_lab.sandboxes.claims import PREFIX
 
-PREFIX = "pillarbox_demo_"
-_SECONDS = 10.0  # for one question to NATS
+_NATS_TIMEOUT = 10.0  # seconds for one request
 
 
 @dataclass(frozen=True, slots=True)
-class World:
-    """Where one way of the demo lives. ``source`` is what the stock service reads: a topic or a queue.
+class DemoBroker:
+    """A temporary destination on a broker.
 
-    ``consumer`` is the stock service's name, its group on Kafka: of this run alone, since a group of a user's own or of
-    another demo would take its partitions. ``reading`` are the consumer's options: how soon the broker gives a killed
-    consumer's share to the next one.
+    Attributes:
+        url: The broker's URL.
+        destination: The topic or exchange to which orders are published.
+        consumer: The stock service's consumer name. It is unique to this run, because Kafka would share the partitions
+            between all consumers that have the same name.
+        source: The topic or queue that the stock service reads.
+        source_options: Options that make the broker redeliver a killed consumer's messages within seconds.
+        published_ids: Returns the event ID of every message at the destination, including duplicates.
     """
 
-    folder: Path
-    shop_url: str
-    stock_url: str
-    consumer: str
-    broker_url: str
+    url: str
     destination: Destination
+    consumer: str
     source: str
-    reading: dict[str, Any]
+    source_options: Mapping[str, Any]
     published_ids: Callable[[], list[str]]
 
 
-Broker = tuple[str, str, Destination, str, dict[str, Any], Callable[[], list[str]]]
-"""The last six of them."""
-
-
-@contextmanager
-def new_world(options: DemoOptions) -> Iterator[World]:
-    """Make the databases and the destination; remove them at the end, also after an error."""
-    try:
-        folder = Path(tempfile.mkdtemp(prefix=PREFIX))
-    except OSError as error:
-        raise DemoFailedError(
-            f"The demo cannot make a temporary folder: {error.strerror}.", fix="Point TMPDIR at a folder it may write."
-        ) from error
-    try:
-        with _databases(options.database, folder) as (shop, stock), _broker(options.broker, folder) as broker:
-            yield World(folder, shop, stock, *broker)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
-
-
 def engine_for(url: str) -> Engine:
-    """An engine as a user would make it."""
+    """Create an engine as an application would."""
     if url.startswith("sqlite"):
         return sqlite_engine(url)
     engine = create_engine(url, pool_pre_ping=True)
@@ -80,44 +53,27 @@ def engine_for(url: str) -> Engine:
 
 
 @contextmanager
-def _databases(given: str | None, folder: Path) -> Iterator[tuple[str, str]]:
-    if given is None:  # without the lab, which needs a POSIX system
-        yield f"sqlite:///{(folder / 'shop.db').as_posix()}", f"sqlite:///{(folder / 'stock.db').as_posix()}"
+def demo_broker(url: str | None) -> Iterator[DemoBroker]:
+    """Create a destination at ``url``, or on an embedded broker if it is None, and remove it on exit."""
+    if url is not None and url.startswith("nats:"):
+        with _nats_stream(url, PREFIX + secrets.token_hex(6)) as broker:
+            yield broker
         return
-    from pillarbox_lab.sandboxes import database_sandbox
-
-    with database_sandbox(given, "demo") as made:
-        yield made.shop_url, made.consumers_url
-
-
-@contextmanager
-def _broker(given: str | None, folder: Path) -> Iterator[Broker]:
-    name = PREFIX + secrets.token_hex(4)
-    if given is None or given.startswith("embedded:"):
-        yield _embedded(name, folder / "log.db")
-    elif given.startswith("nats:"):
-        with _nats(given, name) as stream:
-            yield stream
-    else:
-        from pillarbox_lab.sandboxes import broker_sandbox
-
-        with broker_sandbox(given, "demo") as made:
-            consumer, reading = f"{made.destination.name}.stock", dict(made.source_options("stock-1"))
-            read = lambda: [str(one.event_id) for one in made.records()]  # noqa: E731
-            yield consumer, made.url, made.destination, made.source(consumer), reading, read
-
-
-def _embedded(name: str, path: Path) -> Broker:
-    def read() -> list[str]:
-        with EmbeddedLog(path) as log:
-            return [record.headers["id"] for record in log.records(name)]
-
-    return name, f"embedded:///{path.as_posix().lstrip('/')}", Topic(name), name, {"lease": 3.0}, read
+    with broker_sandbox(url, "demo") as sandbox:
+        consumer = f"{sandbox.destination.name}.stock"
+        yield DemoBroker(
+            sandbox.url,
+            sandbox.destination,
+            consumer,
+            sandbox.source(consumer),
+            dict(sandbox.source_options("stock-1")),
+            lambda: [record.event_id for record in sandbox.records()],
+        )
 
 
 @contextmanager
-def _nats(url: str, name: str) -> Iterator[Broker]:
-    """A stream with one subject of the same name. Without the server's window: duplicates are what the demo shows."""
+def _nats_stream(url: str, name: str) -> Iterator[DemoBroker]:
+    """Create a stream with one subject of the same name. Deduplication is off, so that the demo shows duplicates."""
     from pillarbox.brokers.loop_thread import LoopThread
     from pillarbox.brokers.nats.connection import connect
     from pillarbox.brokers.nats.headers import parse
@@ -126,39 +82,41 @@ def _nats(url: str, name: str) -> Iterator[Broker]:
     loop = LoopThread("pillarbox-demo-nats")
     parsed = parse_nats_url(url)
 
-    def api(subject: str, question: object = None) -> dict[str, Any]:
+    def api(subject: str, request: object = None) -> dict[str, Any]:
         async def ask() -> dict[str, Any]:
-            connection = await connect(parsed, "pillarbox demo", first=0, seconds=_SECONDS)
+            connection = await connect(parsed, "pillarbox demo", first=0, seconds=_NATS_TIMEOUT)
             try:
-                return await connection.ask(subject, question, _SECONDS)
+                return await connection.ask(subject, request, _NATS_TIMEOUT)
             finally:
                 await connection.farewell()
 
-        return loop.ask(ask(), 3 * _SECONDS)
+        return loop.ask(ask(), 3 * _NATS_TIMEOUT)
 
-    def read() -> list[str]:
+    def read_event_ids() -> list[str]:
         async def ids() -> list[str]:
-            connection = await connect(parsed, "pillarbox demo", first=0, seconds=_SECONDS)
-            found, after = list[str](), 0
+            connection = await connect(parsed, "pillarbox demo", first=0, seconds=_NATS_TIMEOUT)
+            event_ids, after = list[str](), 0
             try:
                 while True:
-                    question = {"seq": after + 1, "next_by_subj": name}
-                    answer = await connection.ask(f"STREAM.MSG.GET.{name}", question, _SECONDS)
-                    if "message" not in answer:
-                        return found
-                    after = int(answer["message"]["seq"])
-                    found.append(parse(base64.b64decode(answer["message"]["hdrs"]))["id"])
+                    request = {"seq": after + 1, "next_by_subj": name}
+                    response = await connection.ask(f"STREAM.MSG.GET.{name}", request, _NATS_TIMEOUT)
+                    if "message" not in response:
+                        return event_ids
+                    after = int(response["message"]["seq"])
+                    event_ids.append(parse(base64.b64decode(response["message"]["hdrs"]))["id"])
             finally:
                 await connection.farewell()
 
-        return loop.ask(ids(), 6 * _SECONDS)
+        return loop.ask(ids(), 6 * _NATS_TIMEOUT)
 
     try:
-        made = api(f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "storage": "file", "num_replicas": 1})
-        if "error" in made:
-            raise BrokerUnavailableError(f"The stream {name} cannot be made: {made['error'].get('description')}.")
-        joined = f"{url}{'&' if '?' in url else '?'}deduplicate=no"
-        yield name, joined, Topic(name), name, {"ack_wait": 3.0}, read
+        response = api(
+            f"STREAM.CREATE.{name}", {"name": name, "subjects": [name], "storage": "file", "num_replicas": 1}
+        )
+        if "error" in response:
+            raise BrokerUnavailableError(f"Cannot create the stream {name}: {response['error'].get('description')}.")
+        with_duplicates = f"{url}{'&' if '?' in url else '?'}deduplicate=no"
+        yield DemoBroker(with_duplicates, Topic(name), name, name, {"ack_wait": 3.0}, read_event_ids)
     finally:
         api(f"STREAM.DELETE.{name}")
         loop.stop()

@@ -1,23 +1,12 @@
-"""The demo's processes: an order service, a relay and a stock service, as ``python -m pillarbox_lab.demo.services ROLE``.
-
-What they are to do stands in their environment. The order service tells the world in one of three ways: inside the
-transaction, after the commit, by the outbox.
-"""
+"""The demo's three processes: the order service ("shop"), the relay and the stock service."""
 
 from __future__ import annotations
 
-import json
-import os
 import random
-import signal
-import sys
-import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from pathlib import Path
-from typing import Any
 
 from sqlalchemy import Engine, String, insert
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -33,16 +22,15 @@ from pillarbox.events.types import event_type
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import relay_for
-from pillarbox_lab.demo.options import Way
+from pillarbox_lab.demo.options import Strategy
 from pillarbox_lab.demo.servers import engine_for
-
-TASK_VARIABLE = "DEMO_TASK"
+from pillarbox_lab.processes.child import LabConnection, Role, Task
 
 
 @event_type("demo.order-placed", version=1)
 @dataclass(frozen=True, slots=True)
 class OrderPlaced:
-    """What the stock service is told."""
+    """The event that the stock service consumes."""
 
     number: int
     total: Decimal
@@ -56,7 +44,7 @@ class ShopTables(DeclarativeBase):
 
 
 class PlacedOrder(ShopTables):
-    """An order that was really placed. ``event_id`` is the event that must tell of it."""
+    """A committed order, with the ID of its event."""
 
     __tablename__ = "demo_order"
     number: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
@@ -65,24 +53,22 @@ class PlacedOrder(ShopTables):
 
 
 class CardDeclined(Exception):
-    """The order fails late, when its event is already written or sent."""
+    """Rolls an order back after its event was stored or published."""
 
 
 def failing_orders(orders: int, share: float, seed: int) -> frozenset[int]:
-    """Which order numbers (from 1) fail."""
+    """Return the numbers of the orders that are rolled back. Orders are numbered from 1."""
     return frozenset(random.Random(seed).sample(range(1, orders + 1), round(orders * share)))
 
 
-def shop(task: dict[str, Any]) -> None:
-    """Place the orders from where the last run of this process was killed."""
-    way: Way = task["way"]
-    publisher = None if way == "outbox" else open_publisher(task["broker_url"], deadline=10.0)
+def run_shop(task: Task, lab: LabConnection) -> None:
+    """Place orders. After a kill, continue with the order after the one that was interrupted."""
+    strategy: Strategy = task["strategy"]
+    publisher = None if strategy == "outbox" else open_publisher(task["broker_url"], deadline=10.0)
     failing = failing_orders(task["orders"], task["failing"], task["seed"])
-    place = placing(way, engine_for(task["shop_url"]), Destination(*task["destination"]), publisher, failing)
-    progress = Path(task["progress"])
-    start = int(progress.read_text() or "0") + 1 if progress.exists() else 1
-    for number in range(start, task["orders"] + 1):
-        progress.write_text(str(number))
+    place = _order_placer(strategy, engine_for(task["shop_url"]), Destination(*task["destination"]), publisher, failing)
+    for number in range(task["orders_started"] + 1, task["orders"] + 1):
+        lab.tell("shop.order-started")
         try:
             place(number)
         except CardDeclined:
@@ -91,10 +77,10 @@ def shop(task: dict[str, Any]) -> None:
         publisher.close()
 
 
-def placing(
-    way: Way, engine: Engine, to: Destination, publisher: Publisher | None, failing: frozenset[int]
+def _order_placer(
+    strategy: Strategy, engine: Engine, to: Destination, publisher: Publisher | None, failing: frozenset[int]
 ) -> Callable[[int], None]:
-    """The function that places one order, the given way."""
+    """Return a function that places one order and announces it with the given strategy."""
     outbox, ids = Outbox(bind=engine), EventIds()
 
     def place(number: int) -> None:
@@ -102,39 +88,38 @@ def placing(
         event = Event(OrderPlaced(number, total), aggregate=("order", number), id=ids.new())
         with Session(engine) as session, session.begin():
             session.execute(insert(PlacedOrder), [{"number": number, "total": str(total), "event_id": str(event.id)}])
-            if way == "outbox":
+            if strategy == "outbox":
                 outbox.add(session, event, to=to)
-            elif way == "inside":
-                _send(publisher, event, to)
+            elif strategy == "inside":
+                _publish_directly(publisher, event, to)
             if number in failing:
                 raise CardDeclined(number)
             faultpoints.reach("shop.before-commit")
         faultpoints.reach("shop.after-commit")
-        if way == "after":
-            _send(publisher, event, to)
+        if strategy == "after":
+            _publish_directly(publisher, event, to)
 
     return place
 
 
-def _send(publisher: Publisher | None, event: Event[OrderPlaced], to: Destination) -> None:
+def _publish_directly(publisher: Publisher | None, event: Event[OrderPlaced], to: Destination) -> None:
     assert publisher is not None
     assert event.id is not None
     message = to_message(event, to, event_id=event.id, occurred_at=datetime.now(UTC))  # type: ignore[arg-type]
     (outcome,) = publisher.publish([message])
     if not isinstance(outcome, Confirmed):
-        raise RuntimeError(f"the naive shop could not send: {outcome}")
+        raise RuntimeError(f"The shop could not publish its event: {outcome}")
 
 
 # The relay ----------------------------------------------------------------------------------------------------------
 
 
-def relay(task: dict[str, Any]) -> None:
-    """As an application embeds it; the settings are small and short, so that kills find it at work."""
-    working = relay_for(
-        task["shop_url"], task["broker_url"], RelaySettings(**task["relay"]), options=task.get("publisher")
-    )
-    signal.signal(signal.SIGTERM, lambda *_: working.stop())
-    working.run()
+def run_relay(task: Task, lab: LabConnection) -> None:
+    # A short lease lets a new relay take over within seconds. Small batches make a kill interrupt the work.
+    settings = RelaySettings(lease=3.0, broker_deadline=1.4, batch=25)
+    relay = relay_for(task["shop_url"], task["broker_url"], settings, options=task.get("publisher"))
+    lab.when_told(relay.stop)
+    relay.run()
 
 
 # The stock service --------------------------------------------------------------------------------------------------
@@ -145,7 +130,7 @@ class StockTables(DeclarativeBase):
 
 
 class Movement(StockTables):
-    """One taking from the shelf. Nothing unique about the order: doing it twice shows."""
+    """One stock reservation. There is no unique constraint, so an event that is applied twice leaves two rows."""
 
     __tablename__ = "demo_movement"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -153,37 +138,34 @@ class Movement(StockTables):
     number: Mapped[int]
 
 
-def stock(task: dict[str, Any]) -> None:
-    """Apply each order: once with the inbox, for the outbox way, and naively otherwise."""
-    engine = engine_for(task["stock_url"])
-    with Path(task["deliveries"]).open("ab", buffering=0) as deliveries:
-        _count_deliveries(deliveries.write)
-        (_apply_once if task["way"] == "outbox" else _apply)(task, engine)
+def run_stock_service(task: Task, lab: LabConnection) -> None:
+    consume = _consume_with_inbox if task["strategy"] == "outbox" else _consume_naively
+    consume(task, lab, engine_for(task["stock_url"]))
 
 
-def _apply_once(task: dict[str, Any], engine: Engine) -> None:
-    """The consumer as a user would write it."""
+def _consume_with_inbox(task: Task, lab: LabConnection, engine: Engine) -> None:
     consumer = Consumer(
         task["consumer"],
         database=engine,
         broker=task["broker_url"],
         sources=[task["source"]],
-        broker_options=task["reading"],
+        broker_options=task["source_options"],
         settings=ConsumerSettings(prefetch=20),
     )
 
     @consumer.on(OrderPlaced)
-    def take(event: Received[OrderPlaced], session: Session) -> None:
+    def reserve_stock(event: Received[OrderPlaced], session: Session) -> None:
         session.execute(insert(Movement), [{"event_id": event.id, "number": event.payload.number}])
 
+    lab.when_told(consumer.stop)
     consumer.run()
 
 
-def _apply(task: dict[str, Any], engine: Engine) -> None:
-    """What many services do: handle, commit, acknowledge. Runs until it is killed."""
-    source = make_source(task["broker_url"], task["consumer"], [task["source"]], task["reading"])
+def _consume_naively(task: Task, lab: LabConnection, engine: Engine) -> None:
+    """Handle, commit and acknowledge each message, without deduplication."""
+    source = make_source(task["broker_url"], task["consumer"], [task["source"]], task["source_options"])
     source.open()
-    while True:
+    while lab.goes_on:
         for incoming in source.poll(0.2, 20):
             faultpoints.reach("consumer.received")
             with engine.begin() as connection:
@@ -193,29 +175,4 @@ def _apply(task: dict[str, Any], engine: Engine) -> None:
             source.acknowledge([incoming])
 
 
-def _count_deliveries(write: Callable[[bytes], object]) -> None:
-    """A character for each, in a file that outlives the process."""
-
-    def hook(point: str) -> None:
-        if point == "consumer.received":
-            write(b".")
-        if before is not None:
-            before(point)
-
-    before = faultpoints.attach(hook)
-
-
-# Each is a process --------------------------------------------------------------------------------------------------
-
-ROLES: dict[str, Callable[[dict[str, Any]], None]] = {"shop": shop, "relay": relay, "stock": stock}
-
-
-def _end_with_parent() -> None:
-    """However the parent ended, even by SIGKILL, its end of this pipe is closed."""
-    os.read(0, 1)
-    os._exit(70)
-
-
-if __name__ == "__main__":
-    threading.Thread(target=_end_with_parent, name="parent", daemon=True).start()
-    ROLES[sys.argv[1]](json.loads(os.environ[TASK_VARIABLE]))
+ROLES: Mapping[str, Role] = {"shop": run_shop, "relay": run_relay, "stock": run_stock_service}

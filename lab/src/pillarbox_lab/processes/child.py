@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import signal
 import socket
 import sys
 import threading
@@ -54,10 +55,12 @@ class InjectedError(Exception):
 class LabConnection:
     """The conversation with the lab, over a Unix socket. Any thread may use it."""
 
-    def __init__(self, path: str, name: str, waits_at: frozenset[str], *, tells: bool) -> None:
+    def __init__(
+        self, path: str, name: str, waits_at: frozenset[str], *, tells: bool, fault: PointFault | None
+    ) -> None:
         self._waits_at = waits_at
         self._tells = tells
-        self._fault: PointFault | None = None
+        self._fault = fault
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.connect(path)
         self._writing = threading.Lock()
@@ -134,7 +137,8 @@ def live(roles: Mapping[str, Role], role: str, task: Task, fork_server: int) -> 
         os.ftruncate(2, 0)
     logging.basicConfig(level=logging.WARNING, format=f"%(asctime)s {role} %(process)d %(name)s %(message)s")
     threading.Thread(target=_end_with, args=(fork_server,), name="fork server", daemon=True).start()
-    lab = LabConnection(task["lab"], task["name"], frozenset(task["waits_at"]), tells=task["tells"])
+    fault = signal_at(task["kill_at"][0], signal.SIGKILL, task["kill_at"][1]) if task["kill_at"] else None
+    lab = LabConnection(task["lab"], task["name"], frozenset(task["waits_at"]), tells=task["tells"], fault=fault)
     faultpoints.attach(lab.reach)
     try:
         roles[role](task, lab)

@@ -92,18 +92,27 @@ class Launcher:
         log: Path,
         waits_at: Collection[str] = (),
         tells: bool = True,
+        kill_at: tuple[str, int] | None = None,
         check: Callable[[], None] = lambda: None,
     ) -> Process:
         """Fork a process that does the work of ``role``; it waits at these points until it is answered.
 
-        It ``tells`` of the other points that it reaches, too. What it prints goes to the file ``log``. ``check``: see
-        :class:`Process`.
+        If ``tells`` is true, the process also reports the other points that it reaches. With ``kill_at=(point, n)``, it
+        sends itself SIGKILL when it reaches that point for the nth time. Its output goes to the file ``log``. For
+        ``check``, see :class:`Process`.
         """
         name = f"{role}-{next(self._numbers)}"
         process = Process(role, name, self._signal, check)
         with self._lock:
             self._processes[name] = process
-        told = {**task, "lab": self._socket_path, "name": name, "waits_at": sorted(waits_at), "tells": tells}
+        told = {
+            **task,
+            "lab": self._socket_path,
+            "name": name,
+            "waits_at": sorted(waits_at),
+            "tells": tells,
+            "kill_at": kill_at,
+        }
         self._order(do="start", name=name, role=role, task=told, log=str(log))
         return process
 

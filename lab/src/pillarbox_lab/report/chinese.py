@@ -171,10 +171,10 @@ _CLAUSES: Final = {
     "The database has the row": "数据库里有这一行",
     "The database has no row": "数据库里没有这一行",
     "the broker holds nothing": "代理里什么也没有",
-    "nothing in the outbox will tell of it": "发件箱里没有什么会再去通知",
-    "it waits in the outbox and is told as soon as a relay runs": "它在发件箱里等着，中继一运行就会发出",
-    "the outbox has set it aside, where people see it and can replay it": "发件箱把它搁置在人看得见、可以重放的地方",
-    "whether the outbox still holds it is not visible": "发件箱里是否还有它，不可见",
+    "the outbox has nothing left to publish": "发件箱里没有什么会再去通知",
+    "the event waits in the outbox and will be published when a relay runs": "它在发件箱里等着，中继一运行就会发出",
+    "the event is a dead letter, which an operator can replay": "发件箱把它搁置在人看得见、可以重放的地方",
+    "the outbox could not be read": "发件箱里是否还有它，不可见",
 }
 
 _Found = re.Match[str]
@@ -197,7 +197,7 @@ _PATTERNS: Final[tuple[tuple[str, Callable[[_Found], str | None]], ...]] = (
 _PARTS: Final[tuple[tuple[str, Callable[[_Found], str | None]], ...]] = (
     (r"the broker holds one record \((.+)\)", lambda m: f"代理里有一条消息（{m[1]}）"),
     (r"the broker holds (\d+) records \((.+)\)", lambda m: f"代理里有 {m[1]} 条消息（{m[2]}）"),
-    (r"what the broker holds is not visible \((.+)\)", lambda m: f"代理里有什么，不可见（{m[1]}）"),
+    (r"the broker could not be read \((.+)\)", lambda m: f"代理里有什么，不可见（{m[1]}）"),
     (r"(\S+) has not applied it", lambda m: f"{m[1]} 没有执行过"),
     (r"(\S+) applied it once", lambda m: f"{m[1]} 执行了一次"),
     (r"(\S+) applied it (?:twice|(\d+) times)", lambda m: f"{m[1]} 执行了 {m[2] or '2'} 次"),
