@@ -29,7 +29,7 @@ if TYPE_CHECKING:  # slow to import: the library does without the settings, and 
     from pillarbox.ops.facts import Backlog
     from pillarbox.ops.status import Monitor
     from pillarbox.relay import Relay, RelaySettings
-    from pillarbox.retention.pruner import HandOver, PruneRules
+    from pillarbox.retention.pruner import ArchiveFunction, PruneSettings
 
 
 @contextmanager
@@ -99,15 +99,15 @@ def open_pruning_engine(config: Config) -> Iterator[Engine]:
         yield engine
 
 
-def prune_rules(config: Config, archive_function: HandOver | None = None) -> PruneRules:
+def prune_rules(config: Config, archive_function: ArchiveFunction | None = None) -> PruneSettings:
     """The configured retention. ``archive_function`` is what ``retention.archive`` names, unless that is a table."""
-    from pillarbox.retention.policy import Keep
-    from pillarbox.retention.pruner import TO_TABLE, PruneRules
+    from pillarbox.retention.policy import RetentionPeriods
+    from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, PruneSettings
 
     found = config.retention
-    archive = TO_TABLE if found.archive == TO_TABLE else archive_function
-    keep = Keep(sent=found.keep, dead=found.keep_dead)
-    return PruneRules(
+    archive = ARCHIVE_TO_TABLE if found.archive == ARCHIVE_TO_TABLE else archive_function
+    keep = RetentionPeriods(sent=found.keep, dead=found.keep_dead)
+    return PruneSettings(
         keep,
         rate=found.rate,
         batch=found.batch,

@@ -15,8 +15,9 @@ from sqlalchemy import Connection
 
 from pillarbox.cdc.source import Logged, Source
 from pillarbox.cdc.state import Fence, highest_id
-from pillarbox.db.event_rows import IDS_PER_STATEMENT, PruneDialect
-from pillarbox.db.ranges import runs_of, untouched
+from pillarbox.db.dialects import Dialect
+from pillarbox.db.event_rows import IDS_PER_STATEMENT, group_ids
+from pillarbox.db.ranges import filter_untracked
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.logs import get_logger
 
@@ -28,9 +29,7 @@ _MOST_RUNS: Final = 20
 class Admission:
     """For one stream. ``known``: ids that wait in memory, from the stream before."""
 
-    def __init__(
-        self, connection: Connection, source: Source, dialect: PruneDialect, fence: Fence, known: set[int]
-    ) -> None:
+    def __init__(self, connection: Connection, source: Source, dialect: Dialect, fence: Fence, known: set[int]) -> None:
         self._source = source
         self._dialect = dialect
         self._fence = fence
@@ -44,7 +43,7 @@ class Admission:
         ascending = sorted(ids)
         old = ascending[: bisect(ascending, self._old_to)]
         unwanted = self._known & ids
-        if old and len(left := untouched(connection, self._dialect, old, len(self._fence.leases))) < len(old):
+        if old and len(left := filter_untracked(connection, old, len(self._fence.leases))) < len(old):
             unwanted |= set(old).difference(left)
         if not self._all_there(connection, events, ascending):
             unseen = missing(connection, self._dialect, events)
@@ -61,23 +60,25 @@ class Admission:
         After a restore other events may have these ids. That shows at one of the ends, or as an id that comes twice.
         """
         ends = [rows[0], rows[-1]] if rows else []
-        runs = runs_of(ids)
+        runs = group_ids(ids, gap=2)
         # As parameters, so that PostgreSQL prepares it: at a trickle each event waits for this statement.
         among, bounds = ["id BETWEEN %s AND %s"] * len(runs), [number for run in runs for number in run]
         if len(runs) > _MOST_RUNS:
-            among, bounds = [self._dialect.among(ids)], []
-        counts = " + ".join(f"(SELECT COUNT(*) FROM outbox_event{self._dialect.by_key} WHERE {one})" for one in among)
+            among, bounds = [self._dialect.id_in(ids)], []
+        counts = " + ".join(
+            f"(SELECT COUNT(*) FROM outbox_event{self._dialect.force_index()} WHERE {one})" for one in among
+        )
         names = ", (SELECT event_id FROM outbox_event WHERE id = %s)" * len(ends)
         values = (self._fence.owner, *bounds, *(one.id for one in ends))
         found = fetch(connection, f"SELECT {self._fence.holds}, {counts or 0}{names}", values)
         return found[0] == (True, len(rows), *(one.message.event_id for one in ends))
 
 
-def missing(connection: Connection, dialect: PruneDialect, events: Sequence[Logged]) -> list[Logged]:
+def missing(connection: Connection, dialect: Dialect, events: Sequence[Logged]) -> list[Logged]:
     """Return the events that have no row in the table."""
-    sql = f"SELECT id, event_id FROM outbox_event{dialect.by_key} WHERE "
+    sql = f"SELECT id, event_id FROM outbox_event{dialect.force_index()} WHERE "
     parts = chunked(sorted(one.id for one in events), IDS_PER_STATEMENT)
-    there = {row for part in parts for row in fetch(connection, sql + dialect.among(part))}
+    there = {row for part in parts for row in fetch(connection, sql + dialect.id_in(part))}
     return [one for one in events if (one.id, one.message.event_id) not in there]
 
 

@@ -12,8 +12,8 @@ from sqlalchemy import Connection
 
 from pillarbox.cdc.source import Source
 from pillarbox.cdc.state import highest_id
-from pillarbox.db.event_rows import PruneDialect
-from pillarbox.db.ranges import alone, untouched, waiting
+from pillarbox.db.dialects import Dialect
+from pillarbox.db.ranges import filter_log_only, filter_untracked, find_untracked_events
 from pillarbox.db.raw_sql import fetch
 
 NEWEST: Final = 2_000
@@ -35,7 +35,7 @@ class Audit:
 class Auditor:
     """Walks over the ids from ``first_id`` on, a bounded stretch each time, and begins again at their end."""
 
-    def __init__(self, source: Source, dialect: PruneDialect, partitions: int, first_id: int, start: int) -> None:
+    def __init__(self, source: Source, dialect: Dialect, partitions: int, first_id: int, start: int) -> None:
         self._source = source
         self._dialect = dialect
         self._partitions = partitions
@@ -45,17 +45,17 @@ class Auditor:
     def begin(self, connection: Connection, known: set[int]) -> Audit:
         """``known``: ids that have come, of which the tables know nothing yet."""
         highest = highest_id(connection)
-        expected = set(waiting(connection, self._dialect, highest - NEWEST, highest, self._partitions))
+        expected = set(find_untracked_events(connection, highest - NEWEST, highest, self._partitions))
         ids, reached = self._next_gaps(connection, highest)
-        expected.update(untouched(connection, self._dialect, alone(connection, self._dialect, ids), self._partitions))
+        expected.update(filter_untracked(connection, filter_log_only(connection, ids), self._partitions))
         audit = Audit(self._source.end(connection), highest, expected - known)
         self._after = self._first_id if reached >= highest else reached
         return audit
 
     def missed(self, connection: Connection, audit: Audit) -> list[int]:
         """Once the stream is at its end. Whether they are there is asked last: they may just have been pruned."""
-        ids = untouched(connection, self._dialect, sorted(audit.expected), self._partitions)
-        return alone(connection, self._dialect, ids)
+        ids = filter_untracked(connection, sorted(audit.expected), self._partitions)
+        return filter_log_only(connection, ids)
 
     def _next_gaps(self, connection: Connection, highest: int) -> tuple[list[int], int]:
         """Ids that no range covers, and how far that leads. Ranges are jumped over, however long."""

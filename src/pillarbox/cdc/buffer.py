@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from pillarbox.cdc.feed import size_of
 from pillarbox.cdc.source import Logged
-from pillarbox.db.event_rows import within_bytes
-from pillarbox.db.ranges import Range, joined, ranges_of
+from pillarbox.db.event_rows import count_within_bytes
+from pillarbox.db.ranges import Range, build_ranges, merge_ranges
 from pillarbox.errors import LogPositionLostError
 from pillarbox.relay.batch import Columns
 from pillarbox.relay.store import Delivery, DeliveryKey, OrphanDelivery, ReadResult
@@ -121,7 +121,7 @@ class Buffer:
                 events += islice(self._queues[number].values(), len(rows))
         found = Columns(ids, [one.key_hash or 0 for one in events], [one.message for one in events])
         if self._bytes > max_bytes:
-            fit = within_bytes([len(one.payload) for one in found.messages], max_bytes)
+            fit = count_within_bytes([len(one.payload) for one in found.messages], max_bytes)
             if fit < len(found):
                 return ReadResult(found[:fit], (), True)
         # With a backlog elsewhere, too: the relay then takes the partitions in turn.
@@ -166,7 +166,7 @@ class Buffer:
             sent = [row for row in events if row not in self._waiting]
             self._finish({row: events.pop(row) for row in sent if wanted is None or events[row].key_hash in wanted})
         found, self._finished = self._finished, []
-        return joined(found)
+        return merge_ranges(found)
 
     @property
     def has_sent(self) -> bool:
@@ -186,7 +186,7 @@ class Buffer:
             self.mark = piece.mark or self.mark
 
     def _finish(self, sent: Mapping[int, Logged]) -> None:
-        self._finished += ranges_of(list(sent), lambda row: sent[row].message.event_id)
+        self._finished += build_ranges(list(sent), lambda row: sent[row].message.event_id)
 
 
 def merged(table: ReadResult, memory: ReadResult, limit: int) -> ReadResult:

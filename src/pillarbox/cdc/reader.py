@@ -23,8 +23,8 @@ from pillarbox.cdc.source import Logged, Piece
 from pillarbox.cdc.sources import source_of
 from pillarbox.cdc.state import Deposed, Fence
 from pillarbox.db import incidents as notes
+from pillarbox.db.dialects import Dialect
 from pillarbox.db.errors import translate_error
-from pillarbox.db.event_rows import PruneDialect
 from pillarbox.db.ranges import Range
 from pillarbox.errors import DatabaseUnavailableError, LogPositionLostError, PillarboxError
 from pillarbox.logs import get_logger
@@ -53,7 +53,7 @@ class LogReader:
         self,
         engine: Engine,
         database: Database,
-        dialect: PruneDialect,
+        dialect: Dialect,
         fence: Fence,
         wake: Callable[[], None],
         beside: Callable[[Connection], None],

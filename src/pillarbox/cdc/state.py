@@ -11,8 +11,9 @@ from sqlalchemy import Connection, text
 from pillarbox.cdc.buffer import Mark
 from pillarbox.cdc.source import Logged
 from pillarbox.db import clock, modes
-from pillarbox.db.event_rows import destinations
-from pillarbox.db.ranges import Range, unless_there
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.event_rows import count_destinations
+from pillarbox.db.ranges import Range
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import sanitize_error
 from pillarbox.relay.store import Lease
@@ -136,8 +137,8 @@ def _make_ready(connection: Connection, events: Iterable[tuple[int, int, str | N
     rows = [
         (key_hash % partitions, row, destination_no, key_hash)
         for row, key_hash, more in events
-        for destination_no in range(destinations(more) or 1)
+        for destination_no in range(count_destinations(more) or 1)
     ]
     for part in chunked(sorted(rows), 2_000):
         sql = f"INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) VALUES {','.join(map(str, part))}"
-        connection.exec_driver_sql(sql + unless_there(connection, "key_hash"))
+        connection.exec_driver_sql(sql + dialect_of(connection).on_conflict_ignore("key_hash"))

@@ -20,8 +20,8 @@ from pillarbox.cdc.reader import LogReader
 from pillarbox.cdc.recovery import Recovery
 from pillarbox.cdc.state import Deposed, Fence, load, mode_of
 from pillarbox.db import modes
-from pillarbox.db.event_rows import dialect_of
-from pillarbox.db.ranges import in_log
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.errors import DatabaseUnavailableError, SourceMismatchError
 from pillarbox.relay.batch import ids_of
 from pillarbox.relay.polling import leases as ownership
@@ -100,7 +100,7 @@ class LogStore(PollingStore):
             if self._is_recovering:
                 self._recovery.is_running(_CATCH_UP)
                 return False
-        return not self._by_log or not self._database.read(in_log).events
+        return not self._by_log or not self._database.read(estimate_log_backlog).events
 
     # ports.Ownership ------------------------------------------------------------------------------------------------
 
@@ -238,7 +238,7 @@ class LogStore(PollingStore):
             was_recovering = self._is_recovering
             if self._recovers(fence):
                 return None
-            parts = (self._engine, self._database, dialect_of(self._look()[0]), fence, self._wake, self._write_progress)
+            parts = (self._engine, self._database, dialect_of(self._engine), fence, self._wake, self._write_progress)
             self._log = LogReader(*parts, by_table=not self._keep_sent)
             if was_recovering:
                 self._log.paused_until = time.monotonic() + _QUEUED_FIRST

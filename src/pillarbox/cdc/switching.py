@@ -22,10 +22,10 @@ from pillarbox.cdc.debezium.sql import forget_skipped
 from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
-from pillarbox.db.event_rows import dialect_of
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.inspection import check_server, columns
 from pillarbox.db.naming import naming_of
-from pillarbox.db.ranges import drop_stale, waiting
+from pillarbox.db.ranges import delete_stale_ranges, find_untracked_events
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import (
@@ -268,7 +268,7 @@ class _Switch:
         while after < highest:
             count, after = self._step(partial(self._queue_page, after=after, highest=highest))
             queued += count
-        self._step(lambda connection: drop_stale(connection, after, 2**63 - 1))
+        self._step(lambda connection: delete_stale_ranges(connection, after, 2**63 - 1))
         return queued, highest
 
     def _begin_polling(self, connection: Connection, after: int) -> int:
@@ -284,8 +284,8 @@ class _Switch:
         partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0]
         first = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {after:d}")[0][0] or highest
         last = min(first + _PAGE, highest)
-        drop_stale(connection, after, last)
-        ids = waiting(connection, self._dialect, first, last, partitions)
+        delete_stale_ranges(connection, after, last)
+        ids = find_untracked_events(connection, first, last, partitions)
         state.queue_rows(connection, ids, partitions)
         return len(ids), last
 

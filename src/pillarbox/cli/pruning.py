@@ -17,7 +17,7 @@ from pillarbox.relay_factory import open_pruning_engine, prune_rules
 
 if TYPE_CHECKING:
     from pillarbox.retention.inbox_pruner import InboxPruner
-    from pillarbox.retention.pruner import Pruner, PruneRules
+    from pillarbox.retention.pruner import Pruner, PruneSettings
 
 log = get_logger("pillarbox.retention")
 
@@ -54,7 +54,7 @@ def run_pruner(pruner: Pruner | InboxPruner, *, once: bool = False) -> bool:
             step = pruner.step()
             finished = step.finished
             removed += step.removed
-            if step.elsewhere:
+            if step.locked_out:
                 raise PruneLockedError("Another pruner is running on this database.")
             if once or finished:
                 return
@@ -94,7 +94,7 @@ class BackgroundPruner:
             stopping.set()
             thread.join(_BACKGROUND_STOP_TIMEOUT)
 
-    def _run(self, rules: PruneRules, stopping: threading.Event) -> None:
+    def _run(self, rules: PruneSettings, stopping: threading.Event) -> None:
         while not stopping.is_set():
             try:
                 self._prune(rules, stopping)
@@ -102,7 +102,7 @@ class BackgroundPruner:
                 log.error("pruning failed, trying again in %g s: %s", rules.interval, error)
                 stopping.wait(rules.interval)
 
-    def _prune(self, rules: PruneRules, stopping: threading.Event) -> None:
+    def _prune(self, rules: PruneSettings, stopping: threading.Event) -> None:
         from pillarbox.retention.pruner import Pruner
 
         with open_pruning_engine(self._config) as engine:

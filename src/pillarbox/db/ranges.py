@@ -1,10 +1,19 @@
-"""Ranges: one receipt for a run of consecutive ids, all read from the log and all confirmed by the broker.
+"""Queries on ``outbox_range``, which records the events that were published from the transaction log.
 
-An event that was written alone is in exactly one of three states: *untouched* (it waits in the log), in a range, or
-among the ordinary rows (ready, parked, receipt). So the tables always know what is sent, whatever happens to the log.
+A *range* is a single receipt for consecutive row IDs, all of which the broker has confirmed.
 
-A range names the event id of its last row, and counts no more when that row has another: ids may be drawn a second
-time. With that row deleted, it counts for the events that were recorded before it was.
+When relays read the transaction log, writers insert only the event, without ready rows. Such a *log-only* event is
+always in exactly one of three states:
+
+* *Untracked*: no other table refers to it. It has not been published yet.
+* In a range.
+* Tracked like any other event, by ready rows, parked rows or receipts.
+
+The tables therefore always show which events were published, even if the transaction log is lost.
+
+Row IDs can be reused, for example after a restore. To detect that, a range stores the event ID of its last row. The
+range is stale if that row now has a different event ID. If the row was deleted, the range applies only to events that
+were recorded before the range was written.
 """
 
 from __future__ import annotations
@@ -15,190 +24,205 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db import modes
-from pillarbox.db.event_rows import IDS_PER_STATEMENT, PruneDialect, dialect_of, stretches, with_work
-from pillarbox.db.inspection import detect_capabilities, has_table
-from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.db.schema import MAX_RANGE_LENGTH
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.event_rows import IDS_PER_STATEMENT, find_queued_ids, group_ids
+from pillarbox.db.limits import LONGEST_RANGE
+from pillarbox.db.raw import fetch, in_parts
 
-_VALID: Final = "(SELECT e.event_id FROM outbox_event e WHERE e.id = g.last_id) = g.event_id"
-_OWN: Final = f"COALESCE({_VALID}, s.recorded_at <= g.sent_at)"
+MAX_ROW_ID: Final = 2**63 - 1
+
+# The backlog estimate checks this many row IDs before and after the last checkpoint of the CDC reader.
+_IDS_BEFORE_CHECKPOINT: Final = 2_000
+_IDS_AFTER_CHECKPOINT: Final = 20_000
+_MAX_COUNTED_RANGES: Final = 20_000
+
+# In these conditions, `g` is a range and `s` is an event. _IS_VALID is NULL if the range's last row was deleted.
+_IS_VALID: Final = "(SELECT e.event_id FROM outbox_event e WHERE e.id = g.last_id) = g.event_id"
+_APPLIES_TO_EVENT: Final = f"COALESCE({_IS_VALID}, s.recorded_at <= g.sent_at)"
 
 
 class Range(NamedTuple):
-    """Ids from ``first`` to ``last``; ``event_id`` is the last one's."""
+    """The row IDs from ``first`` to ``last``, inclusive, and the event ID of the last row."""
 
     first: int
     last: int
     event_id: str
 
 
-def ranges_of(ids: Iterable[int], event_id: Callable[[int], str]) -> list[Range]:
-    """Row ids as the fewest ranges.
-
-    >>> ranges_of([1, 4, 2], {2: "b", 4: "d"}.get)
-    [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
-    """
-    runs = [run for part in chunked(sorted(ids), MAX_RANGE_LENGTH) for run in runs_of(part)]
-    return [Range(first, last, event_id(last)) for first, last in runs]
-
-
-def joined(ranges: Iterable[Range]) -> list[Range]:
-    """Ascending; those that touch or overlap as one, as far as a range may be long. No two end at the same id.
-
-    >>> joined([Range(3, 4, "d"), Range(1, 2, "b"), Range(4, 4, "d"), Range(6, 6, "f")])
-    [Range(first=1, last=4, event_id='d'), Range(first=6, last=6, event_id='f')]
-    """
-    found: list[Range] = []
-    for one in sorted(ranges):
-        if not found or one.first > found[-1].last + 1 or one.last - found[-1].first >= MAX_RANGE_LENGTH:
-            found.append(one)
-        elif one.last > found[-1].last:
-            found[-1] = one._replace(first=found[-1].first)
-    return found
-
-
-def runs_of(ids: Sequence[int]) -> list[tuple[int, int]]:
-    """Ascending ids as runs without a gap."""
-    return stretches(ids, gap=2)
-
-
-def covered(connection: Connection, first: int, last: int) -> set[int]:
-    """Ids from ``first`` to ``last`` that are in a range."""
-    sql = (
-        f"SELECT g.first_id, g.last_id, {_VALID} FROM outbox_range g"
-        f" WHERE g.last_id BETWEEN {first:d} AND {last + MAX_RANGE_LENGTH:d} AND g.first_id <= {last:d}"
-    )
-    found: set[int] = set()
-    for low, high, is_valid in fetch(connection, sql):
-        ids = range(max(low, first), min(high, last) + 1)
-        found.update(ids if is_valid else [row[0] for row in fetch(connection, f"SELECT s.id {_events(high, ids)}")])
-    return found
-
-
-def _events(last: int, ids: range) -> str:
-    """FROM and WHERE for those events ``s`` among ``ids`` for which the range ``g`` that ends at ``last`` counts."""
-    among = f"s.id >= {ids.start:d} AND s.id < {ids.stop:d}"
-    return f"FROM outbox_range g, outbox_event s WHERE g.last_id = {last:d} AND {among} AND {_OWN}"
-
-
-def untouched(connection: Connection, dialect: PruneDialect, ids: Sequence[int], partitions: int) -> list[int]:
-    """Those of ``ids`` (ascending) without work, range or receipt; looked for in the order in which events move."""
-    left = set(ids) - with_work(connection, dialect, ids, partitions)
-    for first, last in stretches(sorted(left), gap=MAX_RANGE_LENGTH):
-        left -= covered(connection, first, last)
-        # A receipt that is older than its event is of another one that had this id.
-        receipts = (
-            f"SELECT r.id FROM outbox_receipt r WHERE r.id BETWEEN {first:d} AND {last:d}"
-            " AND r.sent_at >= (SELECT e.recorded_at FROM outbox_event e WHERE e.id = r.id)"
-        )
-        left.difference_update(row[0] for row in fetch(connection, receipts))
-    return sorted(left)
-
-
-def waiting(connection: Connection, dialect: PruneDialect, first: int, last: int, partitions: int) -> list[int]:
-    """Ids from ``first`` to ``last`` of events that were written alone and are untouched."""
-    gaps = sorted(set(range(first, last + 1)) - covered(connection, first, last))
-    return untouched(connection, dialect, alone(connection, dialect, gaps), partitions)
-
-
-def alone(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> list[int]:
-    """Those of ``ids`` (ascending) whose events are there, and were written without work rows."""
-    sql = f"SELECT id FROM outbox_event{dialect.by_key} WHERE log_key_hash IS NOT NULL AND "
-    found: list[int] = []
-    for part in chunked([number for number in ids if number > 0], IDS_PER_STATEMENT):
-        among = f"id BETWEEN {part[0]:d} AND {part[-1]:d}" if part[-1] - part[0] < len(part) else dialect.among(part)
-        found += [row[0] for row in fetch(connection, sql + among)]
-    return sorted(found)
-
-
-def drop_stale(connection: Connection, after: int, to: int) -> None:
-    """Delete ranges that count no more, of those that end behind ``after`` and up to ``to``."""
-    sql = f"SELECT g.first_id, g.last_id FROM outbox_range g WHERE g.last_id > {after:d} AND g.last_id <= {to:d}"
-    lowest = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or to
-    stale = [
-        last
-        for first, last in fetch(connection, f"{sql} AND ({_VALID}) IS NOT TRUE")
-        if last < lowest or not fetch(connection, f"SELECT 1 {_events(last, range(first, last + 1))} LIMIT 1")
-    ]
-    for part in chunked(stale, IDS_PER_STATEMENT):
-        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, part))})")
-
-
-def expand(connection: Connection, *, after: int = 0, to: int = 2**63 - 1, sent_until: str | None = None) -> int | None:
-    """Turn the next ranges that end behind ``after`` and up to ``to`` into ordinary receipts, in the open transaction.
-
-    About MAX_RANGE_LENGTH ids at once; with ``sent_until`` only what was sent by then. Returns the last id, or None.
-    """
-    old = "" if sent_until is None else f" AND g.sent_at <= '{sent_until}'"
-    within = f"g.last_id > {after:d} AND g.last_id <= {to:d}{old}"
-    found = fetch(connection, f"SELECT g.last_id FROM outbox_range g WHERE {within} ORDER BY g.last_id LIMIT 100")
-    lasts: list[int] = [last for (last,) in found if last < found[0][0] + MAX_RANGE_LENGTH]
-    for last in lasts:
-        for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
-            connection.exec_driver_sql(
-                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token) SELECT s.id, 0, g.sent_at, g.relay, 0"
-                f" {_events(last, range(first, last + 1))}{unless_there(connection, 'outbox_receipt.destination_no')}"
-            )
-            connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id = {last:d}")
-    return max(lasts, default=None)
-
-
-def unless_there(connection: Connection, column: str) -> str:
-    """The end of an INSERT that leaves rows with the same key as they are; ``column`` is any of its table."""
-    if connection.dialect.name in ("mysql", "mariadb"):
-        return f" ON DUPLICATE KEY UPDATE {column} = {column}"
-    return " ON CONFLICT DO NOTHING"
-
-
-# JOINED What waits in the database's log, and what was sent from it, as the tables tell. Each look is bounded.
-BEHIND: Final = 2_000
-AHEAD: Final = 20_000
-"""Ids around the reader's last checkpoint that are looked at. Later ones are taken to wait, all of them."""
-
-_RANGES: Final = 20_000
-
-
-class InLog(NamedTuple):
-    """The row ids of the first events that wait, and about how many ``more`` do."""
+class LogBacklog(NamedTuple):
+    """The unpublished events in the transaction log: the row IDs of the oldest, and about how many ``more`` exist."""
 
     ids: Sequence[int] = ()
     more: int = 0
 
     @property
     def events(self) -> int:
-        """All of them."""
+        """The approximate number of unpublished events."""
         return len(self.ids) + self.more
 
     def first(self, count: int) -> str:
-        """What stands behind FROM for the first of them, with the columns of ready rows. There must be some."""
-        number = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE singleton = 1))"
-        columns = f"{number} AS partition_no, id, 0 AS destination_no, log_key_hash AS key_hash"
+        """Return a subquery that presents the oldest ``count`` events as ready rows. ``ids`` must not be empty."""
+        partition_no = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE one = 1))"
+        columns = f"{partition_no} AS partition_no, id, 0 AS destination_no, log_key_hash AS key_hash"
         return f"(SELECT {columns} FROM outbox_event WHERE id IN ({','.join(map(str, self.ids[:count]))})) l"
 
 
-def in_log(connection: Connection) -> InLog:
-    """Nothing for an outbox that polls."""
-    ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE singleton = 1")
-    if mode not in modes.RELAY_READS_LOG:
-        return InLog()
+def build_ranges(ids: Iterable[int], get_event_id: Callable[[int], str]) -> list[Range]:
+    """Group row IDs into ranges of consecutive IDs.
+
+    >>> build_ranges([1, 4, 2], {2: "b", 4: "d"}.get)
+    [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
+    """
+    groups = [group for part in in_parts(sorted(ids), LONGEST_RANGE) for group in group_ids(part, gap=2)]
+    return [Range(first, last, get_event_id(last)) for first, last in groups]
+
+
+def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
+    """Sort ranges and merge adjacent or overlapping ones, up to the maximum length. No two results end at the same ID.
+
+    >>> merge_ranges([Range(3, 4, "d"), Range(1, 2, "b"), Range(4, 4, "d"), Range(6, 6, "f")])
+    [Range(first=1, last=4, event_id='d'), Range(first=6, last=6, event_id='f')]
+    """
+    merged: list[Range] = []
+    for current in sorted(ranges):
+        if not merged or current.first > merged[-1].last + 1 or current.last - merged[-1].first >= LONGEST_RANGE:
+            merged.append(current)
+        elif current.last > merged[-1].last:
+            merged[-1] = current._replace(first=merged[-1].first)
+    return merged
+
+
+def find_covered_ids(connection: Connection, first: int, last: int) -> set[int]:
+    """Return the row IDs from ``first`` to ``last`` that a range records as published."""
+    sql = (
+        f"SELECT g.first_id, g.last_id, {_IS_VALID} FROM outbox_range g"
+        f" WHERE g.last_id BETWEEN {first:d} AND {last + LONGEST_RANGE:d} AND g.first_id <= {last:d}"
+    )
+    covered: set[int] = set()
+    for range_first, range_last, is_valid in fetch(connection, sql):
+        ids = range(max(range_first, first), min(range_last, last) + 1)
+        if is_valid:
+            covered.update(ids)
+        else:
+            covered.update(row[0] for row in fetch(connection, f"SELECT s.id {_events_in_range(range_last, ids)}"))
+    return covered
+
+
+def filter_untracked(connection: Connection, ids: Sequence[int], partitions: int) -> list[int]:
+    """Return the row IDs in ``ids`` (ascending) that have no ready row, parked row, range or receipt.
+
+    The tables are read in the order in which events move through them, so a concurrent move cannot hide an event.
+    """
+    untracked = set(ids) - find_queued_ids(connection, ids, partitions)
+    for first, last in group_ids(sorted(untracked), gap=LONGEST_RANGE):
+        untracked -= find_covered_ids(connection, first, last)
+        # A receipt that is older than its event belongs to an earlier event with the same row ID.
+        receipts = (
+            f"SELECT r.id FROM outbox_receipt r WHERE r.id BETWEEN {first:d} AND {last:d}"
+            " AND r.sent_at >= (SELECT e.recorded_at FROM outbox_event e WHERE e.id = r.id)"
+        )
+        untracked.difference_update(row[0] for row in fetch(connection, receipts))
+    return sorted(untracked)
+
+
+def filter_log_only(connection: Connection, ids: Sequence[int]) -> list[int]:
+    """Return the row IDs in ``ids`` (ascending) whose events exist and were written without ready rows."""
+    dialect = dialect_of(connection)
+    sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE log_key_hash IS NOT NULL AND "
+    log_only: list[int] = []
+    for part in in_parts([row_id for row_id in ids if row_id > 0], IDS_PER_STATEMENT):
+        is_consecutive = part[-1] - part[0] < len(part)
+        condition = f"id BETWEEN {part[0]:d} AND {part[-1]:d}" if is_consecutive else dialect.id_in(part)
+        log_only += [row[0] for row in fetch(connection, sql + condition)]
+    return sorted(log_only)
+
+
+def find_untracked_events(connection: Connection, first: int, last: int, partitions: int) -> list[int]:
+    """Return the row IDs from ``first`` to ``last`` of log-only events that are untracked."""
+    uncovered = sorted(set(range(first, last + 1)) - find_covered_ids(connection, first, last))
+    return filter_untracked(connection, filter_log_only(connection, uncovered), partitions)
+
+
+def delete_stale_ranges(connection: Connection, after: int, to: int) -> None:
+    """Delete the ranges with ``after < last_id <= to`` that no longer apply to any event."""
+    sql = f"SELECT g.first_id, g.last_id FROM outbox_range g WHERE g.last_id > {after:d} AND g.last_id <= {to:d}"
+    lowest_id = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or to
+    stale = [
+        last
+        for first, last in fetch(connection, f"{sql} AND ({_IS_VALID}) IS NOT TRUE")
+        if last < lowest_id
+        or not fetch(connection, f"SELECT 1 {_events_in_range(last, range(first, last + 1))} LIMIT 1")
+    ]
+    for part in in_parts(stale, IDS_PER_STATEMENT):
+        connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, part))})")
+
+
+def expand_ranges(
+    connection: Connection, *, after: int = 0, to: int = MAX_ROW_ID, sent_until: str | None = None
+) -> int | None:
+    """Replace the next ranges with one receipt per event, in the caller's transaction.
+
+    One call handles about ``LONGEST_RANGE`` row IDs.
+
+    Args:
+        connection: A connection with an open transaction.
+        after: Skip ranges that end at this row ID or below.
+        to: Skip ranges that end above this row ID.
+        sent_until: Skip ranges that were published after this timestamp. Defaults to no limit.
+
+    Returns:
+        The ``after`` for the next call, or None if no range was left.
+    """
+    condition = f"g.last_id > {after:d} AND g.last_id <= {to:d}"
+    if sent_until is not None:
+        condition += f" AND g.sent_at <= '{sent_until}'"
+    rows = fetch(connection, f"SELECT g.last_id FROM outbox_range g WHERE {condition} ORDER BY g.last_id LIMIT 100")
+    last_ids: list[int] = [last for (last,) in rows if last < rows[0][0] + LONGEST_RANGE]
+    ignore_existing = dialect_of(connection).on_conflict_ignore("outbox_receipt.destination_no")
+    for last in last_ids:
+        for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
+            connection.exec_driver_sql(
+                "INSERT INTO outbox_receipt (id, destination_no, sent_at, relay, token)"
+                f" SELECT s.id, 0, g.sent_at, g.relay, 0 {_events_in_range(last, range(first, last + 1))}"
+                + ignore_existing
+            )
+            connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id = {last:d}")
+    return max(last_ids, default=None)
+
+
+def estimate_log_backlog(connection: Connection) -> LogBacklog:
+    """Return the events that relays have yet to publish from the transaction log. There are none in polling mode.
+
+    To limit the cost, only row IDs near the last checkpoint are checked. All later IDs count as unpublished.
+    """
+    ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE one = 1")
+    if mode not in modes.BY_LOG:
+        return LogBacklog()
     sql = "SELECT COALESCE((SELECT seen_id FROM outbox_log), 0), COALESCE((SELECT MAX(id) FROM outbox_event), 0)"
-    ((seen, highest),) = fetch(connection, sql)
-    dialect, seen = dialect_of(detect_capabilities(connection)), min(seen, highest)
-    following = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {seen:d}")[0][0] or highest + 1
-    last = min(highest, following + AHEAD)
-    late = waiting(connection, dialect, seen - BEHIND, seen, partitions)
-    return InLog([*late, *waiting(connection, dialect, following, last, partitions)], highest - last)
+    ((seen_id, highest_id),) = fetch(connection, sql)
+    seen_id = min(seen_id, highest_id)
+    next_id = fetch(connection, f"SELECT MIN(id) FROM outbox_event WHERE id > {seen_id:d}")[0][0] or highest_id + 1
+    last_id = min(highest_id, next_id + _IDS_AFTER_CHECKPOINT)
+    ids = find_untracked_events(connection, seen_id - _IDS_BEFORE_CHECKPOINT, seen_id, partitions)
+    ids += find_untracked_events(connection, next_id, last_id, partitions)
+    return LogBacklog(ids, highest_id - last_id)
 
 
 def sent_in_ranges(connection: Connection) -> int:
-    """How many events the ranges stand for; beyond the newest ones, as if the older had as few gaps."""
-    if not has_table(connection, "outbox_range"):
-        return 0
-    newest = f"SELECT first_id, last_id FROM outbox_range ORDER BY last_id DESC LIMIT {_RANGES}"
+    """Return the number of events in all ranges. With many ranges, it is extrapolated from the newest ones."""
+    newest = f"SELECT first_id, last_id FROM outbox_range ORDER BY last_id DESC LIMIT {_MAX_COUNTED_RANGES}"
     oldest = "SELECT first_id FROM outbox_range ORDER BY last_id LIMIT 1"
     sql = f"SELECT SUM(last_id - first_id + 1), MIN(first_id), MAX(last_id), ({oldest}) FROM ({newest}) g"
-    ((events, first, last, very_first),) = fetch(connection, sql)
-    if not events:
+    ((counted, first_counted_id, last_id, first_id),) = fetch(connection, sql)
+    if not counted:
         return 0
-    lowest = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or 0  # a partition may have gone mid-range
-    return max(0, int(events) * int(last - very_first + 1) // int(last - first + 1) - max(0, int(lowest - very_first)))
+    estimate = int(counted) * int(last_id - first_id + 1) // int(last_id - first_counted_id + 1)
+    # Dropping a table partition may have removed the first events of a range.
+    lowest_id = fetch(connection, "SELECT MIN(id) FROM outbox_event")[0][0] or 0
+    return max(0, estimate - max(0, int(lowest_id - first_id)))
+
+
+def _events_in_range(last_id: int, ids: range) -> str:
+    """Return FROM and WHERE for the events ``s`` in ``ids`` to which the range ``g`` ending at ``last_id`` applies."""
+    condition = f"s.id >= {ids.start:d} AND s.id < {ids.stop:d} AND {_APPLIES_TO_EVENT}"
+    return f"FROM outbox_range g, outbox_event s WHERE g.last_id = {last_id:d} AND {condition}"

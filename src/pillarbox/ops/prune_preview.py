@@ -1,4 +1,4 @@
-"""What a pruner would do now: found by the same statements, without locks, and changing nothing."""
+"""Count the events that a pruner would delete now. This uses the pruner's queries, but locks and changes nothing."""
 
 from __future__ import annotations
 
@@ -9,92 +9,96 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection
 
 from pillarbox.db import clock
-from pillarbox.db.event_rows import ENDED, PruneDialect, dialect_of
-from pillarbox.db.inspection import detect_capabilities
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.event_rows import DEAD_STATES
+from pillarbox.db.raw import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql import inspect
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.selection import Bounds, bounds, ended_after, receipts_after, removable, removable_ended
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.selection import (
+    PruneScope,
+    find_prunable_dead,
+    find_prunable_sent,
+    read_scope,
+    scan_dead_letters,
+    scan_receipts,
+)
 
-_PAGE: Final = 1_000
+_PAGE_SIZE: Final = 1_000
 
 
 class StateCount(NamedTuple):
-    """Deliveries in a state, the age in seconds of the oldest (SENT: since it was sent; None: no age), and how many
-    whole events among them would go."""
+    """The deliveries in one state.
+
+    Attributes:
+        deliveries: Their number.
+        oldest_age: The age of the oldest one in seconds, or None if it is unknown. For SENT, the time since publishing.
+        would_delete: The number of events in this state that would be deleted.
+    """
 
     deliveries: int
     oldest_age: float | None
-    would_go: int
+    would_delete: int
 
 
 class Preview(NamedTuple):
-    """By state; the events that would go altogether; the batches that takes."""
+    """The counts by state, the total number of events that would be deleted, and the number of batches needed."""
 
     states: dict[str, StateCount]
     events: int
     batches: int
 
 
-def preview(tables: Transactions, keep: Keep, *, batch: int) -> Preview:
-    """Count. It walks once along the old receipts, in short reads of 1,000 events each."""
-    dialect = dialect_of(tables.read(detect_capabilities))
-    limits = tables.read(partial(bounds, dialect=dialect, keep=keep))
-    going = {
-        "SENT": _sent(tables, dialect, limits)
-        + (tables.read(partial(old_events, bounds=limits)) if limits.ranges else 0)
-    }
+def preview(database: Transactions, keep: RetentionPeriods, *, batch: int) -> Preview:
+    """Count the expired events, in short reads of 1,000 events each."""
+    scope = database.read(partial(read_scope, keep=keep))
+    prunable = {"SENT": _sum_pages(database, partial(_count_sent_page, scope=scope))}
+    if scope.has_ranges:
+        prunable["SENT"] += database.read(partial(_count_in_expired_ranges, scope=scope))
     if keep.dead is not None:
-        going |= {state: _ended(tables, dialect, state, limits) for state in ENDED}
-    counts = tables.read(inspect.overview).counts
-    ages = tables.read(_oldest)
-    states = {state: StateCount(count, ages.get(state), going.get(state, 0)) for state, count in counts.items()}
-    return Preview(states, sum(going.values()), sum(-(-count // batch) for count in going.values()))
+        for state in DEAD_STATES:
+            prunable[state] = _sum_pages(database, partial(_count_dead_page, state=state, scope=scope))
+    counts = database.read(inspect.overview).counts
+    ages = database.read(_read_oldest_ages)
+    states = {state: StateCount(count, ages.get(state), prunable.get(state, 0)) for state, count in counts.items()}
+    return Preview(states, sum(prunable.values()), sum(-(-count // batch) for count in prunable.values()))
 
 
-def _sent(tables: Transactions, dialect: PruneDialect, limits: Bounds) -> int:
-    def page(connection: Connection, after: int) -> tuple[int, int | None]:
-        seen = receipts_after(connection, dialect, after, limits, _PAGE)
-        found = removable(connection, dialect, seen, limits, lock=False)
-        return len(found.events), seen[-1].id if len(seen) == _PAGE else None
-
-    return _walked(tables, page)
-
-
-def _ended(tables: Transactions, dialect: PruneDialect, state: str, limits: Bounds) -> int:
-    def page(connection: Connection, after: int) -> tuple[int, int | None]:
-        rows = ended_after(connection, dialect, state, after, limits, _PAGE)
-        ids = sorted({number for number, old in rows if old})
-        found = removable_ended(connection, dialect, ids, limits, lock=False)
-        return len(found.events), rows[-1][0] if len(rows) >= _PAGE else None
-
-    return _walked(tables, page)
-
-
-def _walked(tables: Transactions, page: Callable[..., tuple[int, int | None]]) -> int:
+def _sum_pages(database: Transactions, count_page: Callable[..., tuple[int, int | None]]) -> int:
+    """Add up the counts of all pages. ``count_page`` returns a count and the next ``after``, or None at the end."""
     total = 0
     after: int | None = 0
     while after is not None:
-        count, after = tables.read(partial(page, after=after))
+        count, after = database.read(partial(count_page, after=after))
         total += count
     return total
 
 
-def _oldest(connection: Connection) -> dict[str, float]:
-    parked = clock.age(connection, "MIN(error_at)")
-    sent = clock.age(connection, "sent_at")
-    rows = [
-        *fetch(connection, f"SELECT state, {parked} FROM outbox_parked GROUP BY state"),
-        *fetch(connection, f"SELECT 'SENT', {sent} FROM outbox_receipt ORDER BY id, destination_no LIMIT 1"),
-    ]
-    return {state: float(age) for state, age in rows if age is not None}
+def _count_sent_page(connection: Connection, after: int, scope: PruneScope) -> tuple[int, int | None]:
+    page = scan_receipts(connection, after, scope, _PAGE_SIZE)
+    events = find_prunable_sent(connection, page, scope, lock=False).events
+    return len(events), page[-1].id if len(page) == _PAGE_SIZE else None
 
 
-def old_events(connection: Connection, bounds: Bounds) -> int:
-    """How many events in ranges a run with these bounds would remove."""
+def _count_dead_page(connection: Connection, after: int, state: str, scope: PruneScope) -> tuple[int, int | None]:
+    page = scan_dead_letters(connection, state, after, scope, _PAGE_SIZE)
+    ids = sorted({row_id for row_id, is_expired in page if is_expired})
+    events = find_prunable_dead(connection, ids, scope, lock=False).events
+    return len(events), page[-1][0] if len(page) == _PAGE_SIZE else None
+
+
+def _count_in_expired_ranges(connection: Connection, scope: PruneScope) -> int:
     sql = (
-        f"SELECT SUM(LEAST(last_id + 1, {bounds.end:d}) - first_id) FROM outbox_range"
-        f" WHERE last_id <= {bounds.end:d} AND sent_at <= '{bounds.sent_until}'"
+        f"SELECT SUM(LEAST(last_id + 1, {scope.end_id:d}) - first_id) FROM outbox_range"
+        f" WHERE last_id <= {scope.end_id:d} AND sent_at <= '{scope.sent_until}'"
     )
     return int(fetch(connection, sql)[0][0] or 0)
+
+
+def _read_oldest_ages(connection: Connection) -> dict[str, float]:
+    parked_age = clock.age(connection, "MIN(error_at)")
+    sent_age = clock.age(connection, "sent_at")
+    rows = [
+        *fetch(connection, f"SELECT state, {parked_age} FROM outbox_parked GROUP BY state"),
+        *fetch(connection, f"SELECT 'SENT', {sent_age} FROM outbox_receipt ORDER BY id, destination_no LIMIT 1"),
+    ]
+    return {state: float(age) for state, age in rows if age is not None}

@@ -1,12 +1,13 @@
-"""A copy of what goes: in two tables of the same database, or as rows for a function of the user.
+"""Archive events before they are deleted, either in two tables or through a function of the application.
 
-``outbox_archive`` has the events, ``outbox_archive_delivery`` what became of each delivery. The copy is made by the
-server itself, in the transaction that deletes; no payload travels. They have no secondary index, and nothing reads
-them: move, export, partition or truncate them as you like.
+``outbox_archive`` holds the events, and ``outbox_archive_delivery`` holds the outcome of each delivery. The server
+copies the rows in the transaction that deletes them, so no payload crosses the network. Pillarbox never reads these
+tables, and they have no secondary index. You can move, export, partition or truncate them at any time.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
@@ -14,21 +15,36 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
-from pillarbox.db.event_rows import ENDED, IDS_PER_STATEMENT, PruneDialect, quoted
-from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
+from pillarbox.db.archive_schema import archive_metadata, outbox_archive
+from pillarbox.db.catalog import has_table
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.event_rows import DEAD_STATES, IDS_PER_STATEMENT, quote_states
+from pillarbox.db.raw import in_parts
+from pillarbox.db.schema import outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
 
-_EVENT_COLUMNS: Final = ", ".join(column.name for column in outbox_event.c if column.name in outbox_archive.c)
+_EVENT_COLUMNS: Final = [column.name for column in outbox_event.c if column.name in outbox_archive.c]
 _DELIVERY_COLUMNS: Final = (
     "event_id, destination_no, state, ended_at, relay, token, broker_partition, broker_offset, error"
 )
-_ENDED: Final = quoted(ENDED)
 
 
 class ArchivedDelivery(NamedTuple):
-    """How one delivery ended: SENT by a relay at a time, or DEAD or DISCARDED with an error."""
+    """The outcome of delivering an archived event to one destination.
+
+    Attributes:
+        destination_no: The position of the destination in the event's list of destinations, starting at 0.
+        state: ``SENT``, ``DEAD`` or ``BURIED``.
+        ended_at: When the delivery was published, or when it last failed, in UTC.
+        relay: The ID of the relay that published it, or None if it was not published.
+        broker_partition: The partition that the broker reported, if any.
+        broker_offset: The offset that the broker reported, if any.
+        error: The last error, or None if the delivery was published.
+
+    Example:
+        def has_failed(event: ArchivedEvent) -> bool:
+            return any(delivery.state != "SENT" for delivery in event.deliveries)
+    """
 
     destination_no: int
     state: str
@@ -40,8 +56,20 @@ class ArchivedDelivery(NamedTuple):
 
 
 class ArchivedEvent(NamedTuple):
-    """One event that is about to be removed. ``message`` names its first destination, ``more_destinations`` the others
-    as JSON ``[[name, routing key or null], …]``."""
+    """An event that the pruner passes to your archive function before it deletes the event.
+
+    Attributes:
+        id: The event's row ID.
+        message: The encoded event, with its first destination.
+        more_destinations: Any further destinations as JSON, ``[[name, routing key or null], ...]``, or None.
+        recorded_at: When the event was added to the outbox, in UTC.
+        deliveries: The outcome for each destination.
+
+    Example:
+        def archive(events: list[ArchivedEvent]) -> None:
+            for event in events:
+                bucket.put(event.message.event_id, event.message.payload)
+    """
 
     id: int
     message: Message
@@ -51,81 +79,70 @@ class ArchivedEvent(NamedTuple):
 
 
 def create_archive(connection: Connection) -> None:
-    """Create the two tables where they are missing. Takes the right to create tables, the first time."""
+    """Create the archive tables if they do not exist. Only creating them requires the CREATE privilege."""
     for table in archive_metadata.sorted_tables:
         if not has_table(connection, table.name):
             table.create(connection, checkfirst=False)
 
 
-def copy_to_archive(connection: Connection, dialect: PruneDialect, ids: Sequence[int]) -> None:
-    """Copy events with their receipts and dead ends. One that is there already (a restored backup) is left as it is."""
-    now = clock.now(connection).replace("\\:", ":")
-    keep = _keep(dialect)
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        listed = dialect.among(part, "e.id")
+def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
+    """Copy events and the outcomes of their deliveries to the archive tables.
+
+    Rows that are already archived, for example because a backup was restored, are left unchanged.
+    """
+    dialect = dialect_of(connection)
+    source_columns = ", ".join(f"e.{name}" for name in _EVENT_COLUMNS)
+    for part in in_parts(ids, IDS_PER_STATEMENT):
+        condition = dialect.id_in(part, "e.id")
         connection.exec_driver_sql(
-            f"INSERT INTO outbox_archive ({_EVENT_COLUMNS}, archived_at) SELECT {_prefixed(_EVENT_COLUMNS)}, {now}"
-            f" FROM outbox_event e WHERE {listed}{keep.format(key='event_id')}"
+            f"INSERT INTO outbox_archive ({', '.join(_EVENT_COLUMNS)}, archived_at)"
+            f" SELECT {source_columns}, {dialect.now} FROM outbox_event e WHERE {condition}"
+            + dialect.on_conflict_ignore("outbox_archive.event_id")
         )
-        delivered = (
-            "SELECT e.event_id, w.destination_no, 'SENT', w.sent_at, w.relay, w.token, w.broker_partition, w.broker_offset, NULL"
-            f" FROM outbox_event e JOIN outbox_receipt w ON w.id = e.id WHERE {listed}"
+        published = (
+            "SELECT e.event_id, r.destination_no, 'SENT', r.sent_at, r.relay, r.token, r.broker_partition,"
+            " r.broker_offset, NULL FROM outbox_event e JOIN outbox_receipt r ON r.id = e.id"
         )
-        ended = (
-            "SELECT e.event_id, w.destination_no, w.state, w.error_at, NULL, NULL, NULL, NULL, w.error"
-            f" FROM outbox_event e JOIN outbox_parked w ON w.id = e.id AND w.state IN ({_ENDED}) WHERE {listed}"
+        failed = (
+            "SELECT e.event_id, p.destination_no, p.state, p.error_at, NULL, NULL, NULL, NULL, p.error"
+            f" FROM outbox_event e JOIN outbox_parked p ON p.id = e.id AND p.state IN ({quote_states(DEAD_STATES)})"
         )
-        for source in (delivered, ended):
+        for query in (published, failed):
             connection.exec_driver_sql(
-                f"INSERT INTO outbox_archive_delivery ({_DELIVERY_COLUMNS}) {source}"
-                + keep.format(key="event_id, destination_no")
+                f"INSERT INTO outbox_archive_delivery ({_DELIVERY_COLUMNS}) {query} WHERE {condition}"
+                + dialect.on_conflict_ignore("outbox_archive_delivery.event_id")
             )
 
 
-def archived_events(connection: Connection, ids: Sequence[int]) -> list[ArchivedEvent]:
-    """The events with these ids as a user's function gets them, in order."""
-    deliveries = _deliveries(connection, ids)
-    found: list[ArchivedEvent] = []
-    for part in chunked(ids, IDS_PER_STATEMENT):
+def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[ArchivedEvent]:
+    """Load the events with these row IDs (ascending) for an archive function."""
+    events: list[ArchivedEvent] = []
+    for part in in_parts(ids, IDS_PER_STATEMENT):
+        deliveries = _load_deliveries(connection, part)
         rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(part)).order_by(outbox_event.c.id))
-        found += [
-            ArchivedEvent(
-                row.id, _message(row), row.more_destinations, clock.aware(row.recorded_at), deliveries.get(row.id, [])
-            )
-            for row in rows
-        ]
-    return found
+        for row in rows:
+            recorded_at, outcomes = clock.aware(row.recorded_at), sorted(deliveries[row.id])
+            events.append(ArchivedEvent(row.id, _to_message(row), row.more_destinations, recorded_at, outcomes))
+    return events
 
 
-def _deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, list[ArchivedDelivery]]:
-    found: dict[int, list[ArchivedDelivery]] = {}
-    receipt, parked = outbox_receipt.c, outbox_parked.c
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        for row in connection.execute(
-            select(outbox_receipt).where(receipt.id.in_(part)).order_by(receipt.id, receipt.destination_no)
-        ):
-            found.setdefault(row.id, []).append(
-                ArchivedDelivery(
-                    row.destination_no,
-                    "SENT",
-                    clock.aware(row.sent_at),
-                    row.relay,
-                    row.broker_partition,
-                    row.broker_offset,
-                    None,
-                )
-            )
-        ended = select(parked.id, parked.destination_no, parked.state, parked.error_at, parked.error)
-        for number, destination_no, state, moment, error in connection.execute(
-            ended.where(parked.state.in_(ENDED), parked.id.in_(part)).order_by(parked.id, parked.destination_no)
-        ):
-            found.setdefault(number, []).append(
-                ArchivedDelivery(destination_no, state, clock.aware(moment), None, None, None, error)
-            )
-    return {number: sorted(rows) for number, rows in found.items()}
+def _load_deliveries(connection: Connection, ids: Sequence[int]) -> dict[int, list[ArchivedDelivery]]:
+    deliveries: dict[int, list[ArchivedDelivery]] = defaultdict(list)
+    for row in connection.execute(select(outbox_receipt).where(outbox_receipt.c.id.in_(ids))):
+        sent_at, partition, offset = clock.aware(row.sent_at), row.broker_partition, row.broker_offset
+        deliveries[row.id].append(
+            ArchivedDelivery(row.destination_no, "SENT", sent_at, row.relay, partition, offset, None)
+        )
+    parked = outbox_parked.c
+    query = select(parked.id, parked.destination_no, parked.state, parked.error_at, parked.error)
+    for row in connection.execute(query.where(parked.state.in_(DEAD_STATES), parked.id.in_(ids))):
+        deliveries[row.id].append(
+            ArchivedDelivery(row.destination_no, row.state, clock.aware(row.error_at), None, None, None, row.error)
+        )
+    return deliveries
 
 
-def _message(row: Any) -> Message:
+def _to_message(row: Any) -> Message:
     return Message(
         row.event_id,
         row.event_type,
@@ -140,14 +157,3 @@ def _message(row: Any) -> Message:
         row.destination,
         row.routing_key,
     )
-
-
-def _keep(dialect: PruneDialect) -> str:
-    # Not INSERT IGNORE, which would also swallow values that do not fit.
-    if dialect.dialect == "mysql":
-        return " ON DUPLICATE KEY UPDATE event_id = VALUES(event_id)"
-    return " ON CONFLICT ({key}) DO NOTHING"
-
-
-def _prefixed(columns: str) -> str:
-    return ", ".join(f"e.{name}" for name in columns.split(", "))

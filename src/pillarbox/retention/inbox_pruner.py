@@ -1,47 +1,57 @@
-"""Removing marks, and what is done outside, older than anything that the broker can still deliver; gently."""
+"""Delete inbox records and completed external effects once the broker can no longer redeliver their events.
+
+``inbox_event.applied_at`` has no index, because an index would slow down every insert and pruning runs rarely. The
+pruner scans the primary key instead. Pillarbox's event IDs are ordered by time, so a consumer's old records are adjacent.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from sqlalchemy import Connection, Engine, text
 
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.db import clock
-from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import with_paramstyle
-from pillarbox.db.schema import inbox_effect
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError
 from pillarbox.inbox.sql.effect_admin import count_done, remove_done
 from pillarbox.logs import get_logger
-from pillarbox.retention.policy import Pace
-from pillarbox.retention.pruner import Step
+from pillarbox.retention.policy import Throttle
+from pillarbox.retention.pruner import StepResult
 
-log = get_logger("pillarbox.inbox.inbox")
+log = get_logger("pillarbox.retention")
 
 DAY: Final = 86_400.0
 HORIZON: Final = 7 * DAY
-"""Kafka keeps a message for so long by default (``log.retention.hours`` 168), and may deliver it until then."""
+"""Kafka's default retention (``log.retention.hours=168``). Kafka can redeliver a message for this long."""
 
-_PAGE: Final = 1_000
-_PAGES: Final = 20
-_TRIES: Final = 2
+MAX_BATCH: Final = 1_000
+_PAGE_SIZE: Final = 1_000
+_PAGES_PER_STEP: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class InboxRules:
-    """Which marks go. ``keep`` and ``horizon`` are seconds, ``consumer`` None means all of them.
+class InboxPruneSettings:
+    """Settings for an :class:`InboxPruner`.
 
-    ``horizon`` is how long after its first delivery an event may come again: the broker's retention, plus what waits in
-    retry and dead-letter queues. It is the floor: ``keep`` must be longer, else ConfigError (PB-001). An event whose
-    mark is gone is applied again if it still comes.
+    If an event is redelivered after its inbox record was deleted, the consumer processes it a second time.
 
-    >>> InboxRules().keep / DAY
-    30.0
+    Args:
+        keep: Seconds to keep a record. It must be longer than ``horizon``. Defaults to 30 days.
+        horizon: For how many seconds after its first delivery an event can be redelivered. This is the broker's
+            retention plus the time spent in retry and dead-letter queues. Defaults to 7 days.
+        consumer: Delete only this consumer's records, and no external effects. Defaults to all consumers.
+        batch: The maximum number of records per transaction, up to 1,000. Defaults to 500.
+        rate: The maximum number of records deleted per second. Defaults to 0, which means no limit.
+        share: The maximum fraction of the time spent deleting. Defaults to 0.5.
+
+    Raises:
+        ConfigError: ``keep`` is not longer than ``horizon``, or ``batch`` is too large (PB-001).
+
+    Example:
+        >>> settings = InboxPruneSettings(keep=14 * DAY, consumer="billing")
     """
 
     keep: float = 30 * DAY
@@ -54,158 +64,138 @@ class InboxRules:
     def __post_init__(self) -> None:
         if not 0 < self.horizon < self.keep:
             raise ConfigError(
-                f"Marks would be kept for {self.keep / DAY:g} days, and the broker may deliver an event again for "
-                f"{self.horizon / DAY:g} days.",
-                fix="Keep them longer than that; or say that the broker forgets sooner (--redelivery-window), if it does.",
+                f"Inbox records would be kept for {self.keep / DAY:g} days, but the broker may deliver an event again"
+                f" for {self.horizon / DAY:g} days.",
+                fix="Keep the records longer than that. If the broker's retention is shorter, set it with --horizon.",
             )
         if self.batch > MAX_BATCH:
-            raise ConfigError(f"A batch has at most {MAX_BATCH} marks, got {self.batch}.", fix="Take fewer.")
+            raise ConfigError(
+                f"A batch can have at most {MAX_BATCH} inbox records, got {self.batch}.", fix="Use a smaller batch."
+            )
 
 
 class InboxPruner:
-    """Removes old marks, then old effects that are done, a small batch a step, each in a transaction of its own. For
-    one thread. With a ``consumer`` in its rules, the marks of that one only.
+    """Deletes old inbox records and then old completed effects, one batch per call of :meth:`step`.
 
-    ``step()`` never sleeps: the caller does, for ``pause`` seconds. It walks along each consumer's marks once; ending
-    anywhere loses nothing, and several pruners at once only do the same work twice.
+    A step is one short transaction and never sleeps. The process can stop at any time without losing data. An instance
+    is not thread-safe and makes a single run. Concurrent pruners are safe, but repeat each other's work.
 
-        pruner = InboxPruner(relay_engine(url, pool_size=1, timeouts=Timeouts(lock=1)), InboxRules(keep=30 * DAY))
-        while not (step := pruner.step()).finished:
-            stopping.wait(step.pause)
+    Args:
+        engine: An engine for the inbox's database, with a short lock timeout.
+        settings: What to delete, and how fast.
+        clock: The clock that measures the duration of a batch. Defaults to the system's clock.
+        dry_run: Only count what would be deleted. Defaults to False.
 
-    Raises what :class:`.Transactions` raises, except DatabaseBusyError, which only makes it pause.
+    Attributes:
+        removed: The number of inbox records deleted so far, by consumer.
+        effects_removed: The number of external effects deleted so far.
+
+    Example:
+        pruner = InboxPruner(engine, InboxPruneSettings(keep=30 * 86_400))
+        while not (result := pruner.step()).finished:
+            time.sleep(result.pause)
     """
 
-    def __init__(self, engine: Engine, rules: InboxRules, *, clock: Clock | None = None, dry: bool = False) -> None:
-        self._rules = rules
-        self._tables = Transactions(engine, tries=_TRIES)
-        self._clock = clock or SystemClock()
-        self._pace = Pace(batch=rules.batch, rate=0.0 if dry else rules.rate, share=1.0 if dry else rules.share)
-        self._dry = dry
-        self._consumer = rules.consumer
-        self._after = ""
-        self._marks_over = False
-        self._over = False
+    def __init__(
+        self, engine: Engine, settings: InboxPruneSettings, *, clock: Clock | None = None, dry_run: bool = False
+    ) -> None:
         self.removed: dict[str, int] = {}
-        """Marks removed so far (with ``dry``: that would be), by consumer."""
         self.effects_removed = 0
-        """The same of effects."""
+        self._settings = settings
+        self._database = Transactions(engine, tries=2)
+        self._clock = clock or SystemClock()
+        rate, share = (0.0, 1.0) if dry_run else (settings.rate, settings.share)
+        self._throttle = Throttle(batch=settings.batch, rate=rate, share=share)
+        self._dry_run = dry_run
+        self._consumer = settings.consumer
+        self._after = ""  # The event ID that the scan of this consumer's records has reached.
+        self._records_finished = False
+        self._finished = False
 
-    def step(self) -> Step:
-        """Remove one batch; see the class."""
+    def step(self) -> StepResult:
+        """Delete one batch. A lock conflict only results in a longer pause.
+
+        Returns:
+            The number of deleted rows, the seconds to wait before the next step, and whether the run is complete.
+
+        Raises:
+            DatabaseUnavailableError: The database cannot be reached (PB-004).
+            AccessDeniedError: The user lacks a privilege (PB-008).
+        """
+        started_at = self._clock.monotonic()
         try:
-            began = self._clock.monotonic()
-            removed = self._effects() if self._marks_over else self._batch()
+            removed = self._prune_effects() if self._records_finished else self._prune_records()
         except DatabaseBusyError as error:
             log.info("the database is busy, pausing: %s", error.message)
-            return Step(0, self._pace.after_conflict())
-        return Step(removed, self._pace.after(removed, self._clock.monotonic() - began), self._over)
+            return StepResult(0, self._throttle.record_conflict())
+        pause = self._throttle.record_batch(removed, self._clock.monotonic() - started_at)
+        return StepResult(removed, pause, self._finished)
 
-    def _batch(self) -> int:
-        consumer = self._consumer or self._next("")
+    def _prune_records(self) -> int:
+        consumer = self._consumer or self._move_to_next_consumer("")
         if consumer is None:
             return 0
-        old, last = self._tables.read(partial(self._walk, consumer))
-        count = len(old)
-        if old and not self._dry:
-            count = self._tables.write(lambda c: remove(c, consumer, old, self._rules.keep))
+        event_ids, next_after = self._database.read(partial(self._find_expired, consumer=consumer))
+        count = len(event_ids)
+        if event_ids and not self._dry_run:
+            count = self._database.write(partial(self._delete_records, consumer=consumer, event_ids=event_ids))
         self.removed[consumer] = self.removed.get(consumer, 0) + count
-        if last is not None:
-            self._after = last
+        if next_after is not None:
+            self._after = next_after
         else:
-            self._next(consumer)
+            self._move_to_next_consumer(consumer)
         return count
 
-    def _walk(self, consumer: str, connection: Connection) -> tuple[list[str], str | None]:
-        """Old marks for a batch, and where to go on; None at this consumer's end."""
-        after = self._after
-        for _ in range(_PAGES):
-            found = marks_after(connection, consumer, after, _PAGE, self._rules.keep)
-            if len(found.old) > self._pace.batch:
-                batch = found.old[: self._pace.batch]
-                return batch, batch[-1]
-            if found.old or found.last is None:
-                return found.old, found.last
-            after = found.last
+    def _find_expired(self, connection: Connection, consumer: str) -> tuple[list[str], str | None]:
+        """Return up to one batch of event IDs, and the ID after which to continue, or None after the last record."""
+        query = text(
+            f"SELECT event_id, CASE WHEN applied_at < {self._cutoff(connection)} THEN 1 ELSE 0 END FROM inbox_event"
+            " WHERE consumer = :consumer AND event_id > :after ORDER BY event_id LIMIT :limit"
+        )
+        after, batch = self._after, self._throttle.batch
+        for _ in range(_PAGES_PER_STEP):
+            rows = connection.execute(query, {"consumer": consumer, "after": after, "limit": _PAGE_SIZE}).all()
+            expired = [event_id for event_id, is_expired in rows if is_expired]
+            if len(expired) > batch:
+                return expired[:batch], expired[batch - 1]
+            if len(rows) < _PAGE_SIZE:
+                return expired, None
+            after = rows[-1][0]
+            if expired:
+                return expired, after
         return [], after
 
-    def _next(self, consumer: str) -> str | None:
-        """Go on with the consumer behind this one."""
+    def _delete_records(self, connection: Connection, consumer: str, event_ids: list[str]) -> int:
+        return dialect_of(connection).delete_inbox_records(connection, consumer, event_ids, self._cutoff(connection))
+
+    def _cutoff(self, connection: Connection) -> str:
+        """Return SQL for the time before which records have expired."""
+        return dialect_of(connection).now_plus(f"{-self._settings.keep:.3f}")
+
+    def _move_to_next_consumer(self, current: str) -> str | None:
         self._after = ""
         self._consumer = None
-        if self._rules.consumer is None:
-            self._consumer = self._tables.read(lambda c: next_consumer(c, consumer))
-        self._marks_over = self._consumer is None
-        self._over = self._marks_over and self._rules.consumer is not None
+        if self._settings.consumer is None:
+            self._consumer = self._database.read(partial(next_consumer, after=current))
+        self._records_finished = self._consumer is None
+        self._finished = self._settings.consumer is not None
         return self._consumer
 
-    def _effects(self) -> int:
-        if self._over or not self._tables.read(lambda c: has_table(c, inbox_effect.name)):  # an inbox of revision 0001
-            self._over = True
+    def _prune_effects(self) -> int:
+        if self._finished:
             return 0
-        if self._dry:
-            self._over = True
-            removed = self._tables.read(lambda c: count_done(c, self._rules.keep))
+        keep = self._settings.keep
+        if self._dry_run:
+            removed = self._database.read(lambda connection: count_done(connection, keep))
         else:
-            removed = self._tables.write(lambda c: remove_done(c, self._rules.keep, self._pace.batch))
-            self._over = removed == 0
+            removed = self._database.write(lambda connection: remove_done(connection, keep, self._throttle.batch))
+        self._finished = self._dry_run or removed == 0
         self.effects_removed += removed
         return removed
 
 
-# JOINED Taking old marks out of the inbox, by whole primary keys, along the primary key.
-# JOINED
-# JOINED ``applied_at`` has no index: it would cost every mark, and a run that removes once a day can walk. With time-ordered
-# JOINED event ids (Pillarbox's own) the old marks of a consumer are beside each other.
-MAX_BATCH: Final = 1_000
-"""Marks of one statement."""
-
-
-class Marks(NamedTuple):
-    """A stretch of one consumer's marks: the old ones, and the last id of the stretch (None: it was the end)."""
-
-    old: list[str]
-    last: str | None
-
-
 def next_consumer(connection: Connection, after: str) -> str | None:
-    """The first consumer behind this one in the order of the key; None at the end."""
-    sql = text("SELECT MIN(consumer) FROM inbox_event WHERE consumer > :after")
-    found: str | None = connection.execute(sql, {"after": after}).scalar()
-    return found
-
-
-def marks_after(connection: Connection, consumer: str, after: str, limit: int, keep: float) -> Marks:
-    """The next ``limit`` marks behind the event id ``after``; old are those applied more than ``keep`` seconds ago."""
-    is_old = f"applied_at < {clock.after(connection, f'{-keep:.3f}')}"
-    sql = text(
-        f"SELECT event_id, CASE WHEN {is_old} THEN 1 ELSE 0 END FROM inbox_event"
-        " WHERE consumer = :consumer AND event_id > :after ORDER BY event_id LIMIT :limit"
-    )
-    rows = connection.execute(sql, {"consumer": consumer, "after": after, "limit": limit}).all()
-    return Marks([row[0] for row in rows if row[1]], rows[-1][0] if len(rows) == limit else None)
-
-
-def remove(connection: Connection, consumer: str, event_ids: Sequence[str], keep: float) -> int:
-    """Delete these marks, if they are still older than ``keep`` seconds; returns how many there were."""
-    if not event_ids:
-        return 0
-    name, style = connection.dialect.name, connection.dialect.paramstyle
-    is_old = f"applied_at < {clock.after(connection, f'{-keep:.3f}')}".replace("\\:", ":")
-    if name == "postgresql":
-        sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id = ANY(CAST(? AS varchar[])) AND {is_old}"
-        return connection.exec_driver_sql(with_paramstyle(sql, style), (consumer, list(event_ids))).rowcount
-    if name == "sqlite":
-        sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id IN ({_marks(event_ids)}) AND {is_old}"
-        return connection.exec_driver_sql(with_paramstyle(sql, style), (consumer, *event_ids)).rowcount
-    # Looked up key by key: a range would wait for, or lock, the marks that consumers are making in between.
-    listed = " UNION ALL ".join(["SELECT ? AS event_id", *["SELECT ?"] * (len(event_ids) - 1)])
-    sql = (
-        f"DELETE e FROM ({listed}) AS k STRAIGHT_JOIN inbox_event AS e FORCE INDEX (PRIMARY)"
-        f" ON e.consumer = ? AND e.event_id = k.event_id WHERE e.{is_old}"
-    )
-    return connection.exec_driver_sql(with_paramstyle(sql, style), (*event_ids, consumer)).rowcount
-
-
-def _marks(items: Sequence[str]) -> str:
-    return ", ".join("?" * len(items))
+    """Return the name of the first consumer in the inbox that sorts after ``after``, or None."""
+    query = text("SELECT MIN(consumer) FROM inbox_event WHERE consumer > :after")
+    consumer: str | None = connection.execute(query, {"after": after}).scalar()
+    return consumer

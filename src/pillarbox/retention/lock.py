@@ -1,7 +1,7 @@
-"""One pruner at a time for one outbox: a lock that ends with its connection, whatever ends that.
+"""The lock that lets only one pruner work on an outbox at a time.
 
-Politeness, not safety: two pruners at once would pass over each other's rows. MySQL and MariaDB: GET_LOCK. PostgreSQL:
-a session's advisory lock. SQLite: a lock on a file beside the database.
+The lock only avoids wasted work. Concurrent pruners are safe, because each skips the rows that another has locked.
+If the process dies, the database or the operating system releases the lock.
 """
 
 from __future__ import annotations
@@ -11,107 +11,102 @@ from typing import Final, Protocol
 
 from sqlalchemy import Connection, Engine, exc
 
+from pillarbox.db.dialects import AdvisoryLock, dialect_of
 from pillarbox.db.naming import naming_of
-from pillarbox.db.pooler import transaction_setup_sql
-from pillarbox.db.raw_sql import fetch
+from pillarbox.db.pooler import settings_of
+from pillarbox.db.raw import fetch
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.prune")
+log = get_logger("pillarbox.retention")
 
-_NUMBER: Final = 0x70696C6C617263  # the number after that of `init`
+_LOCK_NUMBER: Final = 0x70696C6C617263  # One more than the number of the migration lock.
 
 
-class Turn(Protocol):
-    """The right to prune."""
+class PruneLock(Protocol):
+    """A non-blocking lock on pruning one outbox."""
 
-    def take(self) -> bool:
-        """Take it, or confirm that it is still held. False: another pruner has it."""
+    def try_acquire(self) -> bool:
+        """Acquire the lock, or confirm that it is still held. Return False if another pruner holds it."""
         ...
 
-    def leave(self) -> None:
-        """Give it back."""
+    def release(self) -> None:
+        """Release the lock if it is held."""
         ...
 
 
-def turn(engine: Engine) -> Turn:
-    """The turn for the engine's outbox; not taken yet."""
+def create_prune_lock(engine: Engine) -> PruneLock:
+    """Return the lock for the engine's outbox, without acquiring it."""
     naming = naming_of(engine)
-    if engine.dialect.name == "sqlite":
-        return FileTurn(f"{engine.url.database}-{naming.prefix}prune")
-    if engine.dialect.name == "postgresql":
-        number = naming.number(_NUMBER)
-        unlock = f"SELECT pg_advisory_unlock({number})"
-        return SessionTurn(engine, f"SELECT pg_try_advisory_lock({number})", "SELECT true", unlock)
-    name = naming.mysql_lock("pillarbox.prune.")
-    still = f"SELECT IS_USED_LOCK({name}) = CONNECTION_ID()"
-    return SessionTurn(engine, f"SELECT GET_LOCK({name}, 0)", still, f"SELECT RELEASE_LOCK({name})")
+    queries = dialect_of(engine).advisory_lock(naming, number=_LOCK_NUMBER, name="pillarbox.prune.")
+    if queries is None:
+        return _FileLock(f"{engine.url.database}-{naming.prefix}prune")
+    return _SessionLock(engine, queries)
 
 
-class SessionTurn:
-    """A lock of a session, on a connection that does nothing else. Closing that connection ends the lock."""
+class _SessionLock:
+    """An advisory lock on a dedicated connection."""
 
-    def __init__(self, engine: Engine, take: str, still: str, unlock: str) -> None:
+    def __init__(self, engine: Engine, queries: AdvisoryLock) -> None:
         self._engine = engine
-        self._unlock = unlock
-        self._take = take
-        self._still = still
+        self._queries = queries
         self._connection: Connection | None = None
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         if self._connection is not None:
             try:
-                if fetch(self._connection, self._still)[0][0]:
+                if fetch(self._connection, self._queries.is_held)[0][0]:
                     return True
             except exc.DBAPIError as error:
                 if not error.connection_invalidated:
                     raise
-            self.leave()
-        # No transaction stays open on it: it would hold back purge and vacuum for as long as the run takes.
+            self.release()
+        # An open transaction would delay InnoDB's purge and PostgreSQL's vacuum for the whole run.
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         self._connection = connection
-        if transaction_setup_sql(connection):
-            # A pooler keeps the session for us as long as the transaction, and ends it when we are gone in the middle.
+        if settings_of(connection):
+            # A connection pooler reserves the server session only during a transaction. If the client disconnects
+            # during that transaction, the pooler closes the session, which releases the lock.
             connection.exec_driver_sql("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")
-        taken = bool(fetch(connection, self._take)[0][0])
-        if not taken:
-            self.leave()
-        return taken
+        is_acquired = bool(fetch(connection, self._queries.try_acquire)[0][0])
+        if not is_acquired:
+            self.release()
+        return is_acquired
 
-    def leave(self) -> None:
+    def release(self) -> None:
         if self._connection is None:
             return
         connection, self._connection = self._connection, None
         try:
-            fetch(connection, self._unlock)  # the next one need not wait until the server notices the end
+            fetch(connection, self._queries.release)  # The server may take a moment to notice the disconnect.
         except exc.DBAPIError as error:
-            log.debug("the lock ends with its connection: %s", error)
+            log.debug("could not release the prune lock; closing its connection instead: %s", error)
         finally:
-            connection.invalidate()  # closed, not pooled: a pooled session might keep the lock
+            connection.invalidate()  # A connection that returned to the pool might still hold the lock.
             connection.close()
 
 
-class FileTurn:
-    """A lock on a file, for the processes and threads of one host: SQLite has no others."""
+class _FileLock:
+    """A lock on a file next to a SQLite database. All users of such a database run on the same host."""
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._file: int | None = None
+        self._descriptor: int | None = None
 
-    def take(self) -> bool:
-        import fcntl  # absent on Windows, where one pruner at a time is up to you
+    def try_acquire(self) -> bool:
+        import fcntl  # Windows does not have this module.
 
-        if self._file is not None:
+        if self._descriptor is not None:
             return True
-        file = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(self._path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(file)
+            os.close(descriptor)
             return False
-        self._file = file
+        self._descriptor = descriptor
         return True
 
-    def leave(self) -> None:
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
+    def release(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None

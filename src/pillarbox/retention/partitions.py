@@ -1,218 +1,145 @@
-"""Dropping whole partitions of outbox_event and outbox_receipt, where a DBA made some by RANGE (id)."""
+"""Drop whole table partitions, if a DBA has partitioned ``outbox_event`` or ``outbox_receipt`` by RANGE (id).
+
+Dropping a partition is cheap and writes no rows to the transaction log. However, it briefly locks the table
+exclusively, so it waits for every transaction that has used the table, up to the engine's lock timeout.
+
+PostgreSQL and MySQL require every unique key of a partitioned table to contain the partition column. The unique key on
+``event_id`` therefore has to become ``(event_id, id)``, which no longer rejects duplicate event IDs.
+"""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from sqlalchemy import Connection, Engine
 
-from pillarbox.db.event_rows import PruneDialect, any_work, destinations, dialect_of
-from pillarbox.db.inspection import detect_capabilities
-from pillarbox.db.ranges import drop_stale
-from pillarbox.db.raw_sql import fetch
-from pillarbox.db.status_view import range_column
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects.base import TablePartition
+from pillarbox.db.event_rows import count_destinations, has_queued_ids
+from pillarbox.db.ranges import delete_stale_ranges
+from pillarbox.db.raw import fetch
+from pillarbox.db.status_view import of_range
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PruneLockedError, UnsupportedPartitioningError
-from pillarbox.retention.lock import turn
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.selection import Bounds, bounds
+from pillarbox.retention.lock import create_prune_lock
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.selection import PruneScope, read_scope
 
-__all__ = ["EventPartition", "drop_partitions"]
+_PAGE_SIZE: Final = 5_000
 
 
-def drop_partitions(engine: Engine, keep: Keep, *, dry_run: bool = False) -> Iterator[EventPartition]:
-    """Drop the partitions of which every event was sent long enough ago; yields each, after it was dropped.
+def drop_partitions(engine: Engine, keep: RetentionPeriods, *, dry_run: bool = False) -> Iterator[TablePartition]:
+    """Drop the table partitions in which every event was published and has expired.
 
-    The lowest first, and no further than the first one that must stay. Receipts go after their events. The highest id
-    is never in a partition that goes. With ``dry_run`` nothing is dropped, and only partitions of events are found.
+    This starts with the lowest partition and stops at the first one that must be kept. The partition with the highest
+    row ID is always kept. Partitions of receipts are dropped after those of their events.
 
-    Raises UnsupportedPartitioningError (PB-072), PruneLockedError (PB-070), DatabaseBusyError (PB-031) when a long transaction keeps the
-    table's lock away: run it again.
+    Args:
+        engine: An engine for the outbox's database, with a short lock timeout.
+        keep: The retention periods.
+        dry_run: Drop nothing, and yield the partitions of events that would be dropped. Defaults to False.
+
+    Yields:
+        Each partition, after it was dropped.
+
+    Raises:
+        UnsupportedPartitioningError: Neither table is partitioned by RANGE (id) (PB-072).
+        PruneLockedError: Another pruner is running (PB-070).
+        DatabaseBusyError: A long transaction prevents locking the table. Try again later (PB-031).
     """
-    tables = Transactions(engine, tries=1)
-    dialect = dialect_of(tables.read(detect_capabilities))
-    mine = turn(engine)
-    if not mine.take():
-        raise PruneLockedError("Another pruner is at work on this database.")
+    database, dialect = Transactions(engine, tries=1), dialect_of(engine)
+    lock = create_prune_lock(engine)
+    if not lock.try_acquire():
+        raise PruneLockedError("Another pruner is running on this database.")
     try:
-        limits = tables.read(partial(bounds, dialect=dialect, keep=keep))
-        of_events = tables.read(partial(partitions_of, dialect=dialect, table="outbox_event"))
-        of_receipts = tables.read(partial(partitions_of, dialect=dialect, table="outbox_receipt"))
-        if not of_events and not of_receipts:
+        scope = database.read(partial(read_scope, keep=keep))
+        event_partitions = database.read(partial(dialect.list_table_partitions, table="outbox_event"))
+        receipt_partitions = database.read(partial(dialect.list_table_partitions, table="outbox_receipt"))
+        if not event_partitions and not receipt_partitions:
             raise UnsupportedPartitioningError("Neither outbox_event nor outbox_receipt is partitioned by RANGE (id).")
-        yield from _events(tables, dialect, of_events, limits, dry_run)
+        yield from _drop_event_partitions(database, event_partitions, scope, dry_run)
         if not dry_run:
-            yield from _receipts(tables, dialect, of_receipts, limits)
+            yield from _drop_receipt_partitions(database, receipt_partitions, scope)
     finally:
-        mine.leave()
+        lock.release()
 
 
-def _events(
-    tables: Transactions, dialect: PruneDialect, found: list[EventPartition], limits: Bounds, dry_run: bool
-) -> Iterator[EventPartition]:
-    for one in found:
-        rows = _finished_rows(tables, dialect, one, limits)
-        if rows is None or not (dry_run or tables.write(partial(drop, dialect=dialect, partition=one, rows=rows))):
+def _drop_event_partitions(
+    database: Transactions, partitions: list[TablePartition], scope: PruneScope, dry_run: bool
+) -> Iterator[TablePartition]:
+    for partition in partitions:
+        row_count = _count_if_all_expired(database, partition, scope)
+        if row_count is None:
             return
-        if limits.ranges and not dry_run:
-            tables.write(partial(drop_stale, after=0, to=one.high - 1))
-        yield one
+        if not dry_run:
+            if not database.write(partial(_drop_partition, partition=partition, expected_rows=row_count)):
+                return
+            if scope.has_ranges:
+                database.write(partial(delete_stale_ranges, after=0, to=partition.high - 1))
+        yield partition
 
 
-def _finished_rows(tables: Transactions, dialect: PruneDialect, one: EventPartition, limits: Bounds) -> int | None:
-    """How many events the partition has, None when one of them must stay. Read in pages, so that none takes long."""
-    if one.high > min(limits.highest, limits.end):
-        return None
-    if tables.read(partial(has_work, dialect=dialect, partition=one, bounds=limits)):
-        return None
-    rows, after = 0, one.low - 1
-    while True:
-        page = tables.read(
-            lambda c, behind=after: events_all_sent(c, dialect, one, limits, behind)  # type: ignore[misc]
-        )
-        if not page.sent:
-            return None
-        rows += page.rows
-        if page.after is None:
-            return rows
-        after = page.after
-
-
-def _receipts(
-    tables: Transactions, dialect: PruneDialect, found: list[EventPartition], limits: Bounds
-) -> Iterator[EventPartition]:
-    for one in found:
-        if one.high > limits.highest or tables.read(partial(in_use, partition=one, bounds=limits)):
+def _drop_receipt_partitions(
+    database: Transactions, partitions: list[TablePartition], scope: PruneScope
+) -> Iterator[TablePartition]:
+    for partition in partitions:
+        if partition.high > scope.highest_id or database.read(partial(_needs_receipts, ids=partition, scope=scope)):
             return
-        tables.write(partial(drop, dialect=dialect, partition=one, rows=-1))
-        yield one
+        database.write(partial(_drop_partition, partition=partition))
+        yield partition
 
 
-# JOINED Whole partitions of tables that a DBA partitioned by RANGE (id): dropped when everything in them has been sent.
-# JOINED
-# JOINED Dropping costs next to nothing and writes no rows to the log, but takes the table's exclusive lock for a moment, and
-# JOINED waits for every transaction that has used the table: at most the engine's lock time-out, else it is tried another time.
-# JOINED
-# JOINED Unique keys of a partitioned table must contain the partition column, on PostgreSQL and on MySQL alike: the one on
-# JOINED event_id has to become (event_id, id), which refuses a second event with the same event id no more.
-_PAGE: Final = 5_000
-_RANGE: Final = re.compile(r"^FOR VALUES FROM \('?(\d+|MINVALUE)'?\) TO \('?(\d+)'?\)$")
+def _count_if_all_expired(database: Transactions, partition: TablePartition, scope: PruneScope) -> int | None:
+    """Return the number of events in the partition, or None if one of them must be kept.
 
-
-class EventPartition(NamedTuple):
-    """A partition of ``table`` with the ids from ``low`` up to but without ``high``."""
-
-    table: str
-    name: str
-    low: int
-    high: int
-
-
-def partitions_of(connection: Connection, dialect: PruneDialect, table: str) -> list[EventPartition]:
-    """The partitions of a table that have an upper end, lowest first; none when it is not partitioned by its id."""
-    if dialect.dialect == "postgresql":
-        rows = fetch(
-            connection,
-            "SELECT i.inhrelid::regclass::text, pg_get_expr(c.relpartbound, c.oid) FROM pg_inherits i"
-            " JOIN pg_class c ON c.oid = i.inhrelid JOIN pg_partitioned_table p ON p.partrelid = i.inhparent"
-            f" WHERE i.inhparent = '{table}'::regclass AND p.partstrat = 'r' AND pg_get_partkeydef(i.inhparent)"
-            " = 'RANGE (id)'",
-        )
-        bounded = [(name, _RANGE.match(text)) for name, text in rows]
-        ends = [(name, found[1], int(found[2])) for name, found in bounded if found]
-        return sorted(
-            (EventPartition(table, name, 0 if low == "MINVALUE" else int(low), high) for name, low, high in ends),
-            key=lambda one: one.low,
-        )
-    if dialect.dialect == "mysql":
-        return _on_mysql(connection, table)
-    return []
-
-
-def _on_mysql(connection: Connection, table: str) -> list[EventPartition]:
-    rows = fetch(
-        connection,
-        "SELECT partition_name, partition_description FROM information_schema.partitions"
-        f" WHERE table_schema = DATABASE() AND table_name = '{table}' AND partition_method = 'RANGE'"
-        " AND partition_expression IN ('id', '`id`') ORDER BY partition_ordinal_position",
-    )
-    found, low = [], 0
-    for name, end in rows:
-        if not str(end).isdecimal():  # MAXVALUE: where new rows go
-            break
-        found.append(EventPartition(table, name, low, int(end)))
-        low = int(end)
-    return found
-
-
-def events_all_sent(
-    connection: Connection, dialect: PruneDialect, partition: EventPartition, bounds: Bounds, after: int
-) -> Page:
-    """Look at the next events behind the id ``after``: whether each has an old receipt for every destination."""
-    by_range = (
-        f" + CASE WHEN {range_column('sent_at')} <= '{bounds.sent_until}' THEN 1 ELSE 0 END" if bounds.ranges else ""
-    )
-    rows = fetch(
-        connection,
-        "SELECT e.id, e.more_destinations, (SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id"
-        f" AND r.sent_at <= '{bounds.sent_until}'){by_range} FROM outbox_event e"
-        f" WHERE e.id > {after:d} AND e.id >= {partition.low:d} AND e.id < {partition.high:d}"
-        f" ORDER BY e.id LIMIT {_PAGE}",
-    )
-    sent = all(count == destinations(more) for _, more, count in rows)
-    return Page(sent, len(rows), rows[-1][0] if len(rows) == _PAGE else None)
-
-
-class Page(NamedTuple):
-    """Whether all ``rows`` of a page are sent, and where the next page begins, None at the end."""
-
-    sent: bool
-    rows: int
-    after: int | None
-
-
-def has_work(connection: Connection, dialect: PruneDialect, partition: EventPartition, bounds: Bounds) -> bool:
-    """Whether any id of the partition's range is ready or parked."""
-    return any_work(connection, dialect, (partition.low, partition.high - 1), bounds.partitions)
-
-
-def in_use(connection: Connection, partition: EventPartition, bounds: Bounds) -> bool:
-    """For a partition of receipts: whether an event of its range is still there, or a receipt is too young."""
-    within = f"id >= {partition.low:d} AND id < {partition.high:d}"
-    return bool(
-        fetch(connection, f"SELECT 1 FROM outbox_event WHERE {within} LIMIT 1")
-        or fetch(connection, f"SELECT 1 FROM outbox_receipt WHERE {within} AND sent_at > '{bounds.sent_until}' LIMIT 1")
-    )
-
-
-def drop(connection: Connection, dialect: PruneDialect, partition: EventPartition, rows: int) -> bool:
-    """Drop the partition if, under the table's lock, it still has ``rows`` rows: a late commit would have added one.
-
-    ``rows`` below 0: whatever it has.
+    The events are read in pages, so that no statement runs for long.
     """
-    within = f"id >= {partition.low:d} AND id < {partition.high:d}"
-    with _locked(connection, dialect, partition.table):
-        if rows >= 0 and fetch(connection, f"SELECT COUNT(*) FROM {partition.table} WHERE {within}")[0][0] != rows:
+    if partition.high > min(scope.highest_id, scope.end_id):
+        return None
+    if database.read(
+        lambda connection: has_queued_ids(connection, partition.low, partition.high - 1, scope.partitions)
+    ):
+        return None
+    row_count, after = 0, partition.low - 1
+    while True:
+        page = database.read(partial(_read_page, after=after, end=partition.high, scope=scope))
+        if not all(is_expired for _, is_expired in page):
+            return None
+        row_count += len(page)
+        if len(page) < _PAGE_SIZE:
+            return row_count
+        after = page[-1][0]
+
+
+def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) -> list[tuple[int, bool]]:
+    """Return the row IDs of the next events, each with whether all its destinations have an expired receipt."""
+    receipts = f"(SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id AND r.sent_at <= '{scope.sent_until}')"
+    if scope.has_ranges:
+        receipts += f" + CASE WHEN {of_range('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
+    rows = fetch(
+        connection,
+        f"SELECT e.id, e.more_destinations, {receipts} FROM outbox_event e"
+        f" WHERE e.id > {after:d} AND e.id < {end:d} ORDER BY e.id LIMIT {_PAGE_SIZE}",
+    )
+    return [(row_id, receipt_count == count_destinations(more)) for row_id, more, receipt_count in rows]
+
+
+def _needs_receipts(connection: Connection, ids: TablePartition, scope: PruneScope) -> bool:
+    """Return True if one of these row IDs still has an event, or has a receipt that has not expired."""
+    condition = f"id >= {ids.low:d} AND id < {ids.high:d}"
+    recent_receipts = f"SELECT 1 FROM outbox_receipt WHERE {condition} AND sent_at > '{scope.sent_until}' LIMIT 1"
+    events = f"SELECT 1 FROM outbox_event WHERE {condition} LIMIT 1"
+    return bool(fetch(connection, events) or fetch(connection, recent_receipts))
+
+
+def _drop_partition(connection: Connection, partition: TablePartition, expected_rows: int | None = None) -> bool:
+    """Drop the partition and return True, unless a late commit has changed its number of rows since the check."""
+    dialect = dialect_of(connection)
+    count = f"SELECT COUNT(*) FROM {partition.table} WHERE id >= {partition.low:d} AND id < {partition.high:d}"
+    with dialect.lock_table(connection, partition.table):
+        if expected_rows is not None and fetch(connection, count)[0][0] != expected_rows:
             return False
-        if dialect.dialect == "postgresql":
-            connection.exec_driver_sql(f"DROP TABLE {partition.name}")
-        else:
-            connection.exec_driver_sql(f"ALTER TABLE {partition.table} DROP PARTITION `{partition.name}`")
+        connection.exec_driver_sql(dialect.drop_table_partition(partition))
     return True
-
-
-@contextmanager
-def _locked(connection: Connection, dialect: PruneDialect, table: str) -> Iterator[None]:
-    if dialect.dialect == "postgresql":
-        connection.exec_driver_sql(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
-        yield  # until the transaction ends
-        return
-    connection.exec_driver_sql(f"LOCK TABLES {table} WRITE")
-    try:
-        yield
-    finally:
-        connection.exec_driver_sql("UNLOCK TABLES")

@@ -1,4 +1,4 @@
-"""How long what is finished stays, and how gently it is taken away. Pure: no clock, no database."""
+"""How long events are kept, and how fast they are deleted."""
 
 from __future__ import annotations
 
@@ -10,22 +10,26 @@ from typing import Final
 from pillarbox.errors import ConfigError
 
 MAX_BATCH: Final = 10_000
-_SMALLEST_BATCH: Final = 10
-_REMEMBERED: Final = 31
-_ENOUGH: Final = 5
-_FIXED: Final = 50  # a batch costs something before its first event; counted as so many events
-_BUSY: Final = 3.0
-_NOISE: Final = 0.03
-_FIRST_BACK_OFF: Final = 0.25
-_LONGEST_BACK_OFF: Final = 30.0
+_MIN_BATCH: Final = 10
+_MAX_SAMPLES: Final = 31
+_MIN_SAMPLES: Final = 5
+_BATCH_OVERHEAD: Final = 50  # The fixed cost of a batch, expressed as a number of events.
+_SLOW_FACTOR: Final = 3.0
+_MIN_SLOW_SECONDS: Final = 0.03  # Shorter durations vary too much to indicate load.
+_MIN_BACKOFF: Final = 0.25
+_MAX_BACKOFF: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Keep:
-    """Seconds for which events stay after their end. ``dead`` None: dead and discarded events stay for ever.
+class RetentionPeriods:
+    """How long finished events are kept.
 
-    >>> Keep(sent=7 * 86_400).dead is None
-    True
+    Args:
+        sent: Seconds to keep an event after it was published. Defaults to 7 days.
+        dead: Seconds to keep dead letters and discarded events. Defaults to keeping them forever.
+
+    Raises:
+        ConfigError: A period is negative (PB-001).
     """
 
     sent: float = 7 * 86_400.0
@@ -33,62 +37,73 @@ class Keep:
 
     def __post_init__(self) -> None:
         if self.sent < 0 or (self.dead is not None and self.dead < 0):
-            raise ConfigError(f"Keep times are 0 or more seconds, got {self}.")
+            raise ConfigError(f"Retention periods must not be negative, got sent={self.sent} and dead={self.dead}.")
 
 
-class Pace:
-    """How large the next batch may be, and how long to rest after one: told each batch's size and duration.
+class Throttle:
+    """Chooses the size of the next batch and the pause before it, so that pruning does not overload the database.
 
-    Three rules, of which the longest rest counts:
+    The pause is the longest that ``rate``, ``share`` and the backoff require.
 
-    * **rate**: at most ``rate`` events a second, 0 for no limit;
-    * **share**: a batch is followed by a rest in proportion, so that removing takes at most ``share`` of one
-      connection's time (0.5: it rests as long as it worked);
-    * **busy**: a batch that took more than 3 times the median of the last 31, each event counted and 50 more for what a
-      batch costs anyhow, means that the database has other things to do. The rest doubles from 0.25 s up to 30 s and
-      the batch halves; each calm batch takes one step back. A lock conflict counts as busy. What stays slow for long
-      moves the median, and is the new normal: otherwise nothing would ever be removed on a database that got slower.
+    The throttle backs off after a lock conflict, or if a batch takes more than 3 times as long per event as the median
+    of the last 31 batches. Each time, the backoff doubles (from 0.25 s up to 30 s) and the batch size halves. Each
+    normal batch undoes one such step. A lasting slowdown raises the median and so becomes normal. Otherwise pruning
+    would never catch up on a database that has become slower.
 
-    >>> pace = Pace(batch=100, rate=1_000)
-    >>> pace.after(100, seconds=0.02)
-    0.08
+    Args:
+        batch: The maximum number of events per batch.
+        rate: The maximum number of events per second, or 0 for no limit.
+        share: The maximum fraction of the time spent deleting. With 0.5, each pause is as long as the batch before it.
+
+    Attributes:
+        batch: The number of events that the next batch may delete.
+
+    Example:
+        >>> throttle = Throttle(batch=100, rate=1_000)
+        >>> throttle.record_batch(100, seconds=0.02)
+        0.08
     """
 
     def __init__(self, *, batch: int = 500, rate: float = 0.0, share: float = 0.5) -> None:
         if not 1 <= batch <= MAX_BATCH or rate < 0 or not 0 < share <= 1:
-            raise ConfigError(f"A batch has 1 to {MAX_BATCH} events, a rate is 0 or more, a share above 0 and up to 1.")
-        self._largest = batch
+            raise ConfigError(
+                f"Invalid pruning limits: batch={batch}, rate={rate}, share={share}.",
+                fix=f"Use a batch of 1 to {MAX_BATCH}, a rate of 0 or more, and a share above 0 and at most 1.",
+            )
+        self.batch = batch
+        self._max_batch = batch
         self._rate = rate
         self._share = share
-        self._costs: deque[float] = deque(maxlen=_REMEMBERED)
-        self._back_off = 0.0
-        self.batch = batch
-        """Events that the next batch may take."""
+        self._costs: deque[float] = deque(maxlen=_MAX_SAMPLES)
+        self._backoff = 0.0
 
     @property
     def backing_off(self) -> bool:
-        """Whether the database looks busy."""
-        return self._back_off > 0
+        """True while the database appears to be busy."""
+        return self._backoff > 0
 
-    def after(self, events: int, seconds: float) -> float:
-        """Seconds to rest after a batch that removed ``events`` in ``seconds``."""
-        cost = seconds / (events + _FIXED)
-        busy = len(self._costs) >= _ENOUGH and seconds > _NOISE and cost > _BUSY * median(self._costs)
+    def record_batch(self, events: int, seconds: float) -> float:
+        """Record the size and duration of a batch, and return the seconds to pause."""
+        cost = seconds / (events + _BATCH_OVERHEAD)
+        is_measurable = len(self._costs) >= _MIN_SAMPLES and seconds > _MIN_SLOW_SECONDS
+        if is_measurable and cost > _SLOW_FACTOR * median(self._costs):
+            self._slow_down()
+        else:
+            self._speed_up()
         self._costs.append(cost)
-        self._slower() if busy else self._faster()
-        by_rate = events / self._rate - seconds if self._rate else 0.0
-        by_share = seconds * (1 / self._share - 1)
-        return max(by_rate, by_share, self._back_off)
+        rate_pause = events / self._rate - seconds if self._rate else 0.0
+        share_pause = seconds * (1 / self._share - 1)
+        return max(rate_pause, share_pause, self._backoff)
 
-    def after_conflict(self) -> float:
-        """Seconds to rest after a lock time-out or a deadlock: somebody else was in the way, and was right to be."""
-        self._slower()
-        return self._back_off
+    def record_conflict(self) -> float:
+        """Record a lock timeout or a deadlock, and return the seconds to pause."""
+        self._slow_down()
+        return self._backoff
 
-    def _slower(self) -> None:
-        self._back_off = min(_LONGEST_BACK_OFF, max(_FIRST_BACK_OFF, self._back_off * 2))
-        self.batch = max(min(_SMALLEST_BATCH, self._largest), self.batch // 2)
+    def _slow_down(self) -> None:
+        self._backoff = min(_MAX_BACKOFF, max(_MIN_BACKOFF, self._backoff * 2))
+        self.batch = max(min(_MIN_BATCH, self._max_batch), self.batch // 2)
 
-    def _faster(self) -> None:
-        self._back_off = self._back_off / 2 if self._back_off > _FIRST_BACK_OFF else 0.0
-        self.batch = min(self._largest, self.batch * 2)
+    def _speed_up(self) -> None:
+        self._backoff = self._backoff / 2 if self._backoff > _MIN_BACKOFF else 0.0
+        self.batch = min(self._max_batch, self.batch * 2)

@@ -1,13 +1,17 @@
-"""Taking away what is finished: sent events after a time, dead ones after another if asked for; gently, and resumable.
+"""Delete expired events in small batches.
 
-Nothing is kept about the progress: what is old stands at the front of the key, and a run goes along it once.
+A run goes through the row IDs once, in ascending order. It stores no progress: the oldest events have the lowest IDs,
+so a new run starts where there is still work to do.
+
+Each batch finds candidates without taking locks and passes them to the archive function, if there is one. One
+transaction at READ COMMITTED then locks the candidates, checks them again, and deletes them by primary key.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
@@ -16,296 +20,303 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox import faultpoints
 from pillarbox.clock import Clock, SystemClock
-from pillarbox.db.event_rows import (
-    ENDED,
-    EventRow,
-    PruneDialect,
-    dialect_of,
-    remove_events,
-    remove_receipts,
-    small_row_image,
-    within_bytes,
-)
-from pillarbox.db.inspection import detect_capabilities
-from pillarbox.db.ranges import expand
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.event_rows import DEAD_STATES, EventRow, count_within_bytes, delete_events, delete_receipts
+from pillarbox.db.ranges import expand_ranges
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError, DatabaseBusyError
 from pillarbox.logs import get_logger
-from pillarbox.retention.archive import (
-    ArchivedDelivery,
-    ArchivedEvent,
-    archived_events,
-    copy_to_archive,
-    create_archive,
-)
-from pillarbox.retention.lock import Turn, turn
-from pillarbox.retention.policy import Keep, Pace
+from pillarbox.retention.archive import ArchivedEvent, copy_to_archive, create_archive, load_for_archive
+from pillarbox.retention.lock import create_prune_lock
+from pillarbox.retention.policy import RetentionPeriods, Throttle
 from pillarbox.retention.selection import (
-    Bounds,
-    Receipts,
-    bounds,
-    ended_after,
-    let_go,
-    receipts_after,
-    removable,
-    removable_ended,
-    remove_parked,
+    PruneScope,
+    ReceiptSummary,
+    delete_parked,
+    find_prunable_dead,
+    find_prunable_sent,
+    read_scope,
+    release_holds,
+    scan_dead_letters,
+    scan_receipts,
 )
 
-__all__ = ["TO_TABLE", "ArchivedDelivery", "ArchivedEvent", "PruneRules", "Pruner", "Step"]
+log = get_logger("pillarbox.retention")
 
-log = get_logger("pillarbox.prune")
-
-TO_TABLE: Final = "table"
+ARCHIVE_TO_TABLE: Final = "table"
 MAX_BYTES: Final = 16 * 1_048_576
-"""Payload in one transaction: a delete writes it to undo log and binary log, and replication groups limit both."""
+"""The payload bytes deleted per transaction. Deletes fill the undo log and binary log, and Group Replication and Galera
+limit the size of a transaction."""
 
-_PAGES: Final = 20
-_PAGE: Final = 1_000
-_TRIES: Final = 2
+_PAGES_PER_STEP: Final = 20
+_PAGE_SIZE: Final = 1_000
 
-HandOver = Callable[[list[ArchivedEvent]], object]
+ArchiveFunction = Callable[[list[ArchivedEvent]], object]
+
+_BatchResult = tuple[int, int | None]
+"""The number of deleted events, and the row ID after which to continue, or None at the end of the phase."""
 
 
 @dataclass(frozen=True, slots=True)
-class PruneRules:
-    """What goes, how fast, and what happens to it before.
+class PruneSettings:
+    """Settings for a :class:`Pruner`.
 
-    ``rate`` is events a second, 0 for no limit; ``batch`` the most in one transaction; ``interval`` seconds between the
-    end of a run and the next one. ``archive``: None, ``"table"``, or a function that gets a list of
-    :class:`ArchivedEvent` outside of any transaction before they are removed, at least once each; when it raises,
-    nothing of that batch is removed. ``minimal_row_image``: see :func:`.small_row_image`.
+    Args:
+        keep: The retention periods. Defaults to 7 days for published events and forever for dead letters.
+        rate: The maximum number of events deleted per second. Defaults to 0, which means no limit.
+        batch: The maximum number of events per transaction. Defaults to 500.
+        share: The maximum fraction of the time spent deleting. Defaults to 0.5.
+        interval: Seconds between the end of a run and the start of the next. Defaults to 60.
+        archive: ``"table"`` to copy events to the archive tables, or a function that takes a list of
+            :class:`~.archive.ArchivedEvent`. The function runs outside any transaction and receives each event at least
+            once. If it raises, nothing in that batch is deleted. Defaults to no archive.
+        minimal_row_image: On MySQL and MariaDB, write only the primary keys of deleted rows to the binary log. MySQL
+            requires the SESSION_VARIABLES_ADMIN or SYSTEM_VARIABLES_ADMIN privilege for this. Defaults to False.
     """
 
-    keep: Keep = field(default_factory=Keep)
+    keep: RetentionPeriods = field(default_factory=RetentionPeriods)
     rate: float = 0.0
     batch: int = 500
     share: float = 0.5
     interval: float = 60.0
-    archive: str | HandOver | None = None
+    archive: str | ArchiveFunction | None = None
     minimal_row_image: bool = False
 
 
-class Step(NamedTuple):
-    """What one step did. ``pause``: seconds until the next one should come.
+class StepResult(NamedTuple):
+    """The result of one pruning step.
 
-    ``finished``: the run is over, and the next step begins another. ``elsewhere``: another pruner is at work.
+    Attributes:
+        removed: The number of deleted events or inbox records.
+        pause: Seconds to wait before the next step.
+        finished: Whether the run is complete.
+        locked_out: Whether the step did nothing because another pruner is running.
     """
 
     removed: int
     pause: float
     finished: bool = False
-    elsewhere: bool = False
-
-
-class _Phase(NamedTuple):
-    """Where a run is: among the ranges, the sent events or those in a state of ``ENDED``, behind the id ``after``."""
-
-    state: str
-    after: int = 0
+    locked_out: bool = False
 
 
 class Pruner:
-    """Removes finished events, a small batch a step. For one thread; ``engine`` should have a short lock time-out.
+    """Deletes expired events, one batch per call of :meth:`step`. It is not thread-safe.
 
-    ``step()`` never waits for its turn and never sleeps: the caller does, for ``pause`` seconds. A step is one
-    transaction of at most ``batch`` events and some milliseconds; ending between or within steps loses nothing.
-    ``alone=False`` leaves out the lock that keeps other pruners away.
+    A step is one short transaction. It never sleeps or waits for another pruner. The process can stop at any time, even
+    during a step, without losing data.
 
-        pruner = Pruner(relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1)), PruneRules(Keep(sent=86_400)))
-        while not stopping.wait(pause):
-            pause = pruner.step().pause
-        pruner.close()
+    Args:
+        engine: An engine for the outbox's database, with two connections and a short lock timeout.
+        settings: What to delete, and how fast.
+        exclusive: Take the lock that keeps other pruners from running. Defaults to True.
+        clock: The clock that measures the duration of a batch. Defaults to the system's clock.
+        tries: How often to try a transaction. Defaults to 2.
 
-    Raises what :class:`.Transactions` raises, except DatabaseBusyError, which only makes it pause; ArchiveFailedError (PB-071).
+    Attributes:
+        removed: The number of events deleted so far.
+
+    Example:
+        engine = relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1))
+        with closing(Pruner(engine, PruneSettings(RetentionPeriods(sent=86_400)))) as pruner:
+            while not stopping.is_set():
+                stopping.wait(pruner.step().pause)
     """
 
     def __init__(
-        self, engine: Engine, rules: PruneRules, *, alone: bool = True, clock: Clock | None = None, tries: int = _TRIES
+        self,
+        engine: Engine,
+        settings: PruneSettings,
+        *,
+        exclusive: bool = True,
+        clock: Clock | None = None,
+        tries: int = 2,
     ) -> None:
-        self._rules = rules
-        self._tables = Transactions(engine, tries=tries)
-        self._turn: Turn | None = turn(engine) if alone else None
-        self._clock = clock or SystemClock()
-        self._pace = Pace(batch=rules.batch, rate=rules.rate, share=rules.share)
-        self._words: PruneDialect | None = None
-        self._bounds: Bounds | None = None
-        self._phases: list[_Phase] = []
         self.removed = 0
-        """Events removed so far."""
+        self._settings = settings
+        self._database = Transactions(engine, tries=tries)
+        self._lock = create_prune_lock(engine) if exclusive else None
+        self._clock = clock or SystemClock()
+        self._throttle = Throttle(batch=settings.batch, rate=settings.rate, share=settings.share)
+        self._must_create_archive = settings.archive == ARCHIVE_TO_TABLE
+        self._scope: PruneScope | None = None  # None between runs.
+        self._phases: list[Callable[[PruneScope, int], _BatchResult]] = []  # The remaining phases of this run.
+        self._after = 0  # The row ID that the current phase has reached.
 
-    def step(self) -> Step:
-        """Remove one batch; see the class."""
-        if self._turn is not None and not self._turn.take():
-            self._end()
-            return Step(0, self._rules.interval, elsewhere=True)
+    def step(self) -> StepResult:
+        """Delete one batch, starting a new run if necessary. A lock conflict only results in a longer pause.
+
+        Raises:
+            ArchiveFailedError: The archive function raised an exception (PB-071).
+            DatabaseUnavailableError: The database cannot be reached (PB-004).
+            AccessDeniedError: The user lacks a privilege (PB-008).
+        """
+        if self._lock is not None and not self._lock.try_acquire():
+            self._end_run()
+            return StepResult(0, self._settings.interval, locked_out=True)
         try:
-            return self._step()
+            return self._run_batch()
         except DatabaseBusyError as error:
             log.info("the database is busy, pausing: %s", error.message)
-            return Step(0, self._pace.after_conflict())
+            return StepResult(0, self._throttle.record_conflict())
         except Exception:
-            self._end()
+            self._end_run()
             raise
 
     def close(self) -> None:
-        """Let others prune."""
-        self._end()
+        """End the current run and release the lock."""
+        self._end_run()
 
-    def _step(self) -> Step:
-        began = self._clock.monotonic()
-        found = self._begun()
-        phase = self._phases[0]
-        removed, after = {"RANGES": self._ranges, "SENT": self._sent}.get(phase.state, self._ended)(found, phase)
+    def _run_batch(self) -> StepResult:
+        started_at = self._clock.monotonic()
+        scope = self._scope or self._start_run()
+        removed, after = self._phases[0](scope, self._after)
         self.removed += removed
         faultpoints.reach("prune.after-batch")
+        self._after = after or 0
         if after is None:
             del self._phases[0]
-        else:
-            self._phases[0] = _Phase(phase.state, after)
-        pause = self._pace.after(removed, self._clock.monotonic() - began)
+        pause = self._throttle.record_batch(removed, self._clock.monotonic() - started_at)
         if self._phases:
-            return Step(removed, pause)
-        self._end()
-        return Step(removed, max(pause, self._rules.interval), finished=True)
+            return StepResult(removed, pause)
+        self._end_run()
+        return StepResult(removed, max(pause, self._settings.interval), finished=True)
 
-    def _begun(self) -> Bounds:
-        """The bounds of the run; found anew when it begins."""
-        if self._bounds is None:
-            if self._words is None:
-                self._words = dialect_of(self._tables.read(detect_capabilities))
-                if self._rules.archive == TO_TABLE:
-                    self._tables.write(create_archive)
-            self._bounds = self._tables.read(partial(bounds, dialect=self._words, keep=self._rules.keep))
-            self._phases = [_Phase("SENT"), *(_Phase(state) for state in ENDED if self._rules.keep.dead is not None)]
-            self._phases[:0] = [_Phase("RANGES")] if self._bounds.ranges else []
-        return self._bounds
+    def _start_run(self) -> PruneScope:
+        if self._must_create_archive:
+            self._database.write(create_archive)
+            self._must_create_archive = False
+        scope = self._database.read(partial(read_scope, keep=self._settings.keep))
+        self._scope, self._after = scope, 0
+        self._phases = [self._expand_ranges, self._prune_sent] if scope.has_ranges else [self._prune_sent]
+        if self._settings.keep.dead is not None:
+            self._phases += [partial(self._prune_dead, state) for state in DEAD_STATES]
+        return scope
 
-    def _end(self) -> None:
-        self._bounds = None
-        if self._turn is not None:
-            self._turn.leave()
+    def _end_run(self) -> None:
+        self._scope = None
+        if self._lock is not None:
+            self._lock.release()
 
-    # One batch: find without locks, hand over if wanted, then lock, check again and delete --------------------------
-
-    def _ranges(self, bounds: Bounds, phase: _Phase) -> tuple[int, int | None]:
-        """What was sent from the log gets its receipts now that it is old, and goes as all else does."""
-        return 0, self._tables.write(partial(expand, after=phase.after, to=bounds.end, sent_until=bounds.sent_until))
-
-    def _sent(self, bounds: Bounds, phase: _Phase) -> tuple[int, int | None]:
-        candidates, after = self._tables.read(partial(self._walk, bounds=bounds, after=phase.after))
-        if not candidates:
-            return 0, after
-        if callable(self._rules.archive):
-            seen = self._tables.read(
-                partial(removable, dialect=self._said, candidates=candidates, bounds=bounds, lock=False)
-            )
-            going, after = _bounded(seen.events, after)
-            self._hand_over([one.id for one in going])
-            # Only these: what was not removable a moment ago may be now, and nobody has archived it.
-            known = {one.id for one in going} | seen.leftovers.keys()
-            candidates = [one for one in candidates if one.id in known]
-        return self._tables.write(partial(self._remove_sent, candidates=candidates, bounds=bounds, after=after))
-
-    def _walk(self, connection: Connection, bounds: Bounds, after: int) -> tuple[list[Receipts], int | None]:
-        """Old receipts for a batch, and the id up to which was looked; None at the end of the run."""
-        found: list[Receipts] = []
-        for _ in range(_PAGES):
-            page = receipts_after(connection, self._said, after, bounds, _PAGE)
-            old = [one for one in page if one.old and one.gapless]
-            room = self._pace.batch - len(found)
-            found += old[:room]
-            if len(old) >= room:
-                return found, found[-1].id
-            if len(page) < _PAGE:
-                return found, None
-            after = page[-1].id
-        return found, after
-
-    def _remove_sent(
-        self, connection: Connection, candidates: list[Receipts], bounds: Bounds, after: int | None
-    ) -> tuple[int, int | None]:
-        seen = removable(connection, self._said, candidates, bounds, lock=True)
-        going, after = _bounded(seen.events, after)
-        counts = {one.id: one.destinations for one in going}
-        counts |= {number: count for number, count in seen.leftovers.items() if after is None or number <= after}
-        ids = [one.id for one in going]
-        self._copy(connection, ids)
-        with self._small_rows(connection):
-            removed = remove_events(connection, self._said, ids)
-            faultpoints.reach("prune.before-commit")
-            remove_receipts(connection, self._said, counts)
-        return removed, after
-
-    def _ended(self, bounds: Bounds, phase: _Phase) -> tuple[int, int | None]:
-        rows = self._tables.read(
-            lambda c: ended_after(c, self._said, phase.state, phase.after, bounds, self._pace.batch)
+    def _expand_ranges(self, scope: PruneScope, after: int) -> _BatchResult:
+        """Write receipts for expired events that were published from the transaction log, for the next phase."""
+        return 0, self._database.write(
+            partial(expand_ranges, after=after, to=scope.end_id, sent_until=scope.sent_until)
         )
-        after = rows[-1][0] if len(rows) >= self._pace.batch else None
-        ids = sorted({number for number, old in rows if old})
-        if not ids:
-            return 0, after
-        if callable(self._rules.archive):
-            seen = self._tables.read(partial(removable_ended, dialect=self._said, ids=ids, bounds=bounds, lock=False))
-            going, after = _bounded(seen.events, after)
-            ids = [one.id for one in going]
-            self._hand_over(ids)
-            ids = sorted([*ids, *seen.leftovers])
-        return self._tables.write(partial(self._remove_ended, ids=ids, bounds=bounds, after=after))
 
-    def _remove_ended(
-        self, connection: Connection, ids: list[int], bounds: Bounds, after: int | None
-    ) -> tuple[int, int | None]:
-        seen = removable_ended(connection, self._said, ids, bounds, lock=True)
-        going, after = _bounded(seen.events, after)
-        numbers = [one.id for one in going]
-        self._copy(connection, numbers)
-        gone = {*numbers, *seen.leftovers}
-        with self._small_rows(connection):
-            remove_parked(connection, self._said, [key for key in seen.parked if key.id in gone])
-            removed = remove_events(connection, self._said, sorted(gone))  # with the records of their replays
-            remove_receipts(connection, self._said, {n: count for n, count in seen.receipts.items() if n in gone})
-        let_go(connection, [hold for hold, number in seen.holds.items() if number in gone])
+    def _prune_sent(self, scope: PruneScope, after: int) -> _BatchResult:
+        candidates, next_after = self._database.read(partial(self._find_candidates, scope=scope, after=after))
+        if not candidates:
+            return 0, next_after
+        if callable(self._settings.archive):
+            prunable = self._database.read(partial(find_prunable_sent, candidates=candidates, scope=scope, lock=False))
+            ids, next_after = _limit_bytes(prunable.events, next_after)
+            self._call_archive(self._settings.archive, ids)
+            # Other candidates may have become prunable since the check, but they have not been archived.
+            allowed = {*ids, *prunable.orphans}
+            candidates = [candidate for candidate in candidates if candidate.id in allowed]
+        return self._database.write(partial(self._delete_sent, candidates=candidates, scope=scope, after=next_after))
+
+    def _find_candidates(
+        self, connection: Connection, scope: PruneScope, after: int
+    ) -> tuple[list[ReceiptSummary], int | None]:
+        """Return up to one batch of expired receipts, and the row ID after which to continue, or None at the end."""
+        candidates: list[ReceiptSummary] = []
+        for _ in range(_PAGES_PER_STEP):
+            page = scan_receipts(connection, after, scope, _PAGE_SIZE)
+            candidates += [summary for summary in page if summary.is_expired and summary.is_contiguous]
+            if len(candidates) >= self._throttle.batch:
+                del candidates[self._throttle.batch :]
+                return candidates, candidates[-1].id
+            if len(page) < _PAGE_SIZE:
+                return candidates, None
+            after = page[-1].id
+        return candidates, after
+
+    def _delete_sent(
+        self, connection: Connection, candidates: list[ReceiptSummary], scope: PruneScope, after: int | None
+    ) -> _BatchResult:
+        prunable = find_prunable_sent(connection, candidates, scope, lock=True)
+        ids, after = _limit_bytes(prunable.events, after)
+        receipts = {event.id: event.destinations for event in prunable.events[: len(ids)]}
+        receipts |= {row_id: count for row_id, count in prunable.orphans.items() if after is None or row_id <= after}
+        if self._settings.archive == ARCHIVE_TO_TABLE:
+            copy_to_archive(connection, ids)
+        with self._minimal_row_image(connection):
+            removed = delete_events(connection, ids)
+            faultpoints.reach("prune.within")
+            delete_receipts(connection, receipts)
         return removed, after
 
-    def _small_rows(self, connection: Connection) -> AbstractContextManager[None]:
-        return small_row_image(connection, self._said, wanted=self._rules.minimal_row_image)
+    def _prune_dead(self, state: str, scope: PruneScope, after: int) -> _BatchResult:
+        limit = self._throttle.batch
+        rows = self._database.read(lambda connection: scan_dead_letters(connection, state, after, scope, limit))
+        next_after = rows[-1][0] if len(rows) >= limit else None
+        ids = sorted({row_id for row_id, is_expired in rows if is_expired})
+        if not ids:
+            return 0, next_after
+        if callable(self._settings.archive):
+            prunable = self._database.read(partial(find_prunable_dead, ids=ids, scope=scope, lock=False))
+            ids, next_after = _limit_bytes(prunable.events, next_after)
+            self._call_archive(self._settings.archive, ids)
+            ids = sorted([*ids, *prunable.orphans])
+        return self._database.write(partial(self._delete_dead, ids=ids, scope=scope, after=next_after))
 
-    def _copy(self, connection: Connection, ids: list[int]) -> None:
-        if self._rules.archive == TO_TABLE and ids:
-            copy_to_archive(connection, self._said, ids)
+    def _delete_dead(
+        self, connection: Connection, ids: list[int], scope: PruneScope, after: int | None
+    ) -> _BatchResult:
+        prunable = find_prunable_dead(connection, ids, scope, lock=True)
+        ids, after = _limit_bytes(prunable.events, after)
+        if self._settings.archive == ARCHIVE_TO_TABLE:
+            copy_to_archive(connection, ids)
+        to_delete = {*ids, *prunable.orphans}
+        receipts = {row_id: count for row_id, count in prunable.receipts.items() if row_id in to_delete}
+        with self._minimal_row_image(connection):
+            delete_parked(connection, [key for key in prunable.parked if key.id in to_delete])
+            removed = delete_events(connection, sorted(to_delete))
+            delete_receipts(connection, receipts)
+        release_holds(connection, [hold for hold, row_id in prunable.holds.items() if row_id in to_delete])
+        return removed, after
 
-    def _hand_over(self, ids: list[int]) -> None:
-        hand_over = self._rules.archive
-        if not ids or not callable(hand_over):
+    def _call_archive(self, archive: ArchiveFunction, ids: list[int]) -> None:
+        if not ids:
             return
-        rows = self._tables.read(partial(archived_events, ids=ids))
+        events = self._database.read(partial(load_for_archive, ids=ids))
         try:
-            hand_over(rows)
+            archive(events)
         except Exception as error:
             raise ArchiveFailedError(
-                f"The archive function failed for {len(rows)} events: {type(error).__name__}: {error}."
+                f"The archive function failed for {len(events)} events: {type(error).__name__}: {error}."
             ) from error
         faultpoints.reach("prune.after-archive")
 
-    @property
-    def _said(self) -> PruneDialect:
-        assert self._words is not None
-        return self._words
+    @contextmanager
+    def _minimal_row_image(self, connection: Connection) -> Iterator[None]:
+        if not (self._settings.minimal_row_image and dialect_of(connection).has_binary_log):
+            yield
+            return
+        connection.exec_driver_sql("SET SESSION binlog_row_image = 'MINIMAL'")
+        try:
+            yield
+        finally:  # Other code may get this connection from the pool next.
+            connection.exec_driver_sql("SET SESSION binlog_row_image = DEFAULT")
 
 
-def run(pruner: Pruner, *, once: bool = False, pause: Callable[[float], object] = time.sleep) -> Step:
-    """Step until the run is finished, or another pruner is at work; ``once``: a single step. Returns the last step."""
+def run(pruner: Pruner, *, once: bool = False, pause: Callable[[float], object] = time.sleep) -> StepResult:
+    """Call ``pruner.step()`` until the run is complete or another pruner holds the lock, and return the last result.
+
+    Args:
+        pruner: The pruner to run.
+        once: Stop after one step. Defaults to False.
+        pause: The function that waits between steps. Defaults to ``time.sleep``.
+    """
     while True:
-        step = pruner.step()
-        if once or step.finished or step.elsewhere:
-            return step
-        pause(step.pause)
+        result = pruner.step()
+        if once or result.finished or result.locked_out:
+            return result
+        pause(result.pause)
 
 
-def _bounded(events: Sequence[EventRow], after: int | None) -> tuple[list[EventRow], int | None]:
-    """The events from the front that stay within MAX_BYTES, and where to go on."""
-    fit = within_bytes([one.size for one in events], MAX_BYTES)
-    if fit == len(events):
-        return list(events), after
-    return list(events[:fit]), events[fit - 1].id
+def _limit_bytes(events: Sequence[EventRow], after: int | None) -> tuple[list[int], int | None]:
+    """Return the row IDs of the leading events that fit into MAX_BYTES, and the row ID after which to continue."""
+    ids = [event.id for event in events[: count_within_bytes([event.size for event in events], MAX_BYTES)]]
+    return ids, after if len(ids) == len(events) else ids[-1]

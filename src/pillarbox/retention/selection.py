@@ -1,4 +1,10 @@
-"""How far a run may go: a moment by the database's clock, and an id."""
+"""Find the events that can be deleted safely.
+
+A published event can be deleted when every destination has an expired receipt and no delivery is queued again. If
+dead letters have a retention period, an expired dead or discarded delivery counts like an expired receipt.
+
+Like all other code, these queries lock rows in the order: hold, parked row, event, receipt.
+"""
 
 from __future__ import annotations
 
@@ -8,226 +14,97 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, bindparam, text, update
 
-from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.dialects.base import KeyIndex
 from pillarbox.db.event_rows import (
-    ENDED,
+    DEAD_STATES,
     IDS_PER_STATEMENT,
-    UNFINISHED,
+    WAITING_STATES,
     EventRow,
-    LookUp,
-    PruneDialect,
-    alone,
-    events,
-    existing,
-    quoted,
-    with_work,
+    as_keys,
+    delete_rows,
+    detect_lock_clause,
+    find_existing_ids,
+    find_queued_ids,
+    quote_states,
+    read_events,
+    read_highest_id,
+    read_partition_count,
 )
-from pillarbox.db.inspection import has_table
-from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.raw import fetch, in_parts
 from pillarbox.db.schema import outbox_hold
 from pillarbox.relay.store import EVERY_KEY
-from pillarbox.retention.policy import Keep
+from pillarbox.retention.policy import RetentionPeriods
+
+_KEYS_PER_STATEMENT: Final = 250
+_MAX_READY_ROWS: Final = 500  # The number of ready rows per partition that are searched for a held key.
+
+_PARKED: Final = KeyIndex("outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+_PARKED_BY_STATE: Final = KeyIndex("outbox_parked", ("id",), "outbox_parked_state")
+_PARKED_KEY_COLUMNS: Final = ", ".join(_PARKED.columns)
+_HOLDS: Final = KeyIndex("outbox_hold", ("partition_no", "key_hash", "destination_hash"))
+_HOLDS_BY_KEY_HASH: Final = KeyIndex("outbox_hold", ("partition_no", "key_hash"))
+_HOLD_KEY_COLUMNS: Final = ", ".join(_HOLDS.columns)
+_BLOCKS_PARKED_ROWS: Final = (
+    "EXISTS (SELECT 1 FROM outbox_parked p WHERE p.partition_no = t.partition_no AND p.key_hash = t.key_hash"
+    " AND p.destination_hash = t.destination_hash AND p.id <> t.head_id"
+    f" AND p.state IN ({quote_states(WAITING_STATES)}))"
+)
 
 
-class Bounds(NamedTuple):
-    """Receipts up to ``sent_until`` are old enough, dead ends up to ``dead_until`` (None: none are).
+class PruneScope(NamedTuple):
+    """The limits of one pruning run, which are determined when it starts.
 
-    Only ids below ``highest`` may go: after a restart MySQL 5.7 and old MariaDB hand out the id after the highest one
-    in the table, and an id must not come twice. Ids from ``end`` on are too young to have an old receipt.
+    Attributes:
+        sent_until: Receipts up to this timestamp have expired.
+        dead_until: Dead and discarded deliveries up to this timestamp have expired. None keeps all of them.
+        highest_id: The highest row ID. That event is never deleted, because MySQL 5.7 and older MariaDB versions would
+            reuse its ID after a restart.
+        end_id: Events from this row ID on are too recent to have an expired receipt.
+        partitions: The number of partitions of the outbox.
+        has_ranges: Whether events published from the transaction log are recorded in ranges instead of receipts.
+        lock_clause: The SQL clause that locks rows.
     """
 
     sent_until: str
     dead_until: str | None
-    highest: int
-    end: int
+    highest_id: int
+    end_id: int
     partitions: int
-    ranges: bool = False  # some events were sent from the log, and have no receipts yet
+    has_ranges: bool
+    lock_clause: str
 
 
-def bounds(connection: Connection, dialect: PruneDialect, keep: Keep) -> Bounds:
-    """The bounds of a run that begins now."""
-    sent_until = _text(connection, dialect.moment(keep.sent))
-    dead_until = None if keep.dead is None else _text(connection, dialect.moment(keep.dead))
-    highest = fetch(connection, "SELECT MAX(id) FROM outbox_event")[0][0] or 0
-    partitions = fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0]
-    young = f"recorded_at > '{sent_until}' AND recorded_at <= '{_text(connection, dialect.moment(0.0))}'"
-    ranges = has_table(connection, "outbox_range") and bool(fetch(connection, "SELECT 1 FROM outbox_range LIMIT 1"))
-    return Bounds(sent_until, dead_until, highest, _first(connection, young, highest), partitions, ranges)
+class ReceiptSummary(NamedTuple):
+    """The receipts of one event.
 
-
-def _first(connection: Connection, young: str, highest: int) -> int:
-    """The first id recorded after the moment, by bisection: there is no index on the time, and about 25 look-ups do.
-
-    Nothing recorded later can have been sent earlier. Ids and times go up together only nearly (slow transactions), and
-    what that leaves out is a matter of some seconds. Times in the future, of a clock that was wrong, are passed over.
+    Attributes:
+        id: The event's row ID.
+        receipts: The number of receipts.
+        is_contiguous: Whether their destination numbers start at 0 and have no gap.
+        is_expired: Whether all of them have expired.
     """
-    low, high = 0, highest
-    while low < high:
-        middle = (low + high) // 2
-        found = fetch(
-            connection,
-            f"SELECT id, CASE WHEN {young} THEN 1 ELSE 0 END FROM outbox_event"
-            f" WHERE id > {middle:d} ORDER BY id LIMIT 1",
-        )
-        if found and not found[0][1]:
-            low = max(middle + 1, min(found[0][0], high))
-        else:
-            high = middle
-    return min(highest, low + 1)
-
-
-def _text(connection: Connection, sql: str) -> str:
-    found = fetch(connection, sql)[0][0]
-    return found.decode("ascii") if isinstance(found, bytes) else str(found)
-
-
-# JOINED Which sent events may go. SENT is what receipts say: one for each destination, each old enough, and no work left.
-
-
-class Receipts(NamedTuple):
-    """What receipts say about one event: how many, for destinations without a gap or not, all old enough or not."""
 
     id: int
     receipts: int
-    gapless: bool
-    old: bool
+    is_contiguous: bool
+    is_expired: bool
 
 
-class Removable(NamedTuple):
-    """Events that may go with their receipts, and numbers of receipts by id whose event is gone already."""
+class PrunableSent(NamedTuple):
+    """Published events that can be deleted.
+
+    Attributes:
+        events: The events, in the order of their row IDs.
+        orphans: The number of receipts for each row ID whose event is already gone.
+    """
 
     events: list[EventRow]
-    leftovers: dict[int, int]
-
-
-def receipts_after(
-    connection: Connection, dialect: PruneDialect, after: int, bounds: Bounds, limit: int
-) -> list[Receipts]:
-    """The receipts of the next ``limit`` events that have any, in order: one range of the primary key (id, destination_no)."""
-    rows = fetch(
-        connection,
-        "SELECT id, COUNT(*), CASE WHEN MIN(destination_no) = 0 AND MAX(destination_no) = COUNT(*) - 1 THEN 1 ELSE 0 END,"
-        f" CASE WHEN MAX(sent_at) <= '{bounds.sent_until}' THEN 1 ELSE 0 END FROM outbox_receipt{dialect.by_key}"
-        f" WHERE id > {after:d} AND id < {bounds.end:d} GROUP BY id ORDER BY id LIMIT {limit:d}",
-    )
-    return [Receipts(number, count, bool(gapless), bool(old)) for number, count, gapless, old in rows]
-
-
-def removable(
-    connection: Connection, dialect: PruneDialect, candidates: Sequence[Receipts], bounds: Bounds, *, lock: bool
-) -> Removable:
-    """Of ``candidates``, those that may go now; with ``lock`` their events stay locked until the transaction ends.
-
-    Events that somebody else holds are left for another time.
-    """
-    wanted = {one.id: one.receipts for one in candidates if one.old and one.gapless and one.id < bounds.highest}
-    found = events(connection, dialect, sorted(wanted), lock=lock)
-    busy = with_work(connection, dialect, sorted(wanted), bounds.partitions)
-    missing = sorted(wanted.keys() - {one.id for one in found})
-    gone = set(missing) - existing(connection, dialect, missing) - busy if missing else set()
-    going = [one for one in found if one.destinations == wanted[one.id] and one.id not in busy]
-    return Removable(going, {number: wanted[number] for number in sorted(gone)})
-
-
-# JOINED Dead letters at the head of a hold: which have events waiting behind them, and letting go of a hold that has none.
-_KEYS_PER_STATEMENT: Final = 250
-_BACKLOG: Final = 500
-"""Ready rows of a partition that are looked at."""
-_PARKED: Final = (
-    "EXISTS (SELECT 1 FROM outbox_parked p WHERE p.partition_no = t.partition_no AND p.key_hash = t.key_hash"
-    f" AND p.destination_hash = t.destination_hash AND p.id <> t.head_id AND p.state IN ({quoted(UNFINISHED)}))"
-)
-_KEY: Final = ("partition_no", "key_hash", "destination_hash")
-_HOLDS: Final = LookUp(
-    f"{', '.join(_KEY)}, head_id, CASE WHEN {_PARKED} THEN 1 ELSE 0 END", "outbox_hold", ("partition_no", "key_hash")
-)
-_BY_KEY: Final = LookUp(", ".join(_KEY), "outbox_hold", _KEY)
-
-
-class HoldKey(NamedTuple):
-    """Primary key of a hold."""
-
-    partition_no: int
-    key_hash: int
-    destination_hash: int
-
-
-class Heads(NamedTuple):
-    """``followed``: ids at the head of a hold that must stay. ``free``: holds behind whose head nothing waits."""
-
-    followed: set[int]
-    free: dict[HoldKey, int]
-
-
-def heads(
-    connection: Connection,
-    dialect: PruneDialect,
-    places: Collection[tuple[int, int]],
-    ids: Collection[int],
-    *,
-    lock: bool,
-) -> Heads:
-    """Which of the dead ``ids``, whose partitions and keys are ``places``, head a hold; ``lock`` the free ones.
-
-    A hold on a whole destination stays with its head: that is the matter of all its keys. Fresh events that no relay
-    has looked at yet wait, too.
-    """
-    followed: set[int] = set()
-    free: dict[HoldKey, int] = {}
-    for part in chunked(sorted({(no, one) for no, key in places for one in (key, EVERY_KEY)}), _KEYS_PER_STATEMENT):
-        for *key, head, waited_for in fetch(connection, _HOLDS.sql(dialect, part)):
-            hold = HoldKey(*key)
-            if head in ids and (waited_for or hold.key_hash == EVERY_KEY):
-                followed.add(head)
-            elif head in ids:
-                free[hold] = head
-    if free:
-        ours = _locked(connection, dialect, sorted(free)) if lock else set(free)
-        ours -= _behind_fresh(connection, dialect, ours)
-        followed.update(head for hold, head in free.items() if hold not in ours)
-    return Heads(followed, {hold: head for hold, head in free.items() if head not in followed})
-
-
-def let_go(connection: Connection, holds: Sequence[HoldKey]) -> None:
-    """End these locked holds: the relay that owns the partition sends what came meanwhile, and removes them."""
-    if holds:
-        change = update(outbox_hold).values(mode="drain", due_at=text(clock.now(connection)))
-        this = [outbox_hold.c[name] == bindparam(f"key_{name}") for name in _KEY]
-        keys = [{f"key_{name}": value for name, value in zip(_KEY, hold, strict=True)} for hold in holds]
-        connection.execute(change.where(*this), keys)
-
-
-def _behind_fresh(connection: Connection, dialect: PruneDialect, holds: Collection[HoldKey]) -> set[HoldKey]:
-    """Holds whose key has a ready row. With a long backlog that is not looked for: they stay until it is shorter."""
-    if not holds:
-        return set()
-    numbers = sorted({hold.partition_no for hold in holds})
-    looks = [
-        f"SELECT * FROM (SELECT partition_no, key_hash FROM outbox_ready{dialect.by_key} WHERE partition_no = {number:d}"
-        f" LIMIT {_BACKLOG:d}) AS r{number:d}"
-        for number in numbers
-    ]
-    ready = [(row[0], row[1]) for row in fetch(connection, " UNION ALL ".join(looks))]
-    long = {number for number, count in Counter(number for number, _ in ready).items() if count >= _BACKLOG}
-    fresh = set(ready)
-    return {hold for hold in holds if hold.partition_no in long or hold[:2] in fresh}
-
-
-def _locked(connection: Connection, dialect: PruneDialect, holds: Sequence[HoldKey]) -> set[HoldKey]:
-    found: set[HoldKey] = set()
-    for part in chunked(holds, _KEYS_PER_STATEMENT):
-        found.update(HoldKey(*row) for row in fetch(connection, _BY_KEY.sql(dialect, part, lock=True)))
-    return found
-
-
-# JOINED Which dead and discarded events may go. Only on request, only whole events, and never one that others wait behind.
-_KEYS_PER_STATEMENT_PARKED: Final = 250
-_KEY_PARKED: Final = "partition_no, key_hash, id, destination_no"
-_BY_KEY_PARKED: Final = LookUp(_KEY_PARKED, "outbox_parked", ("partition_no", "key_hash", "id", "destination_no"))
+    orphans: dict[int, int]
 
 
 class ParkedKey(NamedTuple):
-    """Primary key of a parked row."""
+    """The primary key of a parked row."""
 
     partition_no: int
     key_hash: int
@@ -235,117 +112,291 @@ class ParkedKey(NamedTuple):
     destination_no: int
 
 
-class Ended(NamedTuple):
-    """Events that may go, the parked rows and holds that go with them, and the number of receipts of each to remove.
+class HoldKey(NamedTuple):
+    """The primary key of a hold."""
 
-    ``leftovers`` are ids whose event somebody deleted by hand: what is left of them is among the rest.
+    partition_no: int
+    key_hash: int
+    destination_hash: int
+
+
+class PrunableDead(NamedTuple):
+    """Dead and discarded events that can be deleted, and the rows that belong to them.
+
+    Attributes:
+        events: The events, in the order of their row IDs.
+        orphans: The row IDs whose event was deleted manually. The other attributes include their remaining rows.
+        parked: The parked rows to delete.
+        receipts: For each row ID, the number of destinations whose receipts have to be deleted.
+        holds: The holds to release, each with the row ID of the event that caused it.
     """
 
     events: list[EventRow]
+    orphans: list[int]
     parked: list[ParkedKey]
     receipts: dict[int, int]
     holds: dict[HoldKey, int]
-    leftovers: list[int]
 
 
-def ended_after(
-    connection: Connection, dialect: PruneDialect, state: str, after: int, bounds: Bounds, limit: int
-) -> list[tuple[int, bool]]:
-    """Ids of the next ``limit`` parked rows in ``state``, and whether each ended long ago: the index (state, id)."""
-    index = " FORCE INDEX (outbox_parked_state)" if dialect.by_key else ""
+def read_scope(connection: Connection, keep: RetentionPeriods) -> PruneScope:
+    """Return the limits of a run that starts now, by the database's clock."""
+    sent_until = _read_time_ago(connection, keep.sent)
+    dead_until = None if keep.dead is None else _read_time_ago(connection, keep.dead)
+    highest_id = read_highest_id(connection)
+    return PruneScope(
+        sent_until,
+        dead_until,
+        highest_id,
+        _find_first_id_after(connection, sent_until, highest_id),
+        read_partition_count(connection),
+        bool(fetch(connection, "SELECT 1 FROM outbox_range LIMIT 1")),
+        detect_lock_clause(connection),
+    )
+
+
+def _read_time_ago(connection: Connection, seconds: float) -> str:
+    dialect = dialect_of(connection)
+    timestamp = fetch(connection, f"SELECT {dialect.cast_to_text(dialect.now_plus(f'{-seconds:.6f}'))}")[0][0]
+    return timestamp.decode("ascii") if isinstance(timestamp, bytes) else str(timestamp)
+
+
+def _find_first_id_after(connection: Connection, timestamp: str, highest_id: int) -> int:
+    """Find the first event recorded after ``timestamp``. That event and later ones cannot have been published before.
+
+    ``recorded_at`` has no index, so this is a binary search with about 25 lookups. Slow transactions put IDs and times
+    slightly out of order, which can postpone the events of a few seconds to the next run. Timestamps in the future come
+    from a wrong clock and do not end the search.
+    """
+    is_recent = f"recorded_at > '{timestamp}' AND recorded_at <= '{_read_time_ago(connection, 0.0)}'"
+    low, high = 0, highest_id
+    while low < high:
+        middle = (low + high) // 2
+        rows = fetch(
+            connection,
+            f"SELECT id, CASE WHEN {is_recent} THEN 1 ELSE 0 END FROM outbox_event"
+            f" WHERE id > {middle:d} ORDER BY id LIMIT 1",
+        )
+        if rows and not rows[0][1]:
+            low = max(middle + 1, min(rows[0][0], high))
+        else:
+            high = middle
+    return min(highest_id, low + 1)
+
+
+# Published events
+
+
+def scan_receipts(connection: Connection, after: int, scope: PruneScope, limit: int) -> list[ReceiptSummary]:
+    """Summarize the receipts of the next ``limit`` events above the row ID ``after``.
+
+    This reads one range of the receipts' primary key, so unpublished events add no cost.
+    """
     rows = fetch(
         connection,
-        f"SELECT id, CASE WHEN error_at <= '{bounds.dead_until}' THEN 1 ELSE 0 END FROM outbox_parked{index}"
+        "SELECT id, COUNT(*),"
+        " CASE WHEN MIN(destination_no) = 0 AND MAX(destination_no) = COUNT(*) - 1 THEN 1 ELSE 0 END,"
+        f" CASE WHEN MAX(sent_at) <= '{scope.sent_until}' THEN 1 ELSE 0 END"
+        f" FROM outbox_receipt{dialect_of(connection).force_index()}"
+        f" WHERE id > {after:d} AND id < {scope.end_id:d} GROUP BY id ORDER BY id LIMIT {limit:d}",
+    )
+    return [
+        ReceiptSummary(row_id, count, bool(contiguous), bool(expired)) for row_id, count, contiguous, expired in rows
+    ]
+
+
+def find_prunable_sent(
+    connection: Connection, candidates: Sequence[ReceiptSummary], scope: PruneScope, *, lock: bool
+) -> PrunableSent:
+    """Return the candidates that can be deleted now.
+
+    With ``lock``, the events stay locked until the transaction ends, and events that are already locked are left out.
+    """
+    receipt_counts = {
+        summary.id: summary.receipts
+        for summary in candidates
+        if summary.is_expired and summary.is_contiguous and summary.id < scope.highest_id
+    }
+    ids = sorted(receipt_counts)
+    events = read_events(connection, ids, lock=scope.lock_clause if lock else "")
+    queued = find_queued_ids(connection, ids, scope.partitions)
+    orphans = _filter_deleted(connection, receipt_counts.keys() - {event.id for event in events} - queued)
+    return PrunableSent(
+        [event for event in events if event.destinations == receipt_counts[event.id] and event.id not in queued],
+        {row_id: receipt_counts[row_id] for row_id in orphans},
+    )
+
+
+def _filter_deleted(connection: Connection, ids: set[int]) -> list[int]:
+    """Return the row IDs that have no event. A locking read also omits events that exist but are locked."""
+    return sorted(ids - find_existing_ids(connection, sorted(ids)))
+
+
+# Dead and discarded events
+
+
+def scan_dead_letters(
+    connection: Connection, state: str, after: int, scope: PruneScope, limit: int
+) -> list[tuple[int, bool]]:
+    """Return the row IDs of the next ``limit`` parked rows in ``state``, each with whether it has expired."""
+    rows = fetch(
+        connection,
+        f"SELECT id, CASE WHEN error_at <= '{scope.dead_until}' THEN 1 ELSE 0 END"
+        f" FROM outbox_parked{dialect_of(connection).force_index('outbox_parked_state')}"
         f" WHERE state = '{state}' AND id > {after:d} ORDER BY id LIMIT {limit:d}",
     )
-    return [(number, bool(old)) for number, old in rows]
+    return [(row_id, bool(is_expired)) for row_id, is_expired in rows]
 
 
-def removable_ended(
-    connection: Connection, dialect: PruneDialect, ids: Sequence[int], bounds: Bounds, *, lock: bool
-) -> Ended:
-    """Of these ids, the events whose deliveries all ended: by a receipt, or dead or discarded, each old enough.
+def find_prunable_dead(connection: Connection, ids: Sequence[int], scope: PruneScope, *, lock: bool) -> PrunableDead:
+    """Return the events in ``ids`` whose deliveries are all published, dead or discarded, and have all expired.
 
-    The head of a hold stays, whatever its age, while events wait behind it for a decision (replay, skip or discard).
-    Locks, with ``lock``, holds, parked rows and events, in this order.
+    A dead letter that holds back later events is kept regardless of its age, because an operator still has to replay,
+    skip or discard it. With ``lock``, the holds, parked rows and events stay locked until the transaction ends.
     """
-    parked = _parked(connection, dialect, [number for number in ids if number < bounds.highest], bounds)
-    places = {(key.partition_no, key.key_hash) for rows in parked.values() for key in rows}
-    followed, free = heads(connection, dialect, places, parked, lock=lock)
+    lock_clause = scope.lock_clause if lock else ""
+    parked = _read_expired_parked(connection, [row_id for row_id in ids if row_id < scope.highest_id], scope)
+    blocking, unused_holds = _check_holds(connection, parked, lock_clause)
     if lock:
-        parked = _locked_parked(connection, dialect, parked)
-    numbers = sorted(parked)
-    found = {one.id: one for one in events(connection, dialect, numbers, lock=lock)}
-    busy = with_work(connection, dialect, numbers, bounds.partitions, UNFINISHED) | followed
-    receipts = _old_receipts(connection, dialect, numbers, bounds)
-    going = [
-        number
-        for number in numbers
-        if number not in busy
-        and number in found
-        and {key.destination_no for key in parked[number]} | receipts[number] == set(range(found[number].destinations))
+        parked = _lock_parked(connection, parked, lock_clause)
+    ids = sorted(parked)
+    events = read_events(connection, ids, lock=lock_clause)
+    in_use = find_queued_ids(connection, ids, scope.partitions, WAITING_STATES) | blocking
+    receipts = _read_expired_receipts(connection, ids, scope)
+    finished = [
+        event
+        for event in events
+        if event.id not in in_use
+        and {key.destination_no for key in parked[event.id]} | receipts[event.id] == set(range(event.destinations))
     ]
-    missing = [number for number in numbers if number not in found and number not in busy]
-    there = existing(connection, dialect, missing) if missing else set()  # locked by somebody
-    leftovers = [number for number in missing if number not in there]
-    all_of_them = {*going, *leftovers}
-    return Ended(
-        [found[number] for number in going],
-        sorted(key for number in all_of_them for key in parked[number]),
-        {number: max(receipts[number]) + 1 for number in all_of_them if receipts[number]},
-        {hold: number for hold, number in free.items() if number in all_of_them},
-        leftovers,
+    orphans = _filter_deleted(connection, parked.keys() - {event.id for event in events} - in_use)
+    prunable = {*(event.id for event in finished), *orphans}
+    return PrunableDead(
+        finished,
+        orphans,
+        sorted(key for row_id in prunable for key in parked[row_id]),
+        {row_id: max(receipts[row_id]) + 1 for row_id in prunable if receipts[row_id]},
+        {hold: row_id for hold, row_id in unused_holds.items() if row_id in prunable},
     )
 
 
-def remove_parked(connection: Connection, dialect: PruneDialect, keys: Sequence[ParkedKey]) -> int:
-    """Delete these parked rows."""
-    return sum(
-        connection.exec_driver_sql(_BY_KEY_PARKED.delete(dialect, part)).rowcount
-        for part in chunked(keys, _KEYS_PER_STATEMENT_PARKED)
-    )
+def delete_parked(connection: Connection, keys: Sequence[ParkedKey]) -> None:
+    """Delete parked rows that :func:`find_prunable_dead` has locked."""
+    delete_rows(connection, _PARKED, keys, _KEYS_PER_STATEMENT)
 
 
-def _parked(
-    connection: Connection, dialect: PruneDialect, ids: Sequence[int], bounds: Bounds
-) -> dict[int, set[ParkedKey]]:
-    """The parked rows of those ids of which no parked row is too young."""
-    old = f"CASE WHEN error_at <= '{bounds.dead_until}' THEN 1 ELSE 0 END"
-    by_id = LookUp(f"{_KEY_PARKED}, {old}", "outbox_parked", ("id",), "outbox_parked_state")
-    found: dict[int, set[ParkedKey]] = defaultdict(set)
-    young: set[int] = set()
-    for part in chunked(sorted(set(ids)), IDS_PER_STATEMENT):
-        for state in ENDED:
-            for *key, is_old in fetch(connection, by_id.sql(dialect, alone(part), also=f"state = '{state}'")):
-                row = ParkedKey(*key)
-                found[row.id].add(row)
-                if not is_old:
-                    young.add(row.id)
-    return {number: rows for number, rows in found.items() if number not in young}
+def release_holds(connection: Connection, holds: Sequence[HoldKey]) -> None:
+    """Release holds that :func:`find_prunable_dead` has locked.
+
+    The relay that owns the partition publishes any events that arrived in the meantime, and then deletes the hold.
+    """
+    if holds:
+        statement = update(outbox_hold).values(mode="drain", due_at=text(dialect_of(connection).now))
+        conditions = [outbox_hold.c[name] == bindparam(f"key_{name}") for name in HoldKey._fields]
+        parameters = [{f"key_{name}": value for name, value in hold._asdict().items()} for hold in holds]
+        connection.execute(statement.where(*conditions), parameters)
 
 
-def _locked_parked(
-    connection: Connection, dialect: PruneDialect, parked: dict[int, set[ParkedKey]]
-) -> dict[int, set[ParkedKey]]:
-    """Those ids of which every row could be locked and is still dead or discarded."""
-    still = f"state IN ({quoted(ENDED)})"
-    got: dict[int, set[ParkedKey]] = defaultdict(set)
-    for part in chunked(sorted(key for rows in parked.values() for key in rows), _KEYS_PER_STATEMENT_PARKED):
-        for row in fetch(connection, _BY_KEY_PARKED.sql(dialect, part, also=still, lock=True)):
-            got[row[2]].add(ParkedKey(*row))
-    return {number: rows for number, rows in got.items() if rows == parked[number]}
+def _read_expired_parked(connection: Connection, ids: Sequence[int], scope: PruneScope) -> dict[int, set[ParkedKey]]:
+    """Return the dead and discarded rows by row ID, leaving out events with such a row that has not expired."""
+    dialect = dialect_of(connection)
+    columns = f"{_PARKED_KEY_COLUMNS}, CASE WHEN error_at <= '{scope.dead_until}' THEN 1 ELSE 0 END"
+    parked: dict[int, set[ParkedKey]] = defaultdict(set)
+    recent: set[int] = set()
+    for part in in_parts(sorted(set(ids)), IDS_PER_STATEMENT):
+        for state in DEAD_STATES:
+            sql = dialect.select_by_keys(_PARKED_BY_STATE, columns, as_keys(part), where=f"state = '{state}'")
+            for *values, is_expired in fetch(connection, sql):
+                key = ParkedKey(*values)
+                parked[key.id].add(key)
+                if not is_expired:
+                    recent.add(key.id)
+    return {row_id: keys for row_id, keys in parked.items() if row_id not in recent}
 
 
-def _old_receipts(
-    connection: Connection, dialect: PruneDialect, ids: Sequence[int], bounds: Bounds
-) -> dict[int, set[int]]:
-    """The destinations of each id that have a receipt which is old enough."""
-    found: dict[int, set[int]] = defaultdict(set)
-    for part in chunked(ids, IDS_PER_STATEMENT):
-        for number, destination_no in fetch(
+def _lock_parked(connection: Connection, parked: dict[int, set[ParkedKey]], lock: str) -> dict[int, set[ParkedKey]]:
+    """Lock the parked rows. Keep only events whose rows could all be locked and are still dead or discarded."""
+    is_dead = f"state IN ({quote_states(DEAD_STATES)})"
+    locked: dict[int, set[ParkedKey]] = defaultdict(set)
+    for part in in_parts(sorted(key for keys in parked.values() for key in keys), _KEYS_PER_STATEMENT):
+        sql = dialect_of(connection).select_by_keys(_PARKED, _PARKED_KEY_COLUMNS, part, where=is_dead, lock=lock)
+        for key in map(ParkedKey._make, fetch(connection, sql)):
+            locked[key.id].add(key)
+    return {row_id: keys for row_id, keys in locked.items() if keys == parked[row_id]}
+
+
+def _read_expired_receipts(connection: Connection, ids: Sequence[int], scope: PruneScope) -> dict[int, set[int]]:
+    """Return the destination numbers with an expired receipt, by row ID."""
+    dialect = dialect_of(connection)
+    receipts: dict[int, set[int]] = defaultdict(set)
+    for part in in_parts(ids, IDS_PER_STATEMENT):
+        for row_id, destination_no in fetch(
             connection,
-            f"SELECT id, destination_no FROM outbox_receipt{dialect.by_key}"
-            f" WHERE {dialect.among(part)} AND sent_at <= '{bounds.sent_until}'",
+            f"SELECT id, destination_no FROM outbox_receipt{dialect.force_index()}"
+            f" WHERE {dialect.id_in(part)} AND sent_at <= '{scope.sent_until}'",
         ):
-            found[number].add(destination_no)
-    return found
+            receipts[row_id].add(destination_no)
+    return receipts
+
+
+def _check_holds(
+    connection: Connection, parked: dict[int, set[ParkedKey]], lock: str
+) -> tuple[set[int], dict[HoldKey, int]]:
+    """Find the holds that these dead letters have caused, and lock those that block nothing.
+
+    A hold on a whole destination always counts as blocking, because it affects every ordering key.
+
+    Returns:
+        The row IDs of the dead letters that block other events, and the unused holds with their dead letter's row ID.
+    """
+    dialect = dialect_of(connection)
+    prefixes = {
+        (key.partition_no, key_hash)
+        for keys in parked.values()
+        for key in keys
+        for key_hash in (key.key_hash, EVERY_KEY)
+    }
+    columns = f"{_HOLD_KEY_COLUMNS}, head_id, CASE WHEN {_BLOCKS_PARKED_ROWS} THEN 1 ELSE 0 END"
+    blocking: set[int] = set()
+    candidates: dict[HoldKey, int] = {}
+    for part in in_parts(sorted(prefixes), _KEYS_PER_STATEMENT):
+        rows = fetch(connection, dialect.select_by_keys(_HOLDS_BY_KEY_HASH, columns, part))
+        for *values, head_id, blocks_parked_rows in rows:
+            hold = HoldKey(*values)
+            if head_id in parked and (blocks_parked_rows or hold.key_hash == EVERY_KEY):
+                blocking.add(head_id)
+            elif head_id in parked:
+                candidates[hold] = head_id
+    unused = _lock_holds(connection, sorted(candidates), lock) if lock else set(candidates)
+    unused -= _filter_with_ready_rows(connection, unused)
+    blocking.update(head_id for hold, head_id in candidates.items() if hold not in unused)
+    return blocking, {hold: head_id for hold, head_id in candidates.items() if head_id not in blocking}
+
+
+def _lock_holds(connection: Connection, holds: Sequence[HoldKey], lock: str) -> set[HoldKey]:
+    locked: set[HoldKey] = set()
+    for part in in_parts(holds, _KEYS_PER_STATEMENT):
+        sql = dialect_of(connection).select_by_keys(_HOLDS, _HOLD_KEY_COLUMNS, part, lock=lock)
+        locked.update(map(HoldKey._make, fetch(connection, sql)))
+    return locked
+
+
+def _filter_with_ready_rows(connection: Connection, holds: Collection[HoldKey]) -> set[HoldKey]:
+    """Return the holds whose key has new events that no relay has parked yet.
+
+    A partition with a long backlog is not searched completely, so all of its holds are returned.
+    """
+    if not holds:
+        return set()
+    queries = [
+        f"SELECT * FROM (SELECT partition_no, key_hash FROM outbox_ready{dialect_of(connection).force_index()}"
+        f" WHERE partition_no = {partition_no:d} LIMIT {_MAX_READY_ROWS:d}) AS r{partition_no:d}"
+        for partition_no in sorted({hold.partition_no for hold in holds})
+    ]
+    rows = fetch(connection, " UNION ALL ".join(queries))
+    row_counts = Counter(partition_no for partition_no, _ in rows)
+    ready_keys = set(rows)
+    return {
+        hold
+        for hold in holds
+        if row_counts[hold.partition_no] >= _MAX_READY_ROWS or (hold.partition_no, hold.key_hash) in ready_keys
+    }

@@ -12,7 +12,7 @@ from pillarbox.cdc.switching import use_connector, use_log
 from pillarbox.db.migrations.install import install
 from pillarbox.ops.status import Monitor
 from pillarbox.retention.partitions import drop_partitions
-from pillarbox.retention.policy import Keep
+from pillarbox.retention.policy import RetentionPeriods
 from tests.integration.cdc.world import World, findings, world_at
 from tests.integration.dashboard.conftest import office  # noqa: F401 - a fixture
 from tests.integration.dashboard.office import SCREENS, Office
@@ -80,13 +80,13 @@ def test_partitions_are_dropped_when_sent_and_the_reader_goes_on(database_url: s
         world.add(15)
         world.drain()
         world.add(10)
-        assert list(drop_partitions(world.engine, Keep(sent=0)))
+        assert list(drop_partitions(world.engine, RetentionPeriods(sent=0)))
         assert world.states() == {"SENT": 6, "PENDING": 10}
         assert Monitor(world.engine).status().counts["SENT"] == 6
 
         with world.relay().started():
             wait_until(lambda: world.states() == {"SENT": 16})
-            list(drop_partitions(world.engine, Keep(sent=0)))
+            list(drop_partitions(world.engine, RetentionPeriods(sent=0)))
             world.add(10)
             wait_until(lambda: world.states() == {"SENT": 16})
             assert not findings(world)

@@ -14,8 +14,8 @@ from pillarbox.errors import SourceMismatchError
 from pillarbox.ops.prune_preview import preview
 from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.replay import replay
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import Pruner, PruneRules, run
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from tests.integration.cdc.world import World, world_at
 from tests.nats_server import Streams
 from tests.servers import DATABASES
@@ -128,9 +128,9 @@ def test_pruning_takes_what_was_sent_and_nothing_that_waits_in_the_log(world: Wo
         world.add(3)
         world.drain()
     world.add(2)
-    assert preview(Transactions(world.engine), Keep(sent=0), batch=10).events == 3
+    assert preview(Transactions(world.engine), RetentionPeriods(sent=0), batch=10).events == 3
 
-    run(Pruner(world.engine, PruneRules(Keep(sent=0), archive="table")), pause=lambda _: None)
+    run(Pruner(world.engine, PruneSettings(RetentionPeriods(sent=0), archive="table")), pause=lambda _: None)
 
     assert (world.states(), world.count("outbox_archive"), world.count("outbox_range")) == ({"PENDING": 3}, 3, 0)
     assert sorted(world.drain(keep_sent=False)) == [1, 2, 3, 4, 5, 6]

@@ -14,7 +14,7 @@ from pillarbox import Consumer, ConsumerSettings, Event, Inbox, Outbox, Received
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.listen_notify import Listener
 from pillarbox.errors import DatabaseUnavailableError
-from pillarbox.retention.lock import turn
+from pillarbox.retention.lock import create_prune_lock
 from tests.own_pgbouncer import IGNORES_OPTIONS, REFUSES_OPTIONS, pooled_url
 from tests.waiting import wait_until
 
@@ -135,13 +135,13 @@ def test_one_pruner_at_a_time_and_no_listening_also_behind_a_pooler(
     engine, own = client(pooled_url), relay_engine(f"{pooled_url}?prepare_threshold=0")
     install(own)
     before = leaked(engine)
-    one, other = turn(own), turn(own)
+    one, other = create_prune_lock(own), create_prune_lock(own)
     for _ in range(4):
-        assert one.take()
-        assert not other.take()
-        one.leave()
-        assert other.take()
-        other.leave()
+        assert one.try_acquire()
+        assert not other.try_acquire()
+        one.release()
+        assert other.try_acquire()
+        other.release()
     listener = Listener(pooled_url, lambda: None)
     listener.start()
     wait_until(lambda: "is a pooler" in caplog.text)

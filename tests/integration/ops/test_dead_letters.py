@@ -12,8 +12,8 @@ from pillarbox.ops.sql.dead import DeadFilter
 from pillarbox.ops.sql.inspect import count_dead, dead_letter, dead_letters, overview
 from pillarbox.ops.sql.replay import discard, replay
 from pillarbox.relay.store import Delivery, Settlement
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import Pruner, PruneRules, run
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from pillarbox_lab.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
 
@@ -115,7 +115,7 @@ def test_what_is_left_of_a_deleted_event_lets_its_key_go_on_when_buried_and_is_p
         assert discard(connection, [f"row:{first}"], by="me", reason="deleted by hand") == 1
     assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
     outbox.run("DELETE FROM outbox_hold")
-    run(Pruner(outbox.engine, PruneRules(Keep(sent=0, dead=0))))
+    run(Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=0, dead=0))))
     assert outbox.states() == {(second, 0): "HELD", (last, 0): "PENDING"}
     assert outbox.rows("SELECT COUNT(*) FROM outbox_replay") == [(0,)]
 

@@ -29,9 +29,9 @@ from pillarbox.errors import (
 )
 from pillarbox.ops.sql.inspect import overview
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.retention.lock import turn
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import TO_TABLE, Pruner, PruneRules, run
+from pillarbox.retention.lock import create_prune_lock
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings, run
 from pillarbox_lab.conformance.store_world import Owner
 from tests.integration.db.migrations.test_install import run_script
 from tests.servers import DATABASES, fresh_database
@@ -191,16 +191,16 @@ def test_each_is_claimed_counted_archived_and_pruned_by_itself(engine: Engine) -
     mine = with_table_prefix(engine, "shop_")
     relay = Owner(PollingStore(mine, relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 3
-    theirs, other = turn(with_table_prefix(engine, "billing_")), turn(mine)
-    assert theirs.take()
+    theirs, other = create_prune_lock(with_table_prefix(engine, "billing_")), create_prune_lock(mine)
+    assert theirs.try_acquire()
     try:
-        pruner = Pruner(mine, PruneRules(Keep(sent=0.0), archive=TO_TABLE))
+        pruner = Pruner(mine, PruneSettings(RetentionPeriods(sent=0.0), archive=ARCHIVE_TO_TABLE))
         run(pruner)
-        assert other.take()
-        assert Pruner(mine, PruneRules()).step().elsewhere
+        assert other.try_acquire()
+        assert Pruner(mine, PruneSettings()).step().locked_out
     finally:
-        theirs.leave()
-        other.leave()
+        theirs.release()
+        other.release()
     assert pruner.removed == 2  # the highest id stays
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT COUNT(*) FROM shop_outbox_archive_delivery")) == 2
@@ -254,6 +254,8 @@ def test_a_name_as_long_as_can_be_works_from_init_to_prune(empty: Engine) -> Non
     put(empty, Outbox(table_prefix=prefix), "a", "b")
     relay = Owner(PollingStore(with_table_prefix(empty, prefix), relay_id="r", lease=60.0)).enter()
     assert relay.settle(sent=relay.read()).sent == 2
-    pruner = Pruner(with_table_prefix(empty, prefix), PruneRules(Keep(sent=0.0), archive=TO_TABLE))
+    pruner = Pruner(
+        with_table_prefix(empty, prefix), PruneSettings(RetentionPeriods(sent=0.0), archive=ARCHIVE_TO_TABLE)
+    )
     run(pruner, pause=partial(threading.Event().wait))
     assert pruner.removed == 1

@@ -15,8 +15,8 @@ from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import downgrade, install
 from pillarbox.inbox.sql import inbox
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import Pruner, PruneRules, run
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab
 from tests.integration.relay.test_late_commits import prepared
@@ -145,7 +145,7 @@ def test_a_server_that_protects_people_at_a_prompt_does_not_stop_us(
                 going_on(own)
             is_well(own, broker)
         assert one.stats.database_errors == 0
-        pruner = Pruner(relay_engine(own.url), PruneRules(Keep(sent=0, dead=0)))
+        pruner = Pruner(relay_engine(own.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
         assert run(pruner).finished
         assert pruner.removed > 50
         assert downgrade(relay_engine(own.url), "0001").startswith("Took")

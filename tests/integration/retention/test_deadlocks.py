@@ -19,8 +19,8 @@ from pillarbox.outbox.sql import insert
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import Pruner, PruneRules
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import Pruner, PruneSettings
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.retention.mixture import event_ids, receipt_ids
 from tests.sql_outbox import SqlOutbox
@@ -170,7 +170,9 @@ class Work:
 
     def _pruner(self, number: int) -> None:
         pruner = Pruner(
-            self._engine(timeouts=Timeouts(lock=1)), PruneRules(Keep(sent=0.0), batch=20, share=1.0), alone=False
+            self._engine(timeouts=Timeouts(lock=1)),
+            PruneSettings(RetentionPeriods(sent=0.0), batch=20, share=1.0),
+            exclusive=False,
         )
         while not self._stop.is_set():
             self._count("removed", pruner.step().removed)

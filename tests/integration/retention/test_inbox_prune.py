@@ -12,7 +12,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.errors import ConfigError
 from pillarbox.inbox.effects import Effects
 from pillarbox.inbox.sql.inbox import mark, mark_many
-from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxRules
+from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
@@ -61,21 +61,21 @@ def test_old_marks_of_every_consumer_go_in_batches_and_young_ones_stay(engine: E
     marked(engine, "mail", ids[1::2], YOUNG)
     marked(engine, "stock", ids[:30], OLD)
     marked(engine, "Ztock", ids[:1], YOUNG)
-    assert sum(run(InboxPruner(engine, InboxRules(batch=20), dry=True))) == 75
+    assert sum(run(InboxPruner(engine, InboxPruneSettings(batch=20), dry_run=True))) == 75
     assert len(left(engine)) == 121
-    pruner = InboxPruner(engine, InboxRules(batch=20))
+    pruner = InboxPruner(engine, InboxPruneSettings(batch=20))
     assert max(run(pruner)) == 20
     assert {name: count for name, count in pruner.removed.items() if count} == {"mail": 45, "stock": 30}
     assert left(engine) == sorted([("mail", one) for one in ids[1::2]] + [("Ztock", ids[0])])
-    assert sum(run(InboxPruner(engine, InboxRules()))) == 0
+    assert sum(run(InboxPruner(engine, InboxPruneSettings()))) == 0
 
 
 def test_one_consumers_marks_can_go_alone_and_an_empty_inbox_is_no_error(engine: Engine) -> None:
-    assert sum(run(InboxPruner(engine, InboxRules()))) == 0
+    assert sum(run(InboxPruner(engine, InboxPruneSettings()))) == 0
     marked(engine, "mail", ["a"], OLD)
     marked(engine, "stock", ["a"], OLD)
-    assert run(InboxPruner(engine, InboxRules(consumer="nobody"))) == [0]
-    assert run(InboxPruner(engine, InboxRules(consumer="mail"))) == [1]
+    assert run(InboxPruner(engine, InboxPruneSettings(consumer="nobody"))) == [0]
+    assert run(InboxPruner(engine, InboxPruneSettings(consumer="mail"))) == [1]
     assert left(engine) == [("stock", "a")]
 
 
@@ -86,7 +86,7 @@ def test_marks_in_the_making_between_old_ones_hold_nothing_up(engine: Engine) ->
     marked(engine, "stock", [f"e-{number:02}" for number in range(40)], OLD)
     with engine.begin() as connection:
         assert mark(connection, "stock", "e-20-new")
-        assert sum(run(InboxPruner(engine, InboxRules(batch=15)))) == 40
+        assert sum(run(InboxPruner(engine, InboxPruneSettings(batch=15)))) == 40
         assert mark(connection, "stock", "e-21-new")
     assert [event_id for _, event_id in left(engine)] == ["e-20-new", "e-21-new"]
 
@@ -101,10 +101,10 @@ def test_effects_go_with_the_marks_when_they_are_done(engine: Engine) -> None:
         connection.execute(text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00'"))
     effects.call("young", "charge", lambda key: "ok")
     marked(engine, "billing", ["e-1"], OLD)
-    dry = InboxPruner(engine, InboxRules(batch=2), dry=True)
+    dry = InboxPruner(engine, InboxPruneSettings(batch=2), dry_run=True)
     run(dry)
     assert (dry.removed, dry.effects_removed) == ({"billing": 1}, 5)
-    pruner = InboxPruner(engine, InboxRules(batch=2))
+    pruner = InboxPruner(engine, InboxPruneSettings(batch=2))
     assert max(run(pruner)) == 2
     assert (pruner.removed, pruner.effects_removed) == ({"billing": 1}, 5)
     with engine.connect() as connection:
@@ -119,4 +119,4 @@ def fail(key: str) -> None:
 @pytest.mark.parametrize(("keep", "horizon"), [(5 * DAY, 7 * DAY), (7 * DAY, 7 * DAY), (DAY, 0.0)])
 def test_marks_are_never_kept_for_less_than_the_broker_can_deliver_again(keep: float, horizon: float) -> None:
     with pytest.raises(ConfigError, match="deliver an event again"):
-        InboxRules(keep=keep, horizon=horizon)
+        InboxPruneSettings(keep=keep, horizon=horizon)

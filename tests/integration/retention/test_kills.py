@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import Pruner, PruneRules, run
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from tests.integration.retention.mixture import DAY, Planned, event_ids, mixture, put, receipt_ids
 from tests.sql_outbox import SqlOutbox
 from tests.waiting import wait_until
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.matrix("each_case")
 CHILD = """
 import sys, threading
 from pillarbox import faultpoints
-from pillarbox.retention.pruner import Pruner, PruneRules, run
-from pillarbox.retention.policy import Keep
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
+from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.db.engines import Timeouts, relay_engine
 
 url, point, times = sys.argv[1], sys.argv[2], int(sys.argv[3])
@@ -31,7 +31,7 @@ def stall(name):
 
 faultpoints.attach(stall)
 archive = (lambda rows: None) if point == "prune.after-archive" else "table"
-rules = PruneRules(Keep(7 * 86400), batch=10, archive=archive)
+rules = PruneSettings(RetentionPeriods(7 * 86400), batch=10, archive=archive)
 pruner = Pruner(relay_engine(url, pool_size=2, timeouts=Timeouts(lock=1)), rules)
 run(pruner, pause=lambda seconds: None)
 """
@@ -61,8 +61,8 @@ def test_a_pruner_killed_there_loses_nothing_and_the_next_one_goes_on(outbox: Sq
     assert keep & before <= left
     assert {one.number for one in planned if "SENT" in one.deliveries} & left <= receipt_ids(outbox)
 
-    pruner = Pruner(outbox.engine, PruneRules(Keep(sent=7 * DAY), batch=10))
-    wait_until(lambda: not pruner.step().elsewhere)  # the server notices that the session of the killed one is gone
+    pruner = Pruner(outbox.engine, PruneSettings(RetentionPeriods(sent=7 * DAY), batch=10))
+    wait_until(lambda: not pruner.step().locked_out)  # the server notices that the session of the killed one is gone
     run(pruner, pause=lambda seconds: None)
     pruner.close()
     assert event_ids(outbox) == keep & before

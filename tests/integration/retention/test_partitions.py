@@ -9,15 +9,15 @@ from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import DatabaseBusyError, UnsupportedPartitioningError
 from pillarbox.retention.partitions import drop_partitions
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import Pruner, PruneRules, run
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.retention.mixture import DAY, Planned, event_ids, put, receipt_ids
 from tests.paths import ROOT
 from tests.sql_outbox import SqlOutbox
 
 TEXT = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")
-WEEK = Keep(sent=7 * DAY)
+WEEK = RetentionPeriods(sent=7 * DAY)
 
 pytestmark = [pytest.mark.services, pytest.mark.matrix("each_case_on_mysql_and_postgres")]
 both = pytest.mark.parametrize("database_name", ["postgres", "mysql"], indirect=True)
@@ -58,7 +58,7 @@ def test_an_outbox_in_partitions_works_like_any_other(outbox: SqlOutbox, engine:
     with outbox.engine.begin() as connection:
         counted = connection.exec_driver_sql("SELECT COUNT(*) FROM outbox_status WHERE status = 'SENT'").scalar_one()
     assert counted == 25
-    pruner = Pruner(engine, PruneRules(Keep(sent=0)))
+    pruner = Pruner(engine, PruneSettings(RetentionPeriods(sent=0)))
     run(pruner)
     assert pruner.removed == 24
     assert event_ids(outbox) == receipt_ids(outbox) == {max(ids)}
@@ -88,7 +88,7 @@ def test_the_partition_of_the_highest_id_and_of_young_events_stays(outbox: SqlOu
     planned[3].days = [60]
     with outbox.engine.begin() as connection:
         connection.exec_driver_sql("UPDATE outbox_receipt SET sent_at = '2020-01-01'")
-    assert [(one.low, one.high) for one in drop_partitions(engine, Keep(sent=7 * DAY))][:1] == [(0, 10)]
+    assert [(one.low, one.high) for one in drop_partitions(engine, RetentionPeriods(sent=7 * DAY))][:1] == [(0, 10)]
     assert event_ids(outbox) == set(range(10, 16))
 
 

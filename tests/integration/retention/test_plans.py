@@ -7,11 +7,17 @@ from typing import Any
 import pytest
 from sqlalchemy import Connection, event
 
-from pillarbox.db.event_rows import dialect_of, remove_events, remove_receipts
-from pillarbox.db.inspection import detect_capabilities
-from pillarbox.relay.polling.immediate_pruning import remove_sent
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.selection import Bounds, bounds, ended_after, receipts_after, removable, removable_ended
+from pillarbox.db.event_rows import delete_events, delete_receipts
+from pillarbox.relay.polling.immediate_pruning import delete_sent_events
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.selection import (
+    PruneScope,
+    find_prunable_dead,
+    find_prunable_sent,
+    read_scope,
+    scan_dead_letters,
+    scan_receipts,
+)
 from tests.integration.relay.polling.test_plans import rows_in_plan
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
@@ -72,23 +78,26 @@ def crowd(connection: Connection) -> None:
 
 def actions(connection: Connection) -> Iterator[tuple[str, Action, int]]:
     """Name, what to do, and how many rows it may examine; MySQL counts the list of keys itself twice."""
-    dialect = dialect_of(detect_capabilities(connection))
-    found: list[Bounds] = []
+    found: list[PruneScope] = []
 
-    yield "bounds", lambda c: found.append(bounds(c, dialect, Keep(0, 0))), LOOK_UPS
+    yield "bounds", lambda c: found.append(read_scope(c, RetentionPeriods(0, 0))), LOOK_UPS
     limits = found[0]
-    yield "walk", lambda c: receipts_after(c, dialect, 0, limits, BATCH), BATCH
-    seen = receipts_after(connection, dialect, 0, limits, BATCH)
+    yield "walk", lambda c: scan_receipts(c, 0, limits, BATCH), BATCH
+    seen = scan_receipts(connection, 0, limits, BATCH)
     assert (len(seen), seen[0].id) == (BATCH, CROWD + 1)
-    yield "lock and look", lambda c: removable(c, dialect, seen, limits, lock=True), 3 * BATCH + LOOK_UPS
-    ids = [one.id for one in removable(connection, dialect, seen, limits, lock=True).events]
+    yield "lock and look", lambda c: find_prunable_sent(c, seen, limits, lock=True), 3 * BATCH + LOOK_UPS
+    ids = [one.id for one in find_prunable_sent(connection, seen, limits, lock=True).events]
     assert len(ids) == BATCH
-    yield "remove events", lambda c: remove_events(c, dialect, ids), 6 * BATCH
-    yield "remove receipts", lambda c: remove_receipts(c, dialect, dict.fromkeys(ids, 1)), 4 * BATCH
-    yield "remove at settlement", lambda c: remove_sent(c, dialect, [(n, 0) for n in ids], 16), 8 * BATCH + 2
-    yield "walk the dead", lambda c: ended_after(c, dialect, "DEAD", 0, limits, BATCH), BATCH
-    dead = [number for number, _ in ended_after(connection, dialect, "DEAD", 0, limits, BATCH)]
-    yield "lock the dead", lambda c: removable_ended(c, dialect, dead, limits, lock=True), 12 * BATCH + LOOK_UPS
+    yield "remove events", lambda c: delete_events(c, ids), 6 * BATCH
+    yield "remove receipts", lambda c: delete_receipts(c, dict.fromkeys(ids, 1)), 4 * BATCH
+    yield (
+        "remove at settlement",
+        lambda c: delete_sent_events(c, [(n, 0) for n in ids], 16, limits.lock_clause),
+        8 * BATCH + 2,
+    )
+    yield "walk the dead", lambda c: scan_dead_letters(c, "DEAD", 0, limits, BATCH), BATCH
+    dead = [number for number, _ in scan_dead_letters(connection, "DEAD", 0, limits, BATCH)]
+    yield "lock the dead", lambda c: find_prunable_dead(c, dead, limits, lock=True), 12 * BATCH + LOOK_UPS
 
 
 @on_mysql

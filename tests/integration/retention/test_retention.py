@@ -9,20 +9,19 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox import faultpoints
 from pillarbox.clock import SystemClock
 from pillarbox.db.engines import Timeouts, relay_engine
-from pillarbox.db.event_rows import dialect_of
-from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ArchiveFailedError
 from pillarbox.ops.prune_preview import preview
-from pillarbox.retention.policy import Keep
-from pillarbox.retention.pruner import TO_TABLE, ArchivedEvent, Pruner, PruneRules, run
-from pillarbox.retention.selection import bounds
+from pillarbox.retention.archive import ArchivedEvent
+from pillarbox.retention.policy import RetentionPeriods
+from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings, run
+from pillarbox.retention.selection import read_scope
 from tests.integration.retention.mixture import DAY, Planned, event_ids, everything, mixture, put, receipt_ids
 from tests.sql_outbox import SqlOutbox
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
 
-WEEK = Keep(sent=7 * DAY)
+WEEK = RetentionPeriods(sent=7 * DAY)
 
 
 @pytest.fixture
@@ -32,7 +31,7 @@ def engine(outbox: SqlOutbox):
     engine.dispose()
 
 
-def prune(engine: Engine, rules: PruneRules) -> Pruner:
+def prune(engine: Engine, rules: PruneSettings) -> Pruner:
     pruner = Pruner(engine, rules)
     last = run(pruner, pause=lambda seconds: None)
     assert last.finished
@@ -54,7 +53,9 @@ def test_exactly_what_is_finished_and_old_goes_and_nothing_else(
     going = {one.number for one in planned if one.may_go(7, keep_dead)} - {highest}
     assert len(going) > 10
 
-    pruner = prune(engine, PruneRules(Keep(7 * DAY, None if keep_dead is None else keep_dead * DAY), batch=7))
+    pruner = prune(
+        engine, PruneSettings(RetentionPeriods(7 * DAY, None if keep_dead is None else keep_dead * DAY), batch=7)
+    )
 
     after = everything(outbox)
     assert pruner.removed == len(going)
@@ -71,15 +72,15 @@ def test_the_highest_id_stays_though_it_was_sent_long_ago(outbox: SqlOutbox, eng
     """MySQL 5.7 and old MariaDB hand out the id after the highest one again when they restart."""
     planned = [Planned(["SENT"], [60]) for _ in range(5)]
     put(outbox, planned)
-    prune(engine, PruneRules(Keep(sent=0, dead=0)))
-    prune(engine, PruneRules(Keep(sent=0, dead=0)))
+    prune(engine, PruneSettings(RetentionPeriods(sent=0, dead=0)))
+    prune(engine, PruneSettings(RetentionPeriods(sent=0, dead=0)))
     assert event_ids(outbox) == receipt_ids(outbox) == {planned[-1].number}
 
 
 def test_the_highest_id_stays_when_it_is_dead(outbox: SqlOutbox, engine: Engine) -> None:
     planned = [Planned(["DEAD"], [60]) for _ in range(3)]
     put(outbox, planned)
-    prune(engine, PruneRules(Keep(sent=0, dead=0)))
+    prune(engine, PruneSettings(RetentionPeriods(sent=0, dead=0)))
     assert event_ids(outbox) == {planned[-1].number}
 
 
@@ -108,7 +109,7 @@ def test_the_dead_head_of_a_hold_stays_while_something_waits_behind_it(
                 "INSERT INTO outbox_parked (partition_no, key_hash, id, destination_no, destination_hash, state, attempts, error, error_at)"
                 f" VALUES {row}, 5, 'HELD', 0, '', '2020-01-01')"
             )
-    prune(engine, PruneRules(Keep(sent=0, dead=30 * DAY)))
+    prune(engine, PruneSettings(RetentionPeriods(sent=0, dead=30 * DAY)))
     with outbox.engine.begin() as connection:
         mode = connection.exec_driver_sql("SELECT mode FROM outbox_hold").scalar_one()
         connection.exec_driver_sql("DELETE FROM outbox_hold")
@@ -119,11 +120,11 @@ def test_the_dead_head_of_a_hold_stays_while_something_waits_behind_it(
 @pytest.mark.parametrize("seed", range(2))
 def test_a_dry_run_foretells_the_run_and_touches_nothing(outbox: SqlOutbox, engine: Engine, seed: int) -> None:
     put(outbox, [*mixture(100, seed), Planned(["SENT"], [1])])
-    keep = Keep(7 * DAY, 30 * DAY)
+    keep = RetentionPeriods(7 * DAY, 30 * DAY)
     before = everything(outbox)
     found = preview(Transactions(engine), keep, batch=10)
     assert everything(outbox) == before
-    assert prune(engine, PruneRules(keep, batch=10)).removed == found.events
+    assert prune(engine, PruneSettings(keep, batch=10)).removed == found.events
     assert found.batches >= found.events / 10
     assert found.states["SENT"].oldest_age > 0
     assert {"DEAD", "PENDING", "RETRY"} <= set(found.states)
@@ -135,7 +136,7 @@ def test_an_archive_table_has_every_event_that_went_with_its_deliveries(outbox: 
     going = {one.number: one for one in planned if one.may_go(7, 30)}
     with outbox.engine.begin() as connection:
         payloads = dict(connection.exec_driver_sql("SELECT id, payload FROM outbox_event").all())
-    prune(engine, PruneRules(Keep(7 * DAY, 30 * DAY), batch=9, archive=TO_TABLE))
+    prune(engine, PruneSettings(RetentionPeriods(7 * DAY, 30 * DAY), batch=9, archive=ARCHIVE_TO_TABLE))
     with outbox.engine.begin() as connection:
         events = connection.exec_driver_sql("SELECT id, event_id, payload FROM outbox_archive").all()
         deliveries = connection.exec_driver_sql(
@@ -163,7 +164,7 @@ def test_an_archive_function_gets_every_event_before_it_goes(outbox: SqlOutbox, 
         assert len(rows) <= 9
         given.extend(rows)
 
-    prune(engine, PruneRules(Keep(7 * DAY, 30 * DAY), batch=9, archive=keep_them))
+    prune(engine, PruneSettings(RetentionPeriods(7 * DAY, 30 * DAY), batch=9, archive=keep_them))
     assert {row.id: [one.state for one in row.deliveries] for row in given} == {
         number: one.deliveries for number, one in going.items()
     }
@@ -178,7 +179,7 @@ def test_what_an_archive_function_refuses_stays(outbox: SqlOutbox, engine: Engin
         raise OSError("the bucket is full")
 
     with pytest.raises(ArchiveFailedError, match="the bucket is full"):
-        run(Pruner(engine, PruneRules(WEEK, archive=refuse)))
+        run(Pruner(engine, PruneSettings(WEEK, archive=refuse)))
     assert everything(outbox) == before
 
 
@@ -193,7 +194,7 @@ def test_an_event_that_becomes_removable_after_the_hand_over_is_not_removed_unar
         with outbox.engine.begin() as connection:
             connection.exec_driver_sql("DELETE FROM outbox_ready")
 
-    pruner = Pruner(engine, PruneRules(WEEK, archive=settle_meanwhile))
+    pruner = Pruner(engine, PruneSettings(WEEK, archive=settle_meanwhile))
     assert pruner.step().removed == 1
     pruner.close()
     assert event_ids(outbox) == {planned[1].number, planned[2].number}
@@ -202,13 +203,13 @@ def test_an_event_that_becomes_removable_after_the_hand_over_is_not_removed_unar
 def test_only_one_pruner_works_at_a_time_and_the_next_takes_over(outbox: SqlOutbox, engine: Engine) -> None:
     put(outbox, [Planned(["SENT"], [60]) for _ in range(10)])
     second_engine = relay_engine(outbox.url, pool_size=2)
-    first, second = Pruner(engine, PruneRules(WEEK, batch=2)), Pruner(second_engine, PruneRules(WEEK, batch=2))
+    first, second = Pruner(engine, PruneSettings(WEEK, batch=2)), Pruner(second_engine, PruneSettings(WEEK, batch=2))
     assert first.step().removed == 2
-    assert second.step().elsewhere
+    assert second.step().locked_out
     assert first.step().removed == 2
     first.close()
     assert second.step().removed == 2
-    assert first.step().elsewhere
+    assert first.step().locked_out
     second.close()
     second_engine.dispose()
 
@@ -218,7 +219,7 @@ def test_large_events_go_in_small_transactions(
 ) -> None:
     put(outbox, [Planned(["SENT"], [60]) for _ in range(10)])
     monkeypatch.setattr("pillarbox.retention.pruner.MAX_BYTES", 1)
-    pruner = Pruner(engine, PruneRules(WEEK))
+    pruner = Pruner(engine, PruneSettings(WEEK))
     assert [pruner.step().removed for _ in range(9)] == [1] * 9
     pruner.close()
     assert len(event_ids(outbox)) == 1
@@ -237,19 +238,19 @@ def test_a_pruner_that_dies_within_a_batch_has_removed_nothing_of_it(outbox: Sql
 
     faultpoints.attach(die)
     try:
-        pruner = Pruner(engine, PruneRules(WEEK))
+        pruner = Pruner(engine, PruneSettings(WEEK))
         with pytest.raises(Died):
             pruner.step()
     finally:
         faultpoints.attach(None)
     assert everything(outbox) == before
     pruner.close()
-    assert prune(engine, PruneRules(WEEK)).removed == 9
+    assert prune(engine, PruneSettings(WEEK)).removed == 9
 
 
 def test_the_rate_is_kept(outbox: SqlOutbox, engine: Engine) -> None:
     put(outbox, [Planned(["SENT"], [60]) for _ in range(12)])
-    pruner = Pruner(engine, PruneRules(WEEK, batch=5, rate=10.0, share=1.0))
+    pruner = Pruner(engine, PruneSettings(WEEK, batch=5, rate=10.0, share=1.0))
     began = SystemClock().monotonic()
     step = pruner.step()
     pruner.close()
@@ -266,7 +267,7 @@ def test_replay_records_go_with_their_event(outbox: SqlOutbox, engine: Engine) -
                 "INSERT INTO outbox_replay (id, destination_no, replayed_at, replayed_by, reason, attempts, error)"
                 f" VALUES ({one.number}, 0, '2026-01-01', 'me', 'why', 1, 'broken')"
             )
-    prune(engine, PruneRules(WEEK))
+    prune(engine, PruneSettings(WEEK))
     assert [row[1] for row in everything(outbox)["outbox_replay"]] == [planned[1].number]
 
 
@@ -284,10 +285,9 @@ def test_a_run_does_not_walk_along_what_is_too_young(outbox: SqlOutbox, engine: 
         )
         connection.exec_driver_sql(f"UPDATE outbox_event SET recorded_at = {young} WHERE id >= {first + 250}")
     with outbox.engine.begin() as connection:
-        dialect = dialect_of(detect_capabilities(connection))
-        found = bounds(connection, dialect, WEEK)
-    assert (found.end, found.highest) == (first + 250, first + 299)
-    assert prune(engine, PruneRules(WEEK)).removed == 250
+        found = read_scope(connection, WEEK)
+    assert (found.end_id, found.highest_id) == (first + 250, first + 299)
+    assert prune(engine, PruneSettings(WEEK)).removed == 250
 
 
 def test_the_binary_log_may_have_the_keys_only(outbox: SqlOutbox, engine: Engine) -> None:
@@ -295,6 +295,6 @@ def test_the_binary_log_may_have_the_keys_only(outbox: SqlOutbox, engine: Engine
     put(outbox, [Planned(["SENT"], [60]) for _ in range(10)])
     heard: list[str] = []
     sqlalchemy_event.listen(engine, "before_cursor_execute", lambda *said: heard.append(said[2]))
-    assert prune(engine, PruneRules(WEEK, minimal_row_image=True)).removed == 9
+    assert prune(engine, PruneSettings(WEEK, minimal_row_image=True)).removed == 9
     said = [one for one in heard if "row_image" in one]
     assert [one.split()[-1] for one in said] == (["'MINIMAL'", "DEFAULT"] if outbox.dialect == "mysql" else [])

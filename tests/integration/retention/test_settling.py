@@ -7,12 +7,11 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.event_rows import dialect_of
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.events.destination import Topic
 from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
-from pillarbox.relay.polling.immediate_pruning import remove_sent
+from pillarbox.relay.polling.immediate_pruning import delete_sent_events
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox_lab.conformance.store_world import event
 from tests.integration.retention.mixture import event_ids, receipt_ids
@@ -28,7 +27,7 @@ def settle(connection: Connection, sent: list[tuple[int, int]]) -> set[int]:
         connection.exec_driver_sql(
             f"DELETE FROM outbox_ready WHERE id = {number} AND destination_no = {destination_no}"
         )
-    gone = remove_sent(connection, dialect_of(detect_capabilities(connection)), sent, 16)
+    gone = delete_sent_events(connection, dialect_of(detect_capabilities(connection)), sent, 16)
     for number, destination_no in sent:
         if number not in gone:
             connection.exec_driver_sql(

@@ -14,7 +14,7 @@ from pillarbox.brokers.publishing import Confirmed
 from pillarbox.cdc import feed
 from pillarbox.cdc.buffer import Buffer, Mark
 from pillarbox.cdc.source import Logged, Piece
-from pillarbox.db.ranges import Range, joined
+from pillarbox.db.ranges import Range, merge_ranges
 from pillarbox.db.schema import MAX_RANGE_LENGTH
 from pillarbox.errors import LogPositionLostError
 from pillarbox.events.message import Message
@@ -82,7 +82,7 @@ def test_a_row_that_comes_twice_waits_once_and_another_event_under_its_id_is_not
 
 
 def test_joined_ranges_stay_as_short_as_their_readers_expect() -> None:
-    ranges = joined(Range(row, row, "e") for row in range(1, MAX_RANGE_LENGTH + 2))
+    ranges = merge_ranges(Range(row, row, "e") for row in range(1, MAX_RANGE_LENGTH + 2))
 
     assert [one[:2] for one in ranges] == [(1, MAX_RANGE_LENGTH), (MAX_RANGE_LENGTH + 1, MAX_RANGE_LENGTH + 1)]
 

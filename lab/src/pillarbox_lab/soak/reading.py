@@ -16,7 +16,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from pillarbox.db.engines import BEGIN_OPTION, Timeouts, relay_engine
 from pillarbox.db.errors import translate_error
-from pillarbox.db.ranges import in_log
+from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.db.status_view import range_column
 from pillarbox_lab.model import Record, Value
 from pillarbox_lab.soak.balance import KeyRecord, ServerRows
@@ -129,7 +129,7 @@ class Gauge:
 def _waiting(engine: Engine) -> int:
     """In the log first: from there an event may move into the tables."""
     with engine.connect().execution_options(**{BEGIN_OPTION: "DEFERRED"}) as connection:
-        return in_log(connection).events + int(connection.execute(text(_WAITING)).scalar_one())
+        return estimate_log_backlog(connection).events + int(connection.execute(text(_WAITING)).scalar_one())
 
 
 def _ask(engine: Engine, sql: str) -> int:

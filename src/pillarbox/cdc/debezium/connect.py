@@ -67,7 +67,7 @@ class Connect:
         self._login = parts.username and unquote(f"{parts.username}:{parts.password or ''}").encode()
 
     def is_ready(self) -> bool:
-        """Whether the worker has joined its group and takes requests (Kafka 3.9 or newer)."""
+        """Whether the worker has merge_ranges its group and takes requests (Kafka 3.9 or newer)."""
         try:
             return self.call("GET", "/health") is not None
         except (KafkaConnectUnavailableError, ConnectorFailedError):

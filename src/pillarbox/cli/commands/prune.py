@@ -115,7 +115,7 @@ def _render_preview(plan: Preview) -> Group:
     for name in ("deliveries", "oldest", "events to remove"):
         table.add_column(name, justify="right")
     for state, counts in plan.states.items():
-        table.add_row(state, f"{counts.deliveries:,}", age(counts.oldest_age), f"{counts.would_go:,}")
+        table.add_row(state, f"{counts.deliveries:,}", age(counts.oldest_age), f"{counts.would_delete:,}")
     events, batches = counted(plan.events, "event"), counted(plan.batches, "batch", "batches")
     return Group(table, f" {events} would be removed, in {batches}; nothing was changed.")
 
@@ -148,11 +148,11 @@ def _prune_inbox(
 
     from pillarbox.cli.pruning import run_pruner
     from pillarbox.config import KeepTime, Rate
-    from pillarbox.retention.inbox_pruner import InboxPruner, InboxRules
+    from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings
 
     # The [retention] settings apply to the outbox only, so take these options out before the settings are loaded.
     keep, batch, rate = (context.values.pop(f"retention__{name}") for name in ("keep", "batch", "rate"))
-    rules = InboxRules(
+    rules = InboxPruneSettings(
         _parse_option(KeepTime, keep or "30d", "--keep"),
         _parse_option(KeepTime, redelivery_window, "--redelivery-window"),
         consumer,
@@ -161,7 +161,7 @@ def _prune_inbox(
     )
     started_at = time.monotonic()
     with context.open_inbox(lock_timeout=1) as engine:
-        pruner = InboxPruner(engine, rules, dry=dry_run)
+        pruner = InboxPruner(engine, rules, dry_run=dry_run)
         finished = run_pruner(pruner, once=once)
     removed, seconds = sum(pruner.removed.values()), round(time.monotonic() - started_at, 3)
     data = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Any, NamedTuple
 
@@ -30,6 +31,46 @@ class AdvisoryLock(NamedTuple):
     release: str
 
 
+Keys = Sequence[Sequence[int]]
+
+
+class KeyIndex(NamedTuple):
+    """An index for looking up rows by integer keys.
+
+    Attributes:
+        table: The table's name.
+        columns: The index's columns for which each key has a value.
+        name: The index's name on MySQL.
+    """
+
+    table: str
+    columns: tuple[str, ...]
+    name: str = "PRIMARY"
+
+    @property
+    def join_condition(self) -> str:
+        """The condition that joins the table ``t`` to a list of keys ``v``, whose columns are c0, c1 and so on."""
+        return " AND ".join(f"t.{column} = v.c{position}" for position, column in enumerate(self.columns))
+
+    def in_values(self, keys: Keys) -> str:
+        """Return a condition that matches these keys."""
+        return f"({', '.join(self.columns)}) IN ({values_list(keys)})"
+
+
+class TablePartition(NamedTuple):
+    """A partition of a table that is partitioned by RANGE (id). It has the rows with ``low <= id < high``."""
+
+    table: str
+    name: str
+    low: int
+    high: int
+
+
+def values_list(keys: Keys) -> str:
+    """Format keys as a VALUES list."""
+    return "VALUES " + ", ".join(f"({', '.join(map(str, key))})" for key in keys)
+
+
 class Dialect(ABC):
     """SQL fragments and capabilities of one kind of database.
 
@@ -43,6 +84,8 @@ class Dialect(ABC):
         straight_join: The SELECT modifier that joins tables in the order in which they are listed.
         has_row_locks: False if a writer locks the whole database, so that there is only one writer at a time.
         has_transactional_ddl: False if DDL statements commit the open transaction.
+        has_binary_log: Whether the server can write row changes to a MySQL binary log.
+        max_id_ranges: The number of ID ranges for which :meth:`select_queued_ids` still uses indexes.
         has_notify: Whether LISTEN and NOTIFY are available.
         error_aborts_transaction: Whether any failed statement makes the rest of its transaction fail.
         driver_delays_begin: Whether the driver sends BEGIN only before the first write, and not before a SAVEPOINT.
@@ -55,6 +98,8 @@ class Dialect(ABC):
     straight_join = ""
     has_row_locks = True
     has_transactional_ddl = True
+    has_binary_log = False
+    max_id_ranges = 60  # With 16 partitions, this stays below the size at which MySQL scans the table.
     has_notify = False
     error_aborts_transaction = False
     driver_delays_begin = False
@@ -160,3 +205,69 @@ class Dialect(ABC):
     def idle_lock_holder_query(self, table: str) -> str | None:
         """Return a query for the session ID, user, host and idle seconds that ``describe_lock_holder`` reports."""
         return None
+
+    # Access to rows by key
+
+    def select_by_keys(self, index: KeyIndex, columns: str, keys: Keys, *, where: str = "true", lock: str = "") -> str:
+        """Return a query that reads the rows with these keys and touches no other row. The table's alias is ``t``.
+
+        Two locking statements that scan into each other's rows can deadlock. ``id IN (...)`` does not rule that out.
+        MySQL and MariaDB scan the whole index of a table that looks small, even with FORCE INDEX, if the index has all
+        selected columns. PostgreSQL scans when its statistics are wrong. A join from a list of keys cannot scan.
+
+        Args:
+            index: The index that contains the keys.
+            columns: The SELECT list.
+            keys: The keys in ascending order. Rows are locked in this order.
+            where: An additional condition.
+            lock: A clause from :meth:`for_update`, or an empty string.
+        """
+        return f"SELECT {columns} FROM {index.table} AS t WHERE {where} AND {index.in_values(keys)}"
+
+    def delete_by_keys(self, index: KeyIndex, keys: Keys) -> str:
+        """Return a DELETE that touches only the rows with these keys. See :meth:`select_by_keys`."""
+        return f"DELETE FROM {index.table} WHERE {index.in_values(keys)}"
+
+    def select_queued_ids(self, id_ranges: Sequence[tuple[int, int]], partitions: int, states: str) -> str:
+        """Return a query for the row IDs in these inclusive ranges that have a ready row or a parked row.
+
+        The query uses the indexes (partition_no, id) and (state, id). It also finds ready rows with a partition number
+        that does not exist, which come from a writer that assumes a different number of partitions.
+
+        Args:
+            id_ranges: At most ``max_id_ranges`` ranges, in ascending order.
+            partitions: The number of partitions of the outbox.
+            states: The states of parked rows to look for, as a list of SQL literals.
+        """
+        ids = "(" + " OR ".join(f"id BETWEEN {first:d} AND {last:d}" for first, last in id_ranges) + ")"
+        partition_nos = ",".join(map(str, range(partitions)))
+        ready = f"SELECT id FROM outbox_ready{self.force_index()} WHERE"
+        parked = f"SELECT id FROM outbox_parked{self.force_index('outbox_parked_state')} WHERE"
+        return (
+            f"{ready} partition_no IN ({partition_nos}) AND {ids}"
+            f" UNION ALL {ready} partition_no < 0 AND {ids} UNION ALL {ready} partition_no >= {partitions:d} AND {ids}"
+            f" UNION ALL {parked} state IN ({states}) AND {ids}"
+        )
+
+    def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
+        """Delete these inbox records if they were written before the SQL timestamp ``before``. Return their number."""
+        markers = ", ".join("?" * len(event_ids))
+        sql = f"DELETE FROM inbox_event WHERE consumer = ? AND event_id IN ({markers}) AND applied_at < {before}"
+        return connection.exec_driver_sql(sql, (consumer, *event_ids)).rowcount
+
+    # Table partitions
+
+    def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
+        """Return the partitions of a table that is partitioned by RANGE (id), lowest first.
+
+        A partition without an upper bound is left out. The list is empty if the table is not partitioned in this way.
+        """
+        return []
+
+    def lock_table(self, connection: Connection, table: str) -> AbstractContextManager[None]:
+        """Lock a partitioned table exclusively, at least until the end of the ``with`` block."""
+        raise NotImplementedError(f"{self.name} has no table partitions")
+
+    def drop_table_partition(self, partition: TablePartition) -> str:
+        """Return the statement that drops a table partition and its rows."""
+        raise NotImplementedError(f"{self.name} has no table partitions")

@@ -1,16 +1,25 @@
 """The dialect for MySQL and MariaDB."""
 
 from __future__ import annotations
-
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
+from collections.abc import Iterator
+from collections.abc import Mapping
+from collections.abc import Sequence
+from contextlib import contextmanager
 from datetime import datetime
-from typing import Any
-
-from sqlalchemy import Executable, Table
-from sqlalchemy.dialects.mysql import insert
-
-from pillarbox.db.dialects.base import AdvisoryLock, Dialect, Merge
+from pillarbox.db.dialects.base import AdvisoryLock
+from pillarbox.db.dialects.base import Dialect
+from pillarbox.db.dialects.base import KeyIndex
+from pillarbox.db.dialects.base import Keys
+from pillarbox.db.dialects.base import Merge
+from pillarbox.db.dialects.base import TablePartition
 from pillarbox.db.naming import Naming
+from pillarbox.db.raw import fetch
+from sqlalchemy import Connection
+from sqlalchemy import Executable
+from sqlalchemy import Table
+from sqlalchemy.dialects.mysql import insert
+from typing import Any
 
 
 class MysqlDialect(Dialect):
@@ -21,6 +30,7 @@ class MysqlDialect(Dialect):
     straight_join = " STRAIGHT_JOIN"
     has_transactional_ddl = False
     has_utf8mb3 = True
+    has_binary_log = True
 
     def now_plus(self, seconds: str) -> str:
         return f"{self.now} + INTERVAL ROUND(({seconds}) * 1000000) MICROSECOND"
@@ -74,3 +84,50 @@ class MysqlDialect(Dialect):
             " WHERE p.command = 'Sleep' AND p.db = DATABASE() AND t.trx_rows_locked + t.trx_rows_modified > 0"
             " ORDER BY p.time DESC LIMIT 1"
         )
+
+    def select_by_keys(self, index: KeyIndex, columns: str, keys: Keys, *, where: str = "true", lock: str = "") -> str:
+        return f"SELECT {columns} {_join_from_keys(index, keys)} WHERE {where}{lock}"
+
+    def delete_by_keys(self, index: KeyIndex, keys: Keys) -> str:
+        return f"DELETE t {_join_from_keys(index, keys)}"
+
+    def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
+        # A range scan would lock, or wait for, the records that consumers are inserting between these keys.
+        keys = " UNION ALL ".join(["SELECT %s AS event_id", *["SELECT %s"] * (len(event_ids) - 1)])
+        sql = (
+            f"DELETE e FROM ({keys}) AS k STRAIGHT_JOIN inbox_event AS e FORCE INDEX (PRIMARY)"
+            f" ON e.consumer = %s AND e.event_id = k.event_id WHERE e.applied_at < {before}"
+        )
+        return connection.exec_driver_sql(sql, (*event_ids, consumer)).rowcount
+
+    def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
+        rows = fetch(
+            connection,
+            "SELECT partition_name, partition_description FROM information_schema.partitions"
+            f" WHERE table_schema = DATABASE() AND table_name = '{table}' AND partition_method = 'RANGE'"
+            " AND partition_expression IN ('id', '`id`') ORDER BY partition_ordinal_position",
+        )
+        partitions, low = [], 0
+        for name, high in rows:
+            if not str(high).isdecimal():  # The partition for MAXVALUE receives the new rows.
+                break
+            partitions.append(TablePartition(table, name, low, int(high)))
+            low = int(high)
+        return partitions
+
+    @contextmanager
+    def lock_table(self, connection: Connection, table: str) -> Iterator[None]:
+        connection.exec_driver_sql(f"LOCK TABLES {table} WRITE")
+        try:
+            yield
+        finally:
+            connection.exec_driver_sql("UNLOCK TABLES")
+
+    def drop_table_partition(self, partition: TablePartition) -> str:
+        return f"ALTER TABLE {partition.table} DROP PARTITION `{partition.name}`"
+
+
+def _join_from_keys(index: KeyIndex, keys: Keys) -> str:
+    first_row = ", ".join(f"{value:d} AS c{position}" for position, value in enumerate(keys[0]))
+    rows = " UNION ALL ".join([f"SELECT {first_row}", *(f"SELECT {', '.join(map(str, key))}" for key in keys[1:])])
+    return f"FROM ({rows}) AS v STRAIGHT_JOIN {index.table} AS t FORCE INDEX ({index.name}) ON {index.join_condition}"

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Executable, Table
+from sqlalchemy import Connection, Executable, Table
 from sqlalchemy.dialects.postgresql import insert
 
-from pillarbox.db.dialects.base import AdvisoryLock, Dialect, Merge
+from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition, values_list
 from pillarbox.db.naming import Naming
+from pillarbox.db.raw import fetch
 
 
 class PostgresDialect(Dialect):
@@ -62,3 +65,62 @@ class PostgresDialect(Dialect):
             f" AND l.relation = '{table}'::regclass AND l.mode IN ('RowExclusiveLock', 'RowShareLock')"
             " AND a.state LIKE 'idle in transaction%%' ORDER BY a.state_change LIMIT 1"
         )
+
+    def select_by_keys(self, index: KeyIndex, columns: str, keys: Keys, *, where: str = "true", lock: str = "") -> str:
+        # OFFSET 0 stops the planner from merging the subquery into the join and planning it by statistics again.
+        aliases = ", ".join(f"c{position}" for position in range(len(index.columns)))
+        return (
+            f"SELECT k.* FROM ({values_list(keys)}) AS v({aliases}) CROSS JOIN LATERAL"
+            f" (SELECT {columns} FROM {index.table} t WHERE {index.join_condition} AND {where} OFFSET 0{lock}) AS k"
+        )
+
+    def delete_by_keys(self, index: KeyIndex, keys: Keys) -> str:
+        """Return a DELETE for these keys. If the key starts with an ID, it deletes all rows with these IDs."""
+        first_column = index.columns[0]
+        if first_column in ("id", "seq"):
+            # Events and receipts may be partitioned, and the same ctid can exist in every table partition.
+            return f"DELETE FROM {index.table} WHERE {self.id_in(sorted({key[0] for key in keys}), first_column)}"
+        return f"DELETE FROM {index.table} WHERE ctid = ANY(ARRAY({self.select_by_keys(index, 'ctid', keys)}))"
+
+    def select_queued_ids(self, id_ranges: Sequence[tuple[int, int]], partitions: int, states: str) -> str:
+        # PostgreSQL would apply ranges joined by OR as a filter. With a join, each range is a separate index lookup.
+        rows = ",".join(f"({first:d}::bigint,{last:d}::bigint)" for first, last in id_ranges)
+        ranges = f"(VALUES {rows}) AS s(low, high)"
+        ready = f"SELECT id FROM outbox_ready WHERE id BETWEEN {id_ranges[0][0]:d} AND {id_ranges[-1][1]:d}"
+        return (
+            f"SELECT r.id FROM {ranges}, generate_series(0, {partitions - 1:d}) AS p(no), outbox_ready r"
+            " WHERE r.partition_no = p.no::smallint AND r.id BETWEEN s.low AND s.high"
+            f" UNION ALL {ready} AND partition_no < 0 UNION ALL {ready} AND partition_no >= {partitions:d}"
+            f" UNION ALL SELECT k.id FROM {ranges}, unnest(ARRAY[{states}]) AS t(state), outbox_parked k"
+            " WHERE k.state = t.state AND k.id BETWEEN s.low AND s.high"
+        )
+
+    def delete_inbox_records(self, connection: Connection, consumer: str, event_ids: Sequence[str], before: str) -> int:
+        sql = (
+            "DELETE FROM inbox_event WHERE consumer = %s AND event_id = ANY(CAST(%s AS varchar[]))"
+            f" AND applied_at < {before}"
+        )
+        return connection.exec_driver_sql(sql, (consumer, list(event_ids))).rowcount
+
+    def list_table_partitions(self, connection: Connection, table: str) -> list[TablePartition]:
+        rows = fetch(
+            connection,
+            "SELECT i.inhrelid::regclass::text, pg_get_expr(c.relpartbound, c.oid) FROM pg_inherits i"
+            " JOIN pg_class c ON c.oid = i.inhrelid JOIN pg_partitioned_table p ON p.partrelid = i.inhparent"
+            f" WHERE i.inhparent = '{table}'::regclass AND p.partstrat = 'r'"
+            " AND pg_get_partkeydef(i.inhparent) = 'RANGE (id)'",
+        )
+        partitions = [
+            TablePartition(table, name, 0 if match[1] == "MINVALUE" else int(match[1]), int(match[2]))
+            for name, bounds in rows
+            if (match := re.fullmatch(r"FOR VALUES FROM \('?(\d+|MINVALUE)'?\) TO \('?(\d+)'?\)", bounds))
+        ]
+        return sorted(partitions, key=lambda partition: partition.low)
+
+    @contextmanager
+    def lock_table(self, connection: Connection, table: str) -> Iterator[None]:
+        connection.exec_driver_sql(f"LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE")
+        yield  # The lock lasts until the transaction ends.
+
+    def drop_table_partition(self, partition: TablePartition) -> str:
+        return f"DROP TABLE {partition.name}"

@@ -1,15 +1,16 @@
 """The dialect for SQLite."""
 
 from __future__ import annotations
-
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from collections.abc import Sequence
 from datetime import datetime
-from typing import Any
-
-from sqlalchemy import Executable, Table, func
+from pillarbox.db.dialects.base import Dialect
+from pillarbox.db.dialects.base import Merge
+from sqlalchemy import Executable
+from sqlalchemy import Table
+from sqlalchemy import func
 from sqlalchemy.dialects.sqlite import insert
-
-from pillarbox.db.dialects.base import Dialect, Merge
+from typing import Any
 
 
 class SqliteDialect(Dialect):
@@ -20,6 +21,7 @@ class SqliteDialect(Dialect):
     placeholder = "?"
     has_row_locks = False
     driver_delays_begin = True
+    max_id_ranges = 1
 
     def now_plus(self, seconds: str) -> str:
         return f"strftime('%Y-%m-%d %H:%M:%f', 'now', ({seconds}) || ' seconds')"

@@ -195,7 +195,7 @@ def _leave_ranges(connection: Connection) -> None:
         )
     after: int | None = 0
     while after is not None:
-        after = ranges.expand(connection, after=after)
+        after = ranges.expand_ranges(connection, after=after)
 
 
 def _check_no_row_is_leased(connection: Connection) -> None:

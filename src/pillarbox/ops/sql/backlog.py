@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Connection, text
 
 from pillarbox.db import clock
-from pillarbox.db.ranges import in_log
+from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
 from pillarbox.ops.sql.dead import destination_of
 
@@ -111,7 +111,7 @@ def _sizes(connection: Connection, among: Sequence[Range]) -> tuple[dict[Range, 
         else:
             sizes[one] += tail.rows + round((tail.low - head.high - 1) * min(head.density, tail.density))
             estimated.add(one.state)
-    if (waits := in_log(connection)).ids:
+    if (waits := estimate_log_backlog(connection)).ids:
         sizes[Range("READY", waits.first(_SAMPLE), EDGE)] = waits.events
         estimated.update(["READY"] if waits.more else [])
     return sizes, frozenset(estimated)
@@ -151,7 +151,7 @@ def oldest_age(connection: Connection, partitions: int) -> float | None:
     edges = [f"SELECT MIN(id) AS id FROM outbox_ready WHERE partition_no = {n}" for n in range(partitions)]
     edges += [f"SELECT MIN(id) AS id FROM outbox_parked WHERE state = '{state}'" for state in WAITING]
     found = [number for number in connection.scalars(text(" UNION ALL ".join(edges))) if number is not None]
-    found += in_log(connection).ids[:1]
+    found += estimate_log_backlog(connection).ids[:1]
     if not found:
         return None
     age = clock.age(connection, "recorded_at")

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, DateTime, func, select, text
 from pillarbox.db import clock
 from pillarbox.db.clock import aware
 from pillarbox.db.inspection import has_table
-from pillarbox.db.ranges import in_log
+from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.db.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
 from pillarbox.ops.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
 from pillarbox.ops.sql.backlog import first_ready, ranges, union
@@ -48,7 +48,7 @@ def relays(connection: Connection) -> list[RelayFacts]:
 def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     """Each with the first row of its range in ``outbox_ready``, or in the log, and since when it has work."""
     heads = first_ready(connection)
-    if (waits := in_log(connection)).ids:
+    if (waits := estimate_log_backlog(connection)).ids:
         both = f"{heads} UNION ALL SELECT partition_no, id FROM {waits.first(SAMPLE)}"
         heads = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
     sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")

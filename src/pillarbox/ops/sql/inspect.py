@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select, text
 
 from pillarbox.db import clock
-from pillarbox.db.ranges import in_log, sent_in_ranges
+from pillarbox.db.ranges import estimate_log_backlog, sent_in_ranges
 from pillarbox.db.schema import outbox_event, outbox_replay
 from pillarbox.errors import DeadLetterNotFoundError
 from pillarbox.events.message import Message
@@ -67,7 +67,7 @@ def overview(connection: Connection, most: int = COUNTED) -> Overview:
         )
     ):
         counts[state] = count
-    counts["PENDING"] += in_log(connection).events
+    counts["PENDING"] += estimate_log_backlog(connection).events
     return Overview(counts | {"SENT": receipts(connection, most)}, oldest_age(connection, partitions))
 
 

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, select, text
 
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
-from pillarbox.db.ranges import covered
+from pillarbox.db.ranges import find_covered_ids
 from pillarbox.db.schema import outbox_event, outbox_meta
 from pillarbox.db.status_view import IS_PENDING_IN_LOG
 from pillarbox.ops.facts import Orphans
@@ -78,7 +78,7 @@ def _among(connection: Connection, first: int, last: int) -> list[int]:
         f"SELECT id, 1 FROM outbox_receipt WHERE {within}",
         *(f"SELECT id, 1 FROM {one.rows} AND {within}" for one in ranges(connection)),
     ]
-    sent = covered(connection, first, last)  # before the receipts, which a pruner makes of ranges
+    sent = find_covered_ids(connection, first, last)  # before the receipts, which a pruner makes of ranges
     found = connection.scalars(
         text(f"SELECT id FROM ({' UNION ALL '.join(parts)}) a GROUP BY id HAVING MAX(known) = 0")
     )

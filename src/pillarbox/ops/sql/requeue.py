@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text
 
 from pillarbox.db import clock, ranges
-from pillarbox.db.event_rows import stretches
+from pillarbox.db.event_rows import group_ids
 from pillarbox.db.schema import (
     MAX_RANGE_LENGTH,
     outbox_event,
@@ -39,7 +39,7 @@ def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:
         using(unsent, outbox_event).where(within(e.id, window), or_(s.id.is_(None), several))
     ).all()
     if rows and has_ranges(connection):
-        sent = ranges.covered(connection, window.start, window.stop - 1)
+        sent = ranges.find_covered_ids(connection, window.start, window.stop - 1)
         rows = [row for row in rows if row[0] not in sent]
     with_work = {row[0] for row in rows_of(connection, [number for number, more in rows if not more])}
     doubtful = numbered(connection, [number for number, more in rows if more or number not in with_work])
@@ -85,7 +85,7 @@ def _park(connection: Connection, found: Sequence[DeliveryState], key: Callable[
 def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> None:
     if keys := [{"i": one.event.id, "d": one.destination_no} for one in found if one.state == "SENT"]:
         if has_ranges(connection):  # a range cannot have a hole: it becomes receipts
-            for first, last in stretches(sorted(key["i"] for key in keys), gap=MAX_RANGE_LENGTH):
+            for first, last in group_ids(sorted(key["i"] for key in keys), gap=MAX_RANGE_LENGTH):
                 _expand(connection, first, last)
         s = outbox_receipt.c
         connection.execute(
@@ -96,7 +96,7 @@ def _forget_receipts(connection: Connection, found: Sequence[DeliveryState]) -> 
 def _expand(connection: Connection, first: int, last: int) -> None:
     after: int | None = first - 1
     while after is not None and after < last:
-        after = ranges.expand(connection, after=after, to=last + MAX_RANGE_LENGTH)
+        after = ranges.expand_ranges(connection, after=after, to=last + MAX_RANGE_LENGTH)
 
 
 def _record(connection: Connection, found: Sequence[DeliveryState], by: str, reason: str) -> None:

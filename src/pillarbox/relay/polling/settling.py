@@ -18,7 +18,7 @@ from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import MAX_ATTEMPTS, sanitize_error
 from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.connection import Database
-from pillarbox.relay.polling.immediate_pruning import AtOnce
+from pillarbox.relay.polling.immediate_pruning import ImmediatePruner
 from pillarbox.relay.polling.statements import HOLDS, PARKED, READY, Key, Receipt, Renewal, Statements
 from pillarbox.relay.store import (
     DeliveryKey,
@@ -49,7 +49,7 @@ class Settling:
     statements: Statements
     owner: str
     lease: float
-    at_once: AtOnce | None = None
+    at_once: ImmediatePruner | None = None
 
     def settle(self, database: Database, settlement: Settlement) -> SettleResult:
         """See ports.Deliveries.settle."""

@@ -20,7 +20,7 @@ from pillarbox.relay.polling import leases as ownership
 from pillarbox.relay.polling import parked as holds
 from pillarbox.relay.polling.broker_registry import DatabaseBrokerRegistry
 from pillarbox.relay.polling.connection import Check, Database, KeptConnection, LastWords, Run
-from pillarbox.relay.polling.immediate_pruning import AtOnce
+from pillarbox.relay.polling.immediate_pruning import ImmediatePruner
 from pillarbox.relay.polling.journal import DatabaseJournal
 from pillarbox.relay.polling.leases import Registration, Wanted, add_missing_partitions
 from pillarbox.relay.polling.lost_commits import NewestRead
@@ -103,7 +103,7 @@ class PollingStore:
         self.broker_registry = DatabaseBrokerRegistry(self._database, self._registration)
         self._statements = _statements(engine.dialect.name)
         self._reader = RowReader(engine.dialect.name, self._statements, relay_id)
-        at_once = None if keep_sent else AtOnce()
+        at_once = None if keep_sent else ImmediatePruner()
         self._settling = Settling(engine.dialect.name, self._statements, relay_id, lease, at_once)
         self._writers = OpenTransactions(monotonic)
         self._unheld = Unheld()
