@@ -21,7 +21,7 @@ Keep = Callable[[CellResult], None]
 class Show(Protocol):
     """Told of each finished cell, which it hands to ``keep`` first, and of progress."""
 
-    def __call__(self, one: CellResult | RunProgress, *, keep: RetentionPeriods) -> None: ...
+    def __call__(self, one: CellResult | RunProgress, *, keep: Keep) -> None: ...
 
 
 @contextmanager
@@ -32,7 +32,7 @@ def progress(cells: int) -> Iterator[Show]:
     with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
         task = bar.add_task("starting", total=cells)
 
-        def show(one: CellResult | RunProgress, *, keep: RetentionPeriods) -> None:
+        def show(one: CellResult | RunProgress, *, keep: Keep) -> None:
             if isinstance(one, CellResult):
                 keep(one)
                 if isinstance(one.plan, Planned):

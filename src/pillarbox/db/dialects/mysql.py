@@ -1,25 +1,18 @@
 """The dialect for MySQL and MariaDB."""
 
 from __future__ import annotations
-from collections.abc import Iterable
-from collections.abc import Iterator
-from collections.abc import Mapping
-from collections.abc import Sequence
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from pillarbox.db.dialects.base import AdvisoryLock
-from pillarbox.db.dialects.base import Dialect
-from pillarbox.db.dialects.base import KeyIndex
-from pillarbox.db.dialects.base import Keys
-from pillarbox.db.dialects.base import Merge
-from pillarbox.db.dialects.base import TablePartition
+from typing import Any
+
+from sqlalchemy import Connection, Executable, Table
+from sqlalchemy.dialects.mysql import insert
+
+from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition
 from pillarbox.db.naming import Naming
 from pillarbox.db.raw import fetch
-from sqlalchemy import Connection
-from sqlalchemy import Executable
-from sqlalchemy import Table
-from sqlalchemy.dialects.mysql import insert
-from typing import Any
 
 
 class MysqlDialect(Dialect):

@@ -1,16 +1,15 @@
 """The dialect for SQLite."""
 
 from __future__ import annotations
-from collections.abc import Mapping
-from collections.abc import Sequence
+
+from collections.abc import Mapping, Sequence
 from datetime import datetime
-from pillarbox.db.dialects.base import Dialect
-from pillarbox.db.dialects.base import Merge
-from sqlalchemy import Executable
-from sqlalchemy import Table
-from sqlalchemy import func
-from sqlalchemy.dialects.sqlite import insert
 from typing import Any
+
+from sqlalchemy import Executable, Table, func
+from sqlalchemy.dialects.sqlite import insert
+
+from pillarbox.db.dialects.base import Dialect, Merge
 
 
 class SqliteDialect(Dialect):
