@@ -100,7 +100,7 @@ class _Switch:
     def __init__(self, engine: Engine, database: KeptConnection, deadline: float, fence: state.Fence | None) -> None:
         self._fence = fence
         self._source = source_of(engine)
-        self._dialect = dialect_of(Transactions(engine).read(check_server))
+        self._dialect = dialect_of(engine)
         self._database = database
         self._read = database.read
         self._deadline = deadline

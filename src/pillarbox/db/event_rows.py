@@ -10,8 +10,8 @@ from sqlalchemy import Connection
 
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.dialects.base import KeyIndex, Keys
-from pillarbox.db.raw import fetch, in_parts
-from pillarbox.db.server import detect
+from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.raw_sql import chunked, fetch
 
 IDS_PER_STATEMENT: Final = 1_000
 """Longer lists of IDs are slow to parse, and make MySQL scan the table (see ``range_optimizer_max_mem_size``)."""
@@ -19,7 +19,7 @@ IDS_PER_STATEMENT: Final = 1_000
 WAITING_STATES: Final = ("RETRY", "SCHEDULED", "HELD")
 """The states of parked deliveries that a relay will still publish."""
 
-DEAD_STATES: Final = ("DEAD", "BURIED")
+DEAD_STATES: Final = ("DEAD", "DISCARDED")
 """The states of parked deliveries that are published only if an operator replays them."""
 
 _EVENTS: Final = KeyIndex("outbox_event", ("id",))
@@ -44,7 +44,7 @@ def read_highest_id(connection: Connection) -> int:
 
 def read_partition_count(connection: Connection) -> int:
     """Return the number of partitions of the outbox."""
-    return int(fetch(connection, "SELECT partitions FROM outbox_meta WHERE one = 1")[0][0])
+    return int(fetch(connection, "SELECT partitions FROM outbox_meta WHERE singleton = 1")[0][0])
 
 
 def detect_lock_clause(connection: Connection) -> str:
@@ -52,7 +52,7 @@ def detect_lock_clause(connection: Connection) -> str:
 
     It skips locked rows if the server supports that. Otherwise the engine's lock timeout limits the wait.
     """
-    return dialect_of(connection).for_update(skip_locked=detect(connection).skip_locked)
+    return dialect_of(connection).for_update(skip_locked=detect_capabilities(connection).skip_locked)
 
 
 def read_events(connection: Connection, ids: Sequence[int], *, lock: str = "") -> list[EventRow]:
@@ -63,7 +63,7 @@ def read_events(connection: Connection, ids: Sequence[int], *, lock: str = "") -
     dialect = dialect_of(connection)
     columns = f"id, more_destinations, {dialect.byte_length('payload')}"
     events: list[EventRow] = []
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         rows = fetch(connection, dialect.select_by_keys(_EVENTS, columns, as_keys(part), lock=lock))
         events += [EventRow(row_id, count_destinations(more), size) for row_id, more, size in rows]
     return sorted(events)
@@ -73,7 +73,7 @@ def find_existing_ids(connection: Connection, ids: Sequence[int]) -> set[int]:
     """Return the row IDs in ``ids`` that have an event, including events that another transaction has locked."""
     dialect = dialect_of(connection)
     sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE "
-    return {row[0] for part in in_parts(ids, IDS_PER_STATEMENT) for row in fetch(connection, sql + dialect.id_in(part))}
+    return {row[0] for part in chunked(ids, IDS_PER_STATEMENT) for row in fetch(connection, sql + dialect.id_in(part))}
 
 
 def find_queued_ids(
@@ -85,7 +85,7 @@ def find_queued_ids(
     """
     dialect = dialect_of(connection)
     queued: set[int] = set()
-    for id_ranges in in_parts(group_ids(ids), dialect.max_id_ranges):
+    for id_ranges in chunked(group_ids(ids), dialect.max_id_ranges):
         sql = dialect.select_queued_ids(id_ranges, partitions, quote_states(states))
         queued.update(row[0] for row in fetch(connection, sql))
     return queued.intersection(ids)
@@ -104,7 +104,7 @@ def delete_events(connection: Connection, ids: Sequence[int]) -> int:
         return 0
     dialect = dialect_of(connection)
     replays: list[tuple[int, ...]] = []
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         replays += fetch(connection, dialect.select_by_keys(_REPLAYS_BY_EVENT, "seq", as_keys(part)))
     delete_rows(connection, _REPLAYS, sorted(replays))
     # Few events have failed attempts, so one range lookup nearly always makes the DELETE unnecessary.
@@ -121,7 +121,7 @@ def delete_receipts(connection: Connection, counts: Mapping[int, int]) -> int:
 
 def delete_rows(connection: Connection, index: KeyIndex, keys: Keys, per_statement: int = IDS_PER_STATEMENT) -> int:
     """Delete the rows with these keys, which must be in ascending order. Return the number of deleted rows."""
-    statements = (dialect_of(connection).delete_by_keys(index, part) for part in in_parts(keys, per_statement))
+    statements = (dialect_of(connection).delete_by_keys(index, part) for part in chunked(keys, per_statement))
     return sum(connection.exec_driver_sql(sql).rowcount for sql in statements)
 
 

@@ -26,8 +26,8 @@ from sqlalchemy import Connection
 from pillarbox.db import modes
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import IDS_PER_STATEMENT, find_queued_ids, group_ids
-from pillarbox.db.limits import LONGEST_RANGE
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.db.schema import MAX_RANGE_LENGTH
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -62,7 +62,7 @@ class LogBacklog(NamedTuple):
 
     def first(self, count: int) -> str:
         """Return a subquery that presents the oldest ``count`` events as ready rows. ``ids`` must not be empty."""
-        partition_no = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE one = 1))"
+        partition_no = "MOD(log_key_hash, (SELECT partitions FROM outbox_meta WHERE singleton = 1))"
         columns = f"{partition_no} AS partition_no, id, 0 AS destination_no, log_key_hash AS key_hash"
         return f"(SELECT {columns} FROM outbox_event WHERE id IN ({','.join(map(str, self.ids[:count]))})) l"
 
@@ -73,7 +73,7 @@ def build_ranges(ids: Iterable[int], get_event_id: Callable[[int], str]) -> list
     >>> build_ranges([1, 4, 2], {2: "b", 4: "d"}.get)
     [Range(first=1, last=2, event_id='b'), Range(first=4, last=4, event_id='d')]
     """
-    groups = [group for part in in_parts(sorted(ids), LONGEST_RANGE) for group in group_ids(part, gap=2)]
+    groups = [group for part in chunked(sorted(ids), MAX_RANGE_LENGTH) for group in group_ids(part, gap=2)]
     return [Range(first, last, get_event_id(last)) for first, last in groups]
 
 
@@ -85,7 +85,7 @@ def merge_ranges(ranges: Iterable[Range]) -> list[Range]:
     """
     merged: list[Range] = []
     for current in sorted(ranges):
-        if not merged or current.first > merged[-1].last + 1 or current.last - merged[-1].first >= LONGEST_RANGE:
+        if not merged or current.first > merged[-1].last + 1 or current.last - merged[-1].first >= MAX_RANGE_LENGTH:
             merged.append(current)
         elif current.last > merged[-1].last:
             merged[-1] = current._replace(first=merged[-1].first)
@@ -96,7 +96,7 @@ def find_covered_ids(connection: Connection, first: int, last: int) -> set[int]:
     """Return the row IDs from ``first`` to ``last`` that a range records as published."""
     sql = (
         f"SELECT g.first_id, g.last_id, {_IS_VALID} FROM outbox_range g"
-        f" WHERE g.last_id BETWEEN {first:d} AND {last + LONGEST_RANGE:d} AND g.first_id <= {last:d}"
+        f" WHERE g.last_id BETWEEN {first:d} AND {last + MAX_RANGE_LENGTH:d} AND g.first_id <= {last:d}"
     )
     covered: set[int] = set()
     for range_first, range_last, is_valid in fetch(connection, sql):
@@ -114,7 +114,7 @@ def filter_untracked(connection: Connection, ids: Sequence[int], partitions: int
     The tables are read in the order in which events move through them, so a concurrent move cannot hide an event.
     """
     untracked = set(ids) - find_queued_ids(connection, ids, partitions)
-    for first, last in group_ids(sorted(untracked), gap=LONGEST_RANGE):
+    for first, last in group_ids(sorted(untracked), gap=MAX_RANGE_LENGTH):
         untracked -= find_covered_ids(connection, first, last)
         # A receipt that is older than its event belongs to an earlier event with the same row ID.
         receipts = (
@@ -130,7 +130,7 @@ def filter_log_only(connection: Connection, ids: Sequence[int]) -> list[int]:
     dialect = dialect_of(connection)
     sql = f"SELECT id FROM outbox_event{dialect.force_index()} WHERE log_key_hash IS NOT NULL AND "
     log_only: list[int] = []
-    for part in in_parts([row_id for row_id in ids if row_id > 0], IDS_PER_STATEMENT):
+    for part in chunked([row_id for row_id in ids if row_id > 0], IDS_PER_STATEMENT):
         is_consecutive = part[-1] - part[0] < len(part)
         condition = f"id BETWEEN {part[0]:d} AND {part[-1]:d}" if is_consecutive else dialect.id_in(part)
         log_only += [row[0] for row in fetch(connection, sql + condition)]
@@ -153,7 +153,7 @@ def delete_stale_ranges(connection: Connection, after: int, to: int) -> None:
         if last < lowest_id
         or not fetch(connection, f"SELECT 1 {_events_in_range(last, range(first, last + 1))} LIMIT 1")
     ]
-    for part in in_parts(stale, IDS_PER_STATEMENT):
+    for part in chunked(stale, IDS_PER_STATEMENT):
         connection.exec_driver_sql(f"DELETE FROM outbox_range WHERE last_id IN ({','.join(map(str, part))})")
 
 
@@ -162,7 +162,7 @@ def expand_ranges(
 ) -> int | None:
     """Replace the next ranges with one receipt per event, in the caller's transaction.
 
-    One call handles about ``LONGEST_RANGE`` row IDs.
+    One call handles about ``MAX_RANGE_LENGTH`` row IDs.
 
     Args:
         connection: A connection with an open transaction.
@@ -177,7 +177,7 @@ def expand_ranges(
     if sent_until is not None:
         condition += f" AND g.sent_at <= '{sent_until}'"
     rows = fetch(connection, f"SELECT g.last_id FROM outbox_range g WHERE {condition} ORDER BY g.last_id LIMIT 100")
-    last_ids: list[int] = [last for (last,) in rows if last < rows[0][0] + LONGEST_RANGE]
+    last_ids: list[int] = [last for (last,) in rows if last < rows[0][0] + MAX_RANGE_LENGTH]
     ignore_existing = dialect_of(connection).on_conflict_ignore("outbox_receipt.destination_no")
     for last in last_ids:
         for (first,) in fetch(connection, f"SELECT first_id FROM outbox_range WHERE last_id = {last:d} FOR UPDATE"):
@@ -195,8 +195,8 @@ def estimate_log_backlog(connection: Connection) -> LogBacklog:
 
     To limit the cost, only row IDs near the last checkpoint are checked. All later IDs count as unpublished.
     """
-    ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE one = 1")
-    if mode not in modes.BY_LOG:
+    ((mode, partitions),) = fetch(connection, "SELECT mode, partitions FROM outbox_meta WHERE singleton = 1")
+    if mode not in modes.RELAY_READS_LOG:
         return LogBacklog()
     sql = "SELECT COALESCE((SELECT seen_id FROM outbox_log), 0), COALESCE((SELECT MAX(id) FROM outbox_event), 0)"
     ((seen_id, highest_id),) = fetch(connection, sql)

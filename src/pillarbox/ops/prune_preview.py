@@ -10,7 +10,7 @@ from sqlalchemy import Connection
 
 from pillarbox.db import clock
 from pillarbox.db.event_rows import DEAD_STATES
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.sql import inspect
 from pillarbox.retention.policy import RetentionPeriods

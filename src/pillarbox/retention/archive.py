@@ -15,12 +15,11 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import Connection, select
 
 from pillarbox.db import clock
-from pillarbox.db.archive_schema import archive_metadata, outbox_archive
-from pillarbox.db.catalog import has_table
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.event_rows import DEAD_STATES, IDS_PER_STATEMENT, quote_states
-from pillarbox.db.raw import in_parts
-from pillarbox.db.schema import outbox_event, outbox_parked, outbox_receipt
+from pillarbox.db.inspection import has_table
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import archive_metadata, outbox_archive, outbox_event, outbox_parked, outbox_receipt
 from pillarbox.events.message import Message
 
 _EVENT_COLUMNS: Final = [column.name for column in outbox_event.c if column.name in outbox_archive.c]
@@ -34,7 +33,7 @@ class ArchivedDelivery(NamedTuple):
 
     Attributes:
         destination_no: The position of the destination in the event's list of destinations, starting at 0.
-        state: ``SENT``, ``DEAD`` or ``BURIED``.
+        state: ``SENT``, ``DEAD`` or ``DISCARDED``.
         ended_at: When the delivery was published, or when it last failed, in UTC.
         relay: The ID of the relay that published it, or None if it was not published.
         broker_partition: The partition that the broker reported, if any.
@@ -92,7 +91,7 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
     """
     dialect = dialect_of(connection)
     source_columns = ", ".join(f"e.{name}" for name in _EVENT_COLUMNS)
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         condition = dialect.id_in(part, "e.id")
         connection.exec_driver_sql(
             f"INSERT INTO outbox_archive ({', '.join(_EVENT_COLUMNS)}, archived_at)"
@@ -117,7 +116,7 @@ def copy_to_archive(connection: Connection, ids: Sequence[int]) -> None:
 def load_for_archive(connection: Connection, ids: Sequence[int]) -> list[ArchivedEvent]:
     """Load the events with these row IDs (ascending) for an archive function."""
     events: list[ArchivedEvent] = []
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         deliveries = _load_deliveries(connection, part)
         rows = connection.execute(select(outbox_event).where(outbox_event.c.id.in_(part)).order_by(outbox_event.c.id))
         for row in rows:

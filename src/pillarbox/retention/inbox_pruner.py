@@ -66,7 +66,7 @@ class InboxPruneSettings:
             raise ConfigError(
                 f"Inbox records would be kept for {self.keep / DAY:g} days, but the broker may deliver an event again"
                 f" for {self.horizon / DAY:g} days.",
-                fix="Keep the records longer than that. If the broker's retention is shorter, set it with --horizon.",
+                fix="Keep the records longer than that. If the broker's retention is shorter, set it with --redelivery-window.",
             )
         if self.batch > MAX_BATCH:
             raise ConfigError(

@@ -13,8 +13,8 @@ from sqlalchemy import Connection, Engine, exc
 
 from pillarbox.db.dialects import AdvisoryLock, dialect_of
 from pillarbox.db.naming import naming_of
-from pillarbox.db.pooler import settings_of
-from pillarbox.db.raw import fetch
+from pillarbox.db.pooler import transaction_setup_sql
+from pillarbox.db.raw_sql import fetch
 from pillarbox.logs import get_logger
 
 log = get_logger("pillarbox.retention")
@@ -63,7 +63,7 @@ class _SessionLock:
         # An open transaction would delay InnoDB's purge and PostgreSQL's vacuum for the whole run.
         connection = self._engine.connect().execution_options(isolation_level="AUTOCOMMIT")
         self._connection = connection
-        if settings_of(connection):
+        if transaction_setup_sql(connection):
             # A connection pooler reserves the server session only during a transaction. If the client disconnects
             # during that transaction, the pooler closes the session, which releases the lock.
             connection.exec_driver_sql("BEGIN; SET LOCAL idle_in_transaction_session_timeout = 0")

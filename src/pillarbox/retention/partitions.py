@@ -19,8 +19,8 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.dialects.base import TablePartition
 from pillarbox.db.event_rows import count_destinations, has_queued_ids
 from pillarbox.db.ranges import delete_stale_ranges
-from pillarbox.db.raw import fetch
-from pillarbox.db.status_view import of_range
+from pillarbox.db.raw_sql import fetch
+from pillarbox.db.status_view import range_column
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import PruneLockedError, UnsupportedPartitioningError
 from pillarbox.retention.lock import create_prune_lock
@@ -117,7 +117,7 @@ def _read_page(connection: Connection, after: int, end: int, scope: PruneScope) 
     """Return the row IDs of the next events, each with whether all its destinations have an expired receipt."""
     receipts = f"(SELECT COUNT(*) FROM outbox_receipt r WHERE r.id = e.id AND r.sent_at <= '{scope.sent_until}')"
     if scope.has_ranges:
-        receipts += f" + CASE WHEN {of_range('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
+        receipts += f" + CASE WHEN {range_column('sent_at')} <= '{scope.sent_until}' THEN 1 ELSE 0 END"
     rows = fetch(
         connection,
         f"SELECT e.id, e.more_destinations, {receipts} FROM outbox_event e"

@@ -31,7 +31,7 @@ from pillarbox.db.event_rows import (
     read_highest_id,
     read_partition_count,
 )
-from pillarbox.db.raw import fetch, in_parts
+from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import outbox_hold
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.retention.policy import RetentionPeriods
@@ -302,7 +302,7 @@ def _read_expired_parked(connection: Connection, ids: Sequence[int], scope: Prun
     columns = f"{_PARKED_KEY_COLUMNS}, CASE WHEN error_at <= '{scope.dead_until}' THEN 1 ELSE 0 END"
     parked: dict[int, set[ParkedKey]] = defaultdict(set)
     recent: set[int] = set()
-    for part in in_parts(sorted(set(ids)), IDS_PER_STATEMENT):
+    for part in chunked(sorted(set(ids)), IDS_PER_STATEMENT):
         for state in DEAD_STATES:
             sql = dialect.select_by_keys(_PARKED_BY_STATE, columns, as_keys(part), where=f"state = '{state}'")
             for *values, is_expired in fetch(connection, sql):
@@ -317,7 +317,7 @@ def _lock_parked(connection: Connection, parked: dict[int, set[ParkedKey]], lock
     """Lock the parked rows. Keep only events whose rows could all be locked and are still dead or discarded."""
     is_dead = f"state IN ({quote_states(DEAD_STATES)})"
     locked: dict[int, set[ParkedKey]] = defaultdict(set)
-    for part in in_parts(sorted(key for keys in parked.values() for key in keys), _KEYS_PER_STATEMENT):
+    for part in chunked(sorted(key for keys in parked.values() for key in keys), _KEYS_PER_STATEMENT):
         sql = dialect_of(connection).select_by_keys(_PARKED, _PARKED_KEY_COLUMNS, part, where=is_dead, lock=lock)
         for key in map(ParkedKey._make, fetch(connection, sql)):
             locked[key.id].add(key)
@@ -328,7 +328,7 @@ def _read_expired_receipts(connection: Connection, ids: Sequence[int], scope: Pr
     """Return the destination numbers with an expired receipt, by row ID."""
     dialect = dialect_of(connection)
     receipts: dict[int, set[int]] = defaultdict(set)
-    for part in in_parts(ids, IDS_PER_STATEMENT):
+    for part in chunked(ids, IDS_PER_STATEMENT):
         for row_id, destination_no in fetch(
             connection,
             f"SELECT id, destination_no FROM outbox_receipt{dialect.force_index()}"
@@ -358,7 +358,7 @@ def _check_holds(
     columns = f"{_HOLD_KEY_COLUMNS}, head_id, CASE WHEN {_BLOCKS_PARKED_ROWS} THEN 1 ELSE 0 END"
     blocking: set[int] = set()
     candidates: dict[HoldKey, int] = {}
-    for part in in_parts(sorted(prefixes), _KEYS_PER_STATEMENT):
+    for part in chunked(sorted(prefixes), _KEYS_PER_STATEMENT):
         rows = fetch(connection, dialect.select_by_keys(_HOLDS_BY_KEY_HASH, columns, part))
         for *values, head_id, blocks_parked_rows in rows:
             hold = HoldKey(*values)
@@ -374,7 +374,7 @@ def _check_holds(
 
 def _lock_holds(connection: Connection, holds: Sequence[HoldKey], lock: str) -> set[HoldKey]:
     locked: set[HoldKey] = set()
-    for part in in_parts(holds, _KEYS_PER_STATEMENT):
+    for part in chunked(holds, _KEYS_PER_STATEMENT):
         sql = dialect_of(connection).select_by_keys(_HOLDS, _HOLD_KEY_COLUMNS, part, lock=lock)
         locked.update(map(HoldKey._make, fetch(connection, sql)))
     return locked

@@ -10,8 +10,7 @@ from sqlalchemy import NullPool, create_engine, exc
 
 from pillarbox.db import incidents as notes
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.event_rows import delete_events, dialect_of
-from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.event_rows import delete_events
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import OTHER, Finding
@@ -109,7 +108,7 @@ def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
     goes, stays = (one.key for one in relay.read())
     keys = [goes, goes, stays, DeliveryKey(0, stays.id + 1, 0)]
     assert relay.store.journal.attempts([(Attempt(key, "unknown", "no answer"), n) for n, key in enumerate(keys)])
-    tables.write(lambda connection: delete_events(connection, dialect_of(detect_capabilities(connection)), [goes.id]))
+    tables.write(lambda connection: delete_events(connection, [goes.id]))
     assert column(outbox, "SELECT id FROM outbox_attempt ORDER BY id") == [stays.id, stays.id + 1]
     tables.write(journal._remove_old)
     assert column(outbox, "SELECT id FROM outbox_attempt") == [stays.id]

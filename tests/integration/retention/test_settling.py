@@ -7,7 +7,7 @@ from sqlalchemy import Connection
 
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.inspection import detect_capabilities
+from pillarbox.db.event_rows import detect_lock_clause
 from pillarbox.events.destination import Topic
 from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
@@ -27,7 +27,7 @@ def settle(connection: Connection, sent: list[tuple[int, int]]) -> set[int]:
         connection.exec_driver_sql(
             f"DELETE FROM outbox_ready WHERE id = {number} AND destination_no = {destination_no}"
         )
-    gone = delete_sent_events(connection, dialect_of(detect_capabilities(connection)), sent, 16)
+    gone = delete_sent_events(connection, sent, 16, detect_lock_clause(connection))
     for number, destination_no in sent:
         if number not in gone:
             connection.exec_driver_sql(

@@ -12,7 +12,7 @@ from sqlalchemy.dialects.mysql import insert
 
 from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition
 from pillarbox.db.naming import Naming
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 
 
 class MysqlDialect(Dialect):

@@ -13,7 +13,7 @@ from sqlalchemy.dialects.postgresql import insert
 
 from pillarbox.db.dialects.base import AdvisoryLock, Dialect, KeyIndex, Keys, Merge, TablePartition, values_list
 from pillarbox.db.naming import Naming
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 
 
 class PostgresDialect(Dialect):

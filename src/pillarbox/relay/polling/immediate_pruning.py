@@ -22,7 +22,7 @@ from pillarbox.db.event_rows import (
     read_highest_id,
     read_partition_count,
 )
-from pillarbox.db.raw import fetch
+from pillarbox.db.raw_sql import fetch
 
 Receipt = tuple[int, int, int, int | None, int | None]
 """The row ID, destination number, fencing token, broker partition and broker offset of a published delivery."""
