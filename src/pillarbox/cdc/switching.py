@@ -23,7 +23,7 @@ from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.inspection import check_server, columns
+from pillarbox.db.inspection import columns
 from pillarbox.db.naming import naming_of
 from pillarbox.db.ranges import delete_stale_ranges, find_untracked_events
 from pillarbox.db.raw_sql import fetch

@@ -243,7 +243,7 @@ class Pruner:
             copy_to_archive(connection, ids)
         with self._minimal_row_image(connection):
             removed = delete_events(connection, ids)
-            faultpoints.reach("prune.within")
+            faultpoints.reach("prune.before-commit")
             delete_receipts(connection, receipts)
         return removed, after
 
