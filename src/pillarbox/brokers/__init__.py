@@ -32,7 +32,7 @@ from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 
 if TYPE_CHECKING:
-    from pillarbox.brokers.kafka.replication import TopicReplication
+    from pillarbox.brokers.kafka.topics import TopicReplication
     from pillarbox.brokers.rabbitmq.inspection import DestinationFacts
 
 __all__ = [
@@ -87,7 +87,7 @@ def inspect_kafka_topics(url: str, topics: Iterable[str], *, deadline: float = 1
         safe
     """
     load_component("kafka:", "publisher")  # raises MissingDependencyError if the client library is missing
-    from pillarbox.brokers.kafka.replication import observe_topics
+    from pillarbox.brokers.kafka.topics import observe_topics
 
     return observe_topics(url, topics, deadline=deadline)
 

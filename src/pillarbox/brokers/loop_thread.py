@@ -103,8 +103,8 @@ class LoopThread:
             self._loop.close()
 
 
-# JOINED For brokers whose client wants an event loop: it runs on a thread of its own, so that a handler may take its time.
-# JOINED
+# JOINED For brokers whose client wants an event loop: it runs on a thread of its own, so that a handler may take its
+# time. JOINED
 # JOINED The subscription is set up again after each loss.
 _log = get_logger("pillarbox.consumer")
 

@@ -86,8 +86,9 @@ def withheld(message: Message) -> Withheld:
 
 # JOINED The partition of a key, as Kafka's Java client and librdkafka's ``murmur2_random`` compute it.
 # JOINED
-# JOINED A key therefore lands on the same partition number in the embedded log and in a Kafka topic of as many partitions.
-# JOINED The algorithm is MurmurHash2 by Austin Appleby (public domain) with the seed of Kafka's ``Utils.murmur2``.
+# JOINED A key therefore lands on the same partition number in the embedded log and in a Kafka topic of as many
+# partitions. JOINED The algorithm is MurmurHash2 by Austin Appleby (public domain) with the seed of Kafka's
+# ``Utils.murmur2``.
 _SEED = 0x9747B28C
 _M = 0x5BD1E995
 _MASK = 0xFFFFFFFF

@@ -11,10 +11,9 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, ResourceType  # type: ignore[attr-defined]
 
-from pillarbox.brokers.kafka.client import Client
-from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
-from pillarbox.brokers.kafka.records import readable_headers
-from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, TopicReplication, replication_of
+from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, make_client
+from pillarbox.brokers.kafka.reader import readable_headers
+from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, replication_of
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.doctor.check import NotVisible
 from pillarbox.doctor.patience import ANSWER_SECONDS
@@ -76,7 +75,9 @@ def tails(url: str, destinations: Sequence[Destination]) -> dict[str, Tail]:
             offset = max(0, end.result(ANSWER_SECONDS + 1).offset - share)
             starts.append(TopicPartition(place.topic, place.partition, offset))
         more = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
-        with closing(make_client(parse_kafka_url(url, deadline=ANSWER_SECONDS), _GROUP, Fetching(), more)) as reader:
+        with closing(
+            make_client(parse_kafka_url(url, deadline=ANSWER_SECONDS), _GROUP, FetchSettings(), more)
+        ) as reader:
             return _read(reader, starts)
 
 
@@ -106,7 +107,7 @@ def _read(reader: Consumer, starts: list[TopicPartition]) -> dict[str, Tail]:
 @contextmanager
 def _cluster(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[AdminClient, dict[str, Any]]]:
     parsed = parse_kafka_url(url, deadline=ANSWER_SECONDS)
-    with closing(Client(parsed)) as client:
+    with closing(KafkaClients(parsed)) as client:
         client.connect(ANSWER_SECONDS)
         try:
             there = client.admin().list_topics(timeout=ANSWER_SECONDS).topics  # all: to ask for one may create it

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Outbox, install
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.kafka.replication import TopicReplication, observe_topics
+from pillarbox.brokers.kafka.topics import TopicReplication, observe_topics
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Topic

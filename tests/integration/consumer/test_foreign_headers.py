@@ -17,7 +17,7 @@ from confluent_kafka import Producer
 from sqlalchemy import Engine
 
 from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterMessage
-from pillarbox.brokers.kafka.records import readable_headers
+from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.nats.headers import parse
 from pillarbox.brokers.registry import open_dead_letters
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again

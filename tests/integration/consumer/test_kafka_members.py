@@ -15,7 +15,7 @@ from confluent_kafka import Consumer as Client
 from confluent_kafka import Producer, TopicPartition
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.kafka import topic_ids
+from pillarbox.brokers.kafka import topics as topic_ids
 from pillarbox.brokers.kafka.source import KafkaSource
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError
 from tests.kafka_broker import KafkaBroker
@@ -170,15 +170,18 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
     group.send(2)
     with group.member(instance_id="a") as first, group.member(instance_id="b") as second:
         got = fetch([first, second], lambda got: all(got) and len(places(got[0]) | places(got[1])) == 12)
-        fetch([first, second], lambda _: len(first._partitions.held) + len(second._partitions.held) == PARTITIONS + 1)
+        fetch(
+            [first, second],
+            lambda _: len(first._partitions.assignment) + len(second._partitions.held) == PARTITIONS + 1,
+        )
         first.poll(0.5, 0)
-        mine = set(first._partitions.held)
+        mine = set(first._partitions.assignment)
         first.acknowledge([one for one in got[0] if first.owns(one)])
         first.close()
         caplog.clear()
         with group.member(instance_id="a") as restarted:
             group.send(1)
-            fetch([restarted, second], lambda got: set(restarted._partitions.held) == mine and all(got))
+            fetch([restarted, second], lambda got: set(restarted._partitions.assignment) == mine and all(got))
             happened = [record.getMessage() for record in caplog.records]
         assert [text for text in happened if "took back" in text] == []
         assert len([text for text in happened if "gave it" in text]) == 1  # the one that restarted
@@ -190,7 +193,7 @@ from pillarbox.brokers.kafka.source import KafkaSource
 source = KafkaSource(sys.argv[1], sys.argv[2], [sys.argv[3]], instance_id="a")
 source._on_revoke = lambda *_: os._exit(9)
 source.open()
-while len(source._partitions.held) < 7:
+while len(source._partitions.assignment) < 7:
     source.poll(0.1, 100)
 print("has all", flush=True)
 while True:
@@ -258,7 +261,7 @@ def test_a_topic_deleted_and_made_again_is_read_from_its_beginning_whatever_is_i
     group: Group, again: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One event of the old topic is still being worked on. Its offset must not be committed to the new one."""
-    monkeypatch.setattr(topic_ids, "ASK_SECONDS", 0.5)
+    monkeypatch.setattr(topic_ids, "TOPIC_ID_CHECK_SECONDS", 0.5)
     group.send(30)
     with group.member() as member:
         (old,) = fetch([member], lambda got: len(got[0]) == 30 * PARTITIONS)

@@ -40,7 +40,7 @@ def fetch(member: KafkaSource, number: int) -> list[IncomingMessage]:
 def test_what_is_done_with_is_deleted_from_the_retry_topic_and_what_waits_is_kept(
     lone_kafka: KafkaBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pillarbox.brokers.kafka.own_topics.PURGE_EVERY_SECONDS", 0.2)
+    monkeypatch.setattr("pillarbox.brokers.kafka.dead_letters.PURGE_EVERY_SECONDS", 0.2)
     member = opened(lone_kafka, "purging", 3)
     for number, incoming in enumerate(fetch(member, 3)):
         member.retry_later(incoming, 600.0 if number == 2 else 0.1, "again", 1)
@@ -67,7 +67,7 @@ def test_more_than_there_is_room_for_waits_in_the_topic_and_comes_all_the_same(l
     while not member._paused:
         assert time.monotonic() < deadline
         assert member.poll(0.1, 10) == []
-    assert {topic for topic, _ in member._paused} == set(member._retries)
+    assert {topic for topic, _ in member._paused} == set(member._retry_sources)
     again = fetch(member, 12)
     assert sorted(int(one.body) for one in again) == list(range(12))
     member.acknowledge(again)

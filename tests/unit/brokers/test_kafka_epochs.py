@@ -7,7 +7,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException
 
-from pillarbox.brokers.kafka.client import Kind
+from pillarbox.brokers.kafka.client import ProducerKind
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unknown, Withheld
@@ -65,12 +65,12 @@ class ByKind(ScriptedClient):
         super().__init__()
         self.by_kind = {"metadata": [ScriptedProducer(lambda _: None)], **producers}
 
-    def producer(self, kind: Kind = "metadata") -> Any:
+    def producer(self, kind: ProducerKind = "metadata") -> Any:
         return self.by_kind[kind][0]
 
-    def discard(self, kind: Kind) -> None:
+    def discard(self, kind: ProducerKind) -> None:
         self.by_kind[kind].pop(0)
-        self.primed.forget()
+        self.primed.clear()
 
 
 def publish(batch: list[Message], deadline: float = 5, **producers: list[ScriptedProducer]) -> list[Outcome]:
@@ -102,10 +102,10 @@ def test_larger_messages_than_a_refused_one_are_tried_alone() -> None:
     sent[2] = sent[2]._replace(payload=b"x" * 10)
     sent[4] = sent[4]._replace(payload=b"x" * 11)
     first, second = Gapless(fails(KafkaError.MSG_SIZE_TOO_LARGE, b"x" * 10)), Gapless(lambda _: None)
-    alone = ScriptedProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE))
-    outcomes = publish(sent, gapless=[first, second], alone=[alone])
+    isolated = ScriptedProducer(fails(KafkaError.MSG_SIZE_TOO_LARGE))
+    outcomes = publish(sent, gapless=[first, second], isolated=[isolated])
     assert Counter(kinds(outcomes)) == {Confirmed: 4, Rejected: 2}
-    assert alone.sent == [b"x" * 11]
+    assert isolated.sent == [b"x" * 11]
 
 
 def test_nothing_is_tried_again_after_a_failure_that_names_nobody() -> None:

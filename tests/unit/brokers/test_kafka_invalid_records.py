@@ -4,16 +4,16 @@ import time
 from contextlib import closing
 from unittest.mock import Mock
 
-from pillarbox.brokers.kafka.batch import KafkaBatch
-from pillarbox.brokers.kafka.client import Client
-from pillarbox.brokers.kafka.epochs import Epochs
+from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.epochs import EpochSender
+from pillarbox.brokers.kafka.sending import KafkaBatch
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from tests.unit.relay.deliveries import MESSAGE
 
 
 def test_a_search_that_runs_out_of_time_is_not_begun_again_by_the_next_call() -> None:
-    with closing(Client(parse_kafka_url("kafka://127.0.0.1:1", deadline=5))) as client:
+    with closing(KafkaClients(parse_kafka_url("kafka://127.0.0.1:1", deadline=5))) as client:
         client.limit_batches(1)
         topics = Mock(unprimed=lambda _names: {})
-        Epochs(client, topics, KafkaBatch([MESSAGE], until=time.monotonic() + 0.3), lambda *_: False).run()
+        EpochSender(client, topics, KafkaBatch([MESSAGE], deadline_at=time.monotonic() + 0.3), lambda *_: False).run()
         assert client.looks_for_a_culprit

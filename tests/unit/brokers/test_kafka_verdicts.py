@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from pillarbox.brokers.kafka.client import Client, Kind
+from pillarbox.brokers.kafka.client import KafkaClients, ProducerKind
+from pillarbox.brokers.kafka.errors import classify_error
 from pillarbox.brokers.kafka.publisher import KafkaPublisher
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.brokers.kafka.verdicts import outcome_of
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
@@ -57,7 +57,7 @@ class ScriptedProducer:
         return SimpleNamespace(cluster_id="test", topics={name: SimpleNamespace(error=None, partitions={0: one})})
 
 
-class ScriptedClient(Client):
+class ScriptedClient(KafkaClients):
     """Hands out the given producers one after the other, the last one for ever; ``min.insync.replicas`` is 2."""
 
     def __init__(self, *producers: ScriptedProducer) -> None:
@@ -66,7 +66,7 @@ class ScriptedClient(Client):
         self.made: dict[str, ScriptedProducer] = {}
         self.asked = producers[:1]  # for metadata
 
-    def producer(self, kind: Kind = "metadata") -> Any:
+    def producer(self, kind: ProducerKind = "metadata") -> Any:
         if kind == "metadata":
             return self.asked[0]
         if kind not in self.made:
@@ -74,7 +74,7 @@ class ScriptedClient(Client):
             self.asked = (self.made[kind],)
         return self.made[kind]
 
-    def discard(self, kind: Kind) -> None:
+    def discard(self, kind: ProducerKind) -> None:
         self.made.pop(kind, None)
 
     def admin(self) -> Any:
@@ -131,7 +131,7 @@ def test_C004_entries_3_and_7_of_10_fail_and_only_they_are_not_confirmed() -> No
     ],
 )
 def test_each_code_has_its_class(code: int, outcome: Outcome) -> None:
-    found = outcome_of(code, "text")
+    found = classify_error(code, "text")
     assert found._replace(reason="") == outcome
     assert found.reason
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from pika import BasicProperties
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.brokers.kafka.offsets import Partitions
+from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.rabbitmq.messages import copy_properties, headers_before_retry
 from pillarbox.brokers.rabbitmq.own_queues import STEPS_MS, Queue, waiting_queue
 from pillarbox.brokers.retries import DelayedMessages, read_retry_headers
@@ -18,7 +18,7 @@ PLACE = ("orders", 0)
 def test_whatever_the_order_of_finishing_only_what_has_no_gap_before_it_is_committed(
     order: list[int], finished: int
 ) -> None:
-    partitions = Partitions()
+    partitions = PartitionTracker()
     partitions.assigned([PLACE])
     positions = [partitions.hand_out(PLACE, offset) for offset in range(8)]
     committed = 0
@@ -31,7 +31,7 @@ def test_whatever_the_order_of_finishing_only_what_has_no_gap_before_it_is_commi
 
 
 def test_a_topic_made_again_counts_anew_and_what_was_in_hand_of_the_old_one_is_finished_here() -> None:
-    partitions, place = Partitions(), ("orders", 0)
+    partitions, place = PartitionTracker(), ("orders", 0)
     partitions.assigned([place])
     old = [partitions.hand_out(place, offset) for offset in range(300)]
     partitions.finish(one for one in old[:299] if one)
@@ -43,7 +43,7 @@ def test_a_topic_made_again_counts_anew_and_what_was_in_hand_of_the_old_one_is_f
 
 
 def test_what_was_handed_out_before_a_partition_left_and_came_back_moves_nothing() -> None:
-    partitions = Partitions()
+    partitions = PartitionTracker()
     partitions.assigned([PLACE])
     before = partitions.hand_out(PLACE, 5)
     assert before is not None

@@ -10,8 +10,8 @@ from pika import BasicProperties
 import pillarbox.testing
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name, fit_headers
-from pillarbox.brokers.kafka.offsets import Partitions
-from pillarbox.brokers.kafka.source import readable_headers
+from pillarbox.brokers.kafka.offsets import PartitionTracker
+from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
 from pillarbox.consumer.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
 from pillarbox.consumer.handlers import HandlerRegistry, Prepared, Unhandled, prepare
@@ -140,7 +140,7 @@ def test_a_kafka_header_whose_name_is_no_text_stops_nobody() -> None:
 
 
 def test_the_offset_to_commit_is_below_everything_unfinished() -> None:
-    partitions = Partitions()
+    partitions = PartitionTracker()
     partitions.assigned([PLACE])
     five, six, seven = (partitions.hand_out(PLACE, offset) for offset in (5, 6, 7))
     assert five is not None
@@ -152,7 +152,7 @@ def test_the_offset_to_commit_is_below_everything_unfinished() -> None:
 
 
 def test_nothing_that_was_handed_out_before_a_revocation_is_committed_after_it() -> None:
-    partitions = Partitions()
+    partitions = PartitionTracker()
     partitions.assigned([PLACE])
     before = partitions.hand_out(PLACE, 5)
     assert before is not None

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
-from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
+from pillarbox.brokers.kafka.client import FetchSettings, make_client
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.events.destination import Destination
 from pillarbox.testing.faults import reach
@@ -120,6 +120,8 @@ def processor(url: str, group: str, topic: str, config: Mapping[str, Any]) -> It
     parsed = parse_kafka_url(url, deadline=_DEADLINE)
     producer = Producer({**parsed.config, "transactional.id": group})
     producer.init_transactions(2 * _DEADLINE)
-    with closing(make_client(parsed, group, Fetching(), {**config, "isolation.level": "read_committed"})) as consumer:
+    with closing(
+        make_client(parsed, group, FetchSettings(), {**config, "isolation.level": "read_committed"})
+    ) as consumer:
         consumer.subscribe([topic])
         yield consumer, producer

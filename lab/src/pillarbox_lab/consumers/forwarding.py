@@ -29,7 +29,7 @@ SMS: Final = "gateway.called"
 
 def _in_kafka_transaction(what: Consuming, lab: LabConnection, *, side_effects: bool) -> None:
     """Output and offsets commit together. Nothing else between begin and commit is part of it."""
-    from pillarbox.brokers.kafka.records import text_headers
+    from pillarbox.brokers.kafka.reader import text_headers
     from pillarbox_lab.clients.kafka import processor
 
     engine, output = plain_engine(what.database), Destination(*what.output).name

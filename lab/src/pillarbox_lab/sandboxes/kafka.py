@@ -23,9 +23,9 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from pillarbox.brokers.kafka.consumer_client import Fetching, make_client
-from pillarbox.brokers.kafka.records import text_headers
-from pillarbox.brokers.kafka.replication import MIN_IN_SYNC, observe_topics
+from pillarbox.brokers.kafka.client import FetchSettings, make_client
+from pillarbox.brokers.kafka.reader import text_headers
+from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, observe_topics
 from pillarbox.brokers.kafka.url import KafkaUrl
 from pillarbox.errors import BrokerUnavailableError, LabError
 from pillarbox.events.destination import Destination, Topic
@@ -222,7 +222,7 @@ def ends_of(config: dict[str, Any], topic: str) -> dict[int, int]:
 def _reader(config: dict[str, Any], isolation: str) -> Iterator[Consumer]:
     own = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "isolation.level": isolation}
     # The client wants a group; nothing is subscribed to or committed under it.
-    reader = make_client(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", Fetching(), own)
+    reader = make_client(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", FetchSettings(), own)
     try:
         yield reader
     except KafkaException as error:

@@ -6,7 +6,7 @@ ADAPTER = BrokerAdapter(
     publisher="pillarbox.brokers.kafka.publisher:KafkaPublisher.from_url",
     source="pillarbox.brokers.kafka.source:KafkaSource",
     dead_letters="pillarbox.brokers.kafka.dead_letters:KafkaDeadLetters",
-    topic_reader="pillarbox.brokers.kafka.browser:KafkaTopicReader",
+    topic_reader="pillarbox.brokers.kafka.reader:KafkaTopicReader",
     client_module="confluent_kafka",
     requirement="pillarbox[kafka]",
 )

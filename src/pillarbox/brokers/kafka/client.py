@@ -1,4 +1,4 @@
-"""The confluent-kafka clients of one publisher: made when needed, thrown away when broken."""
+"""Creates and manages the confluent-kafka clients: producers, the admin client and consumers."""
 
 from __future__ import annotations
 
@@ -8,137 +8,186 @@ import math
 import os
 import time
 import weakref
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, ThrottleEvent
 from confluent_kafka.admin import AdminClient
-from confluent_kafka.cimpl import Producer  # the package's own name may be instrumented
+from confluent_kafka.cimpl import Consumer, Producer  # instrumentation libraries replace the top-level classes
 
-from pillarbox.brokers.kafka.priming import Primed
-from pillarbox.brokers.kafka.url import KafkaUrl, alone, gapless
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError, PillarboxError
+from pillarbox.brokers.kafka.url import KafkaUrl, gapless_config, isolated_config, parse_kafka_url
+from pillarbox.brokers.ordering import partition_of_key
+from pillarbox.errors import (
+    AccessDeniedError,
+    BrokerUnavailableError,
+    InvalidUrlError,
+    PillarboxError,
+    SourceMissingError,
+)
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.brokers.kafka")
+_log = get_logger("pillarbox.brokers.kafka")
+
+PRIMED_SECONDS: Final = 300.0
+"""Brokers forget a producer that is idle for ``producer.id.expiration.ms``, which is one day by default."""
+
+
+class PrimedPartitions:
+    """The partitions in which the gapless producer is *primed*: it has had a message confirmed there.
+
+    A broker enforces sequence numbers only after it has accepted a first message from the producer. The client builds a
+    partition's next request while the first is still in flight, regardless of ``max.in.flight``. If the broker rejects
+    the first request, it still accepts the second, and the fatal error comes too late to prevent the gap. In an
+    unprimed partition, the first message of a key must therefore be confirmed before the next one is produced.
+
+    ``uses_murmur2`` means that the client maps keys to partitions like Kafka's Java client.
+    """
+
+    def __init__(self, *, uses_murmur2: bool, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._uses_murmur2 = uses_murmur2
+        self._monotonic = monotonic
+        self._primed_at: dict[str, dict[int, float]] = defaultdict(dict)
+
+    def partitions(self, topic: str) -> frozenset[int]:
+        """Return the topic's primed partitions."""
+        cutoff = self._monotonic() - PRIMED_SECONDS
+        return frozenset(number for number, primed_at in self._primed_at[topic].items() if primed_at > cutoff)
+
+    def partition_of(self, key: str, count: int) -> int | None:
+        """Return the key's partition in a topic with ``count`` partitions, or None if it cannot be predicted."""
+        return partition_of_key(key, count) if self._uses_murmur2 and count else None
+
+    def mark(self, topic: str, partition: int) -> None:
+        """Record that a message was confirmed in the partition."""
+        self._primed_at[topic][partition] = self._monotonic()
+
+    def clear(self) -> None:
+        """Forget all partitions, because the producer was replaced."""
+        self._primed_at.clear()
+
 
 _AUTHENTICATION: Final = frozenset({KafkaError._AUTHENTICATION, KafkaError.SASL_AUTHENTICATION_FAILED})
 
 
-_SLOWED: Final = 1.0
-"""Seconds. A quota that holds a client up for less is a rhythm; for more, requests may run out of time by it."""
+_MIN_THROTTLE_SECONDS: Final = 1.0
+"""Shorter throttling by a quota is normal. Longer throttling can make requests time out."""
 
-_QUIET: Final = 60.0
-"""Seconds without a quota in the way, after which the log tells of it again."""
+_THROTTLE_LOG_SECONDS: Final = 60.0
+"""Throttling is logged again only after this long without any throttling."""
 
-Kind = Literal["gapless", "alone", "metadata"]
-"""A producer that leaves no gap in a partition, one that sends each message by itself, and one that only asks."""
-
-
-class FrailProducer(Producer):
-    """Remembers what it broke of: the binding says it once, and later only that it is broken."""
-
-    fatal = ""
+ProducerKind = Literal["gapless", "isolated", "metadata"]
+"""The gapless producer publishes batches, and fails rather than leave a gap in a partition. The isolated producer sends
+each message in its own record batch. The metadata producer only fetches metadata."""
 
 
-class Client:
-    """The producers, each made when it is first needed, and an admin client for questions."""
+class TrackedProducer(Producer):
+    """A producer that stores its fatal error. confluent-kafka reports the cause only once."""
+
+    fatal_message = ""
+
+
+class KafkaClients:
+    """The producers and the admin client for one URL. Each is created on first use, and replaced after it fails."""
 
     def __init__(self, url: KafkaUrl) -> None:
         self._url = url
-        self._producers: dict[Kind, Producer] = {}
+        self._producers: dict[ProducerKind, Producer] = {}
         self._admin: AdminClient | None = None
         self._batch_size = url.batch_size
-        self._most: int | None = None
-        self._stamp = url.stamp
+        self._max_batch_messages: int | None = None
+        self._fingerprint = url.fingerprint
         self.cluster_id = ""  # from the latest metadata response
-        self.primed = Primed(by_murmur2=str(url.config["partitioner"]).startswith("murmur2"))
-        self._errors: dict[int, str] = {}  # what the client said since the last successful look, by code
-        self._told: set[int] = set()
-        os.register_at_fork(after_in_child=partial(_leave_to_the_parent, weakref.ref(self)))
-        self._slowed_until = -math.inf  # by the monotonic clock: so long a quota holds up what is sent
-        self.broke = ""  # why the last producer that was discarded had broken, if it had, since the last such look
+        self.primed = PrimedPartitions(uses_murmur2=str(url.config["partitioner"]).startswith("murmur2"))
+        self._errors: dict[int, str] = {}  # background errors since the last consume_errors(), by code
+        self._logged_codes: set[int] = set()
+        os.register_at_fork(after_in_child=partial(_leak_clients_after_fork, weakref.ref(self)))
+        self._throttled_until = -math.inf  # monotonic time
+        self.fatal_error = ""  # the fatal error of the last discarded producer, until consume_errors() clears it
 
     @property
     def queue_bytes(self) -> int:
-        """What a producer queues, at most; a larger message goes by the one that sends each alone."""
+        """The capacity of a producer's queue, in bytes. Larger messages must use the isolated producer."""
         return self._url.queue_bytes
 
-    def producer(self, kind: Kind = "metadata") -> Producer:
-        """The living producer; InvalidUrlError (PB-002) when an option of the URL is not known to the client."""
+    def producer(self, kind: ProducerKind = "metadata") -> Producer:
+        """Return the producer of this kind. Raise InvalidUrlError if librdkafka rejects an option of the URL."""
         if kind not in self._producers:
             try:
-                self._producers[kind] = self._make(kind)
+                self._producers[kind] = self._create_producer(kind)
             except KafkaException as error:
                 text = error.args[0].str()
                 raise InvalidUrlError(
                     f"{self._url.redacted}: {text}.",
-                    fix="Correct the option in the URL; options are those of librdkafka.",
+                    fix="Correct the option in the URL. It takes librdkafka's options.",
                 ) from error
         return self._producers[kind]
 
-    def _make(self, kind: Kind) -> Producer:
-        calls = {"error_cb": self._on_error, "throttle_cb": self._on_throttle}
+    def _create_producer(self, kind: ProducerKind) -> Producer:
+        callbacks = {"error_cb": self._on_error, "throttle_cb": self._on_throttle}
         if kind == "metadata":
-            return FrailProducer({**self._url.config, **calls}, logger=log)
-        if kind == "alone":
-            return FrailProducer({**alone(self._url), **calls}, logger=log)
-        # Whatever refuses a message is fatal to this producer, and no news: the reports tell it.
+            return TrackedProducer({**self._url.config, **callbacks}, logger=_log)
+        if kind == "isolated":
+            return TrackedProducer({**isolated_config(self._url), **callbacks}, logger=_log)
+        # Every rejected message is a fatal error for this producer. Do not log it: the delivery reports describe it.
         silent = logging.Logger("pillarbox.brokers.kafka.gapless", logging.CRITICAL + 1)
-        few = {} if self._most is None else {"batch.num.messages": self._most}
-        return FrailProducer({**gapless(self._url, self._batch_size), **few, **calls}, logger=silent)
+        batch_limit = {} if self._max_batch_messages is None else {"batch.num.messages": self._max_batch_messages}
+        return TrackedProducer(
+            {**gapless_config(self._url, self._batch_size), **batch_limit, **callbacks}, logger=silent
+        )
 
     @property
-    def looks_for_a_culprit(self) -> bool:
-        """True while the gapless producer's batches are limited."""
-        return self._most is not None
+    def is_isolating_invalid_record(self) -> bool:
+        """Whether the gapless producer is using small record batches to find an invalid record."""
+        return self._max_batch_messages is not None
 
     def limit_batches(self, messages: int | None) -> None:
-        """So many messages in a batch of the gapless producer, at most; None: as many as there are. Nothing may be in
-        flight."""
-        if messages != self._most:
-            self._most = messages
+        """Limit the number of messages per record batch, or remove the limit. No message may be in flight."""
+        if messages != self._max_batch_messages:
+            self._max_batch_messages = messages
             self.discard("gapless")
 
     @property
     def is_outdated(self) -> bool:
-        """True when certificates or the password were renewed since the clients read them."""
-        return self._url.stamp != self._stamp
+        """Whether a certificate or the password has been rotated since the clients were created."""
+        return self._url.fingerprint != self._fingerprint
 
     def renew(self) -> None:
-        """Make new clients if this one is outdated. Nothing may be in flight."""
-        stamp = self._url.stamp
-        if stamp == self._stamp:
+        """Replace the clients if they are outdated. No message may be in flight."""
+        fingerprint = self._url.fingerprint
+        if fingerprint == self._fingerprint:
             return
         try:
-            fresh = self._make("metadata")
-        except KafkaException as error:  # a certificate is there, and its key not yet
-            log.warning("Kafka at %s: the renewed files are not used yet: %s", self._url.redacted, error.args[0].str())
+            new_producer = self._create_producer("metadata")
+        except KafkaException as error:  # for example, a new certificate has no matching key yet
+            reason = error.args[0].str()
+            _log.warning("Kafka at %s: the changed files cannot be loaded yet: %s", self._url.redacted, reason)
             return
         for kind in list(self._producers):
             self.discard(kind)
-        self._producers["metadata"], self._admin, self._stamp = fresh, None, stamp
-        log.info("Kafka at %s: certificates or password were renewed", self._url.redacted)
+        self._producers["metadata"], self._admin, self._fingerprint = new_producer, None, fingerprint
+        _log.info("Kafka at %s: reloaded the certificates and password", self._url.redacted)
 
     def make_batches_smaller(self) -> bool:
-        """For the gapless producer, which must be discarded; False when a batch is one message already."""
+        """Reduce the record batch size for the next gapless producer. Return False if it is already minimal."""
         before, self._batch_size = self._batch_size, max(1, self._batch_size // 8)
         return before > 1
 
     def admin(self) -> AdminClient:
-        """A client for questions about configuration."""
+        """Return the shared admin client."""
         if self._admin is None:
             self._admin = self.new_admin()
         return self._admin
 
     def new_admin(self) -> AdminClient:
-        """One that its caller drops after use."""
-        return AdminClient(self._url.config, logger=log)
+        """Create an admin client that the caller discards after use."""
+        return AdminClient(self._url.config, logger=_log)
 
     def connect(self, seconds: float) -> None:
-        """Wait until a broker has answered, or raise what is wrong."""
+        """Wait until a broker responds. Raise AccessDeniedError or BrokerUnavailableError if none does."""
         producer = self.producer()
-        until = time.monotonic() + seconds
+        deadline_at = time.monotonic() + seconds
         while True:
             try:
                 self.cluster_id = producer.list_topics(timeout=min(1.0, seconds)).cluster_id or ""
@@ -146,79 +195,79 @@ class Client:
                 return
             except KafkaException as error:
                 producer.poll(0)
-                if time.monotonic() > until or self._errors.keys() & _AUTHENTICATION:
-                    raise self._explain(error) from error
+                if time.monotonic() > deadline_at or self._errors.keys() & _AUTHENTICATION:
+                    raise self._translate_error(error) from error
 
-    def had_trouble(self) -> bool:
-        """Serve what the client had to say since the last call: True when brokers were lost or it broke for good."""
-        self._listen()
-        trouble = bool(self._errors)
-        self._told = set(self._errors)  # the log says it once, not at every probe of a long outage
+    def consume_errors(self) -> bool:
+        """Poll for background errors, such as lost brokers, and clear them. Return whether there were any."""
+        self._poll_errors()
+        had_errors = bool(self._errors)
+        self._logged_codes = set(self._errors)  # log each error once, not at every probe during a long outage
         self._errors.clear()
-        self.broke = ""
-        return trouble
+        self.fatal_error = ""
+        return had_errors
 
     @property
-    def is_troubled(self) -> bool:
-        """True when the client had something to say since the last :meth:`had_trouble`. Serves nothing."""
+    def has_errors(self) -> bool:
+        """Whether a background error was reported since the last :meth:`consume_errors`. Does not poll."""
         return bool(self._errors)
 
     @property
     def all_down(self) -> bool:
-        """True when the client found no broker to connect to since the last :meth:`had_trouble`."""
+        """Whether the client reported that all brokers are down since the last :meth:`consume_errors`."""
         return KafkaError._ALL_BROKERS_DOWN in self._errors
 
-    def was_slowed(self, seconds: float) -> bool:
-        """True when a quota of the cluster held this client up within the last ``seconds``."""
-        return time.monotonic() - self._slowed_until < seconds
+    def was_throttled(self, seconds: float) -> bool:
+        """Return whether a quota throttled this client within the last ``seconds``."""
+        return time.monotonic() - self._throttled_until < seconds
 
-    def discard(self, kind: Kind) -> None:
-        """Throw the producer away; the next use makes another. Nothing may be in flight."""
-        thrown = self._producers.pop(kind, None)
-        self.broke = getattr(thrown, "fatal", "") or self.broke
+    def discard(self, kind: ProducerKind) -> None:
+        """Discard a producer, so that its next use creates a new one. No message may be in flight."""
+        discarded = self._producers.pop(kind, None)
+        self.fatal_error = getattr(discarded, "fatal_message", "") or self.fatal_error
         if kind == "gapless":
-            self.primed.forget()
+            self.primed.clear()
 
     def close(self) -> None:
-        """Throw everything away, and what is under way with it: the gapless producer would try for ever."""
+        """Discard all clients and purge their in-flight messages, which the gapless producer would retry forever."""
         for producer in list(self._producers.values()):
             producer.purge()
         self._producers.clear()
         self._admin = None
 
     def reason(self, error: KafkaException) -> str:
-        """Why a broker did not answer: what the client said in the background tells more than the error itself."""
-        self._listen()
-        told = [text for code, text in self._errors.items() if code != KafkaError._ALL_BROKERS_DOWN]
-        return told[-1] if told else str(error.args[0].str())
+        """Explain a failed request. The latest background error is usually more specific than ``error``."""
+        self._poll_errors()
+        reasons = [text for code, text in self._errors.items() if code != KafkaError._ALL_BROKERS_DOWN]
+        return reasons[-1] if reasons else str(error.args[0].str())
 
-    def _listen(self) -> None:
+    def _poll_errors(self) -> None:
         for kind, producer in list(self._producers.items()):
             try:
                 producer.poll(0)
-            except KafkaException as error:  # a fatal one: the binding raises it instead of calling back
-                log.warning("Kafka at %s: %s", self._url.redacted, error.args[0].str())
+            except KafkaException as error:  # confluent-kafka raises fatal errors instead of calling the callback
+                _log.warning("Kafka at %s: %s", self._url.redacted, error.args[0].str())
                 self.discard(kind)
 
     def _on_error(self, error: KafkaError) -> None:
-        if error.code() not in self._errors and error.code() not in self._told:
-            log.warning("Kafka at %s: %s", self._url.redacted, error.str())
+        if error.code() not in self._errors and error.code() not in self._logged_codes:
+            _log.warning("Kafka at %s: %s", self._url.redacted, error.str())
         self._errors[error.code()] = error.str()
 
     def _on_throttle(self, event: ThrottleEvent) -> None:
-        # The broker has answered, and reads nothing more from this client until then: the next request finds silence.
-        if event.throttle_time < _SLOWED:
+        # A throttling broker responds, but then ignores this client for a while. The next request appears to hang.
+        if event.throttle_time < _MIN_THROTTLE_SECONDS:
             return
-        if not self.was_slowed(_QUIET):
-            text = "Kafka at %s: a quota of the cluster holds client %r up, for %.0f s; raise its producer_byte_rate"
-            log.warning(text, self._url.redacted, self._url.config["client.id"], event.throttle_time)
-        self._slowed_until = max(self._slowed_until, time.monotonic() + event.throttle_time)
+        if not self.was_throttled(_THROTTLE_LOG_SECONDS):
+            text = "Kafka at %s: a quota is throttling client %r for %.0f s; raise its producer_byte_rate"
+            _log.warning(text, self._url.redacted, self._url.config["client.id"], event.throttle_time)
+        self._throttled_until = max(self._throttled_until, time.monotonic() + event.throttle_time)
 
-    def _explain(self, error: KafkaException) -> PillarboxError:
+    def _translate_error(self, error: KafkaException) -> PillarboxError:
         reason = self.reason(error)
         if self._errors.keys() & _AUTHENTICATION:
             return AccessDeniedError(f"Kafka at {self._url.redacted} refused the user name or password: {reason}.")
-        # A peer that hangs up, or refuses the client's certificate after the handshake (TLS 1.3), is no _SSL.
+        # A closed connection, or a client certificate that is rejected after a TLS 1.3 handshake, has another code.
         if KafkaError._SSL in self._errors or "SSL" in reason:
             return BrokerUnavailableError(
                 f"Kafka at {self._url.redacted}: the TLS handshake failed: {reason}.",
@@ -227,10 +276,121 @@ class Client:
         return BrokerUnavailableError(f"Kafka at {self._url.redacted} does not answer: {reason}.")
 
 
-def _leave_to_the_parent(client: weakref.ref[Client]) -> None:
-    """In a forked child: never take these clients apart. Their threads are the parent's, and the interpreter, which
-    does so when it ends, would crash."""
-    living = client()
-    if living is not None:
-        for one in (*living._producers.values(), living._admin):
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(one))
+def _leak_clients_after_fork(client: weakref.ref[KafkaClients]) -> None:
+    """Keep a forked child from ever destroying the clients.
+
+    Their threads exist only in the parent, so destroying them at interpreter exit would crash the child.
+    """
+    clients = client()
+    if clients is not None:
+        for native_client in (*clients._producers.values(), clients._admin):
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(native_client))
+
+
+# Consumers
+
+Setting = str | int | float | bool
+
+MISSING: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC})
+NEW_TOPIC_SECONDS: Final = 2.0
+"""How long to wait for a new topic, which not every broker knows immediately."""
+_RETRY_PAUSE_SECONDS: Final = 0.1
+
+_CONSUMER_DEFAULTS: Final[Mapping[str, Setting]] = {
+    "auto.offset.reset": "earliest",  # so that a new consumer misses nothing
+    "partition.assignment.strategy": "cooperative-sticky",  # a rebalance pauses only the partitions that move
+    "session.timeout.ms": 10_000,  # how soon the partitions of a killed consumer are reassigned
+    "heartbeat.interval.ms": 1_000,  # also how soon a member notices a rebalance
+    "topic.metadata.refresh.interval.ms": 30_000,  # how soon a recreated topic is read again
+}
+STATIC_SESSION_MS: Final = 45_000
+"""A static member that restarts within this time keeps its partitions."""
+_STATIC_STRATEGY: Final = "roundrobin"
+"""A restarted static member receives the group's last assignment without a rebalance, so that assignment must be
+complete. A cooperative rebalance has two steps. If a member is killed between them, some partitions have no owner."""
+_PRODUCER_OPTIONS: Final = frozenset(
+    {"acks", "enable.idempotence", "partitioner", "linger.ms", "request.timeout.ms", "message.timeout.ms"}
+)
+_RESERVED_CONSUMER_OPTIONS: Final = {
+    "group.id": "the consumer's name is used as the group ID",
+    "enable.auto.commit": "offsets are committed only after the database transaction",
+    "enable.auto.offset.store": "offsets are committed only after the database transaction",
+}
+
+
+def parse_consumer_url(url: str, config: Mapping[str, Setting], *, deadline: float) -> KafkaUrl:
+    """Parse a consumer's URL. ``config`` overrides its options. Raise InvalidUrlError for a reserved option."""
+    parsed = parse_kafka_url(url, deadline=deadline, config=config)
+    settings = parsed.settings
+    for name in sorted(settings.keys() & _RESERVED_CONSUMER_OPTIONS):
+        raise InvalidUrlError(
+            f"{parsed.redacted} sets {name}: {_RESERVED_CONSUMER_OPTIONS[name]}.", fix=f"Remove {name}."
+        )
+    return KafkaUrl(settings, parsed.redacted, password=parsed.password)
+
+
+class FetchSettings(NamedTuple):
+    """A consumer's fetch options.
+
+    ``prefetch`` (messages) and ``prefetch_bytes`` limit the client's buffer. ``instance_id`` enables static group
+    membership, so that a restart does not cause a rebalance.
+    """
+
+    prefetch: int = 2_000
+    prefetch_bytes: int = 16 * 1024 * 1024
+    instance_id: str | None = None
+
+
+def create_consumer(url: KafkaUrl, group: str, fetching: FetchSettings, overrides: Mapping[str, Any]) -> Consumer:
+    """Create a consumer without connecting it. Raise InvalidUrlError if librdkafka rejects an option."""
+    url_settings = {name: value for name, value in url.config.items() if name not in _PRODUCER_OPTIONS}
+    fetch_settings: dict[str, Any] = {
+        "queued.min.messages": fetching.prefetch,
+        "queued.max.messages.kbytes": max(1, fetching.prefetch_bytes // 1024),
+    }
+    if fetching.instance_id is not None:
+        fetch_settings |= {"group.instance.id": fetching.instance_id, "session.timeout.ms": STATIC_SESSION_MS}
+    if "group.instance.id" in fetch_settings | url_settings:
+        fetch_settings["partition.assignment.strategy"] = _STATIC_STRATEGY
+    fixed = {"group.id": group, "enable.auto.commit": False, "enable.auto.offset.store": False, **overrides}
+    try:
+        return Consumer({**_CONSUMER_DEFAULTS, **fetch_settings, **url_settings, **fixed}, logger=_log)
+    except KafkaException as error:
+        raise InvalidUrlError(
+            f"{url.redacted}: {error.args[0].str()}.",
+            fix="Correct the option. The consumer takes librdkafka's options.",
+        ) from error
+
+
+def require_topics(clients: KafkaClients, url: KafkaUrl, sources: Sequence[str], deadline: float) -> set[str]:
+    """Check that all ``sources`` exist, and return the names of all topics in the cluster.
+
+    Raises:
+        BrokerUnavailableError: The cluster did not respond (PB-005).
+        AccessDeniedError: Access to one of the sources was denied (PB-008).
+        SourceMissingError: One of the sources does not exist (PB-042).
+    """
+    deadline_at = time.monotonic() + NEW_TOPIC_SECONDS
+    while True:
+        existing = _list_topic_names(clients, url, sources, deadline)
+        missing = [name for name in sources if name not in existing]
+        if not missing:
+            return existing
+        if time.monotonic() > deadline_at:
+            raise SourceMissingError(f"Kafka at {url.redacted} has no topic {missing[0]!r}.")
+        time.sleep(_RETRY_PAUSE_SECONDS)
+
+
+def _list_topic_names(clients: KafkaClients, url: KafkaUrl, sources: Sequence[str], deadline: float) -> set[str]:
+    # List all topics, because requesting one by name may create it (auto.create.topics.enable).
+    try:
+        topics = clients.admin().list_topics(timeout=deadline).topics
+    except KafkaException as error:
+        raise BrokerUnavailableError(f"Kafka at {url.redacted} does not answer: {error.args[0].str()}.") from error
+    for name in sources:
+        topic_error = topics[name].error if name in topics else None
+        if topic_error is not None and topic_error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise AccessDeniedError(
+                f"Kafka at {url.redacted} refused access to the topic {name!r}: {topic_error.str()}."
+            )
+    return {name for name, topic in topics.items() if topic.error is None or topic.error.code() not in MISSING}

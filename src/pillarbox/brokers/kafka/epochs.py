@@ -1,9 +1,10 @@
-"""Sending a batch without a gap in any key: epochs of a gapless producer, each ended by its first failure.
+"""Finishes a batch that could not simply be pipelined, without leaving a gap in any ordering key.
 
-With one request in flight and no gaps, nothing of a partition is accepted behind a message that is not there, once the
-broker knows the producer (:mod:`.priming`). A message that is refused ends the producer, and with it much that had no
-fault of its own: that is sent by the next one, within the same call, except what stands behind the refused message in
-its ordering key.
+The gapless producer stops at its first failure, so a broker never accepts a message that follows a failed one in the
+same partition. (For the exception, see ``PrimedPartitions``.) The lifetime of one such producer is called an *epoch*.
+
+One rejected message ends the epoch, and many valid messages fail with it. A new producer sends those again within the
+same ``publish`` call, except for the ones that follow the rejected message in its ordering key.
 """
 
 from __future__ import annotations
@@ -14,208 +15,227 @@ from collections.abc import Sequence
 from math import isqrt
 from typing import Final
 
-from pillarbox.brokers.kafka.batch import KafkaBatch
-from pillarbox.brokers.kafka.client import Client
-from pillarbox.brokers.kafka.sending import Hopeless, await_reports, hand_over, send_alone
-from pillarbox.brokers.kafka.topics import Topics
-from pillarbox.brokers.kafka.verdicts import MISSING, OF_ITS_BATCH, PURGED_IN_FLIGHT, SPOILED, TOO_LARGE, outcome_of
+from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.errors import (
+    INVALID_DIFFERENT_RECORD,
+    MISSING,
+    PURGED_IN_FLIGHT,
+    RECORD_BATCH_ERRORS,
+    TOO_LARGE,
+    classify_error,
+)
+from pillarbox.brokers.kafka.sending import (
+    KafkaBatch,
+    ShouldStopWaiting,
+    await_reports,
+    produce_messages,
+    send_isolated,
+)
+from pillarbox.brokers.kafka.topics import TopicCache
 from pillarbox.brokers.ordering import OUT_OF_TIME, BlockedKeys, OrderingKey
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
 
-_FEW: Final = 64
-"""Messages that are cheap enough to be sent one by one."""
+_MAX_SINGLE_SENDS: Final = 64
+"""Up to this many suspects are resent with one message per record batch."""
 
-_ENOUGH: Final = 2
-"""Invalid messages of a topic that takes none: the others are not tried one after the other."""
+_INVALID_PER_TOPIC_LIMIT: Final = 2
+"""After this many invalid messages for a topic that has accepted none, the rest are rejected without being sent."""
 
 
-class Epochs:
-    """Sends the messages of ``batch`` that have no outcome yet, as far as their keys allow.
+class EpochSender:
+    """Sends the messages of a batch that have no outcome yet, unless their ordering keys are blocked.
 
-    What failed before is sent again, except behind what earlier batches left unconfirmed.
-
-    The broker refuses a record batch as a whole, so a refusal names its culprit only where that was alone. A message
-    larger than the topic takes is larger than a record batch, so it is alone; for topics that take less, record batches
-    are made smaller until it is. A record that the broker finds invalid may be any of thousands: those are sent again
-    by themselves, in ever smaller record batches.
+    A broker rejects a whole record batch, so a rejection identifies the offending message only if that message was
+    alone in it. A message that exceeds the topic's size limit normally exceeds the record batch size too, so it is
+    alone. For a topic with a lower limit, the record batch size is reduced until the message is alone. An invalid
+    record can be any of thousands, so these suspects are resent in smaller and smaller record batches.
     """
 
-    def __init__(self, client: Client, topics: Topics, batch: KafkaBatch, hopeless: Hopeless) -> None:
+    def __init__(
+        self, client: KafkaClients, topics: TopicCache, batch: KafkaBatch, should_stop: ShouldStopWaiting
+    ) -> None:
         self._client = client
         self._topics = topics
         self._batch = batch
-        self._hopeless = hopeless
+        self._should_stop_waiting = should_stop
         self._blocked = BlockedKeys(batch.blocked)
-        self._largest = max(len(message.payload) for message in batch.messages)
-        self._too_large: dict[str, int] = {}  # by topic, the smallest payload that was refused for its size
-        # Failed, though another message was to blame; or in an epoch with other batches, from which nothing is learned.
-        self._again: set[int] = set()
-        self._doubted: set[int] = set()  # the record batch that was refused last: one of these is to blame
-        self._invalid: Counter[str] = Counter()  # refused for what they are, each alone, by topic
-        self._taking: set[str] = set()  # topics that find some messages invalid, and others not
-        self._refusing: dict[str, Rejected] = {}  # what is to be said of all messages for a topic
-        self._answered = False
+        self._largest_payload = max(len(message.payload) for message in batch.messages)
+        self._too_large: dict[str, int] = {}  # per topic, the smallest payload size that was rejected as too large
+        # Messages that failed because of another message, or in an epoch shared with other batches (cause unknown).
+        self._to_resend: set[int] = set()
+        self._suspects: set[int] = set()  # the last rejected record batch, which contains an invalid message
+        self._invalid: Counter[str] = Counter()  # per topic, the number of messages that were identified as invalid
+        self._accepting_topics: set[str] = set()  # topics that are known to consider some messages valid
+        self._rejected_topics: dict[str, Rejected] = {}  # the outcome for all remaining messages of a topic
+        self._broker_responded = False
         for index in list(batch.failures):
-            self._try_again(index)
+            self._schedule_resend(index)
 
     def run(self) -> None:
-        """Send, until all have their report, the time is over or the broker is in trouble."""
-        while time.monotonic() < self._batch.until:
-            bulk, suspects = self._split(self._open())
+        """Send until every message has a delivery report, the deadline passes, or the broker has an outage."""
+        while time.monotonic() < self._batch.deadline_at:
+            bulk, isolated = self._split_by_producer(self._pending())
             if bulk:
                 self._send(bulk)
-            elif suspects:
-                self._send_alone(suspects)
+            elif isolated:
+                self._send_isolated(isolated)
             else:
                 return
-            if not self._learn(alone=not bulk):
+            if not self._handle_failures(was_isolated=not bulk):
                 return
 
     def finish(self) -> None:
-        """Give the messages that were not sent their outcome."""
+        """Assign an outcome to each message that was not sent."""
         batch, blocked = self._batch, BlockedKeys(self._batch.blocked)
         if None not in batch.outcomes:
             return
-        answers = self._answered or any(isinstance(outcome, (Confirmed, Rejected)) for outcome in batch.outcomes)
-        late = OUT_OF_TIME if answers else Unavailable("not sent within the deadline")
+        broker_responded = self._broker_responded or any(
+            isinstance(outcome, (Confirmed, Rejected)) for outcome in batch.outcomes
+        )
+        unsent_outcome = OUT_OF_TIME if broker_responded else Unavailable("not sent within the deadline")
         for index, message in enumerate(batch.messages):
             key, outcome = batch.ordering_key(index), batch.outcomes[index]
             if outcome is None:
-                outcome = batch.outcomes[index] = blocked.get(key) or late
+                outcome = batch.outcomes[index] = blocked.get(key) or unsent_outcome
             if not isinstance(outcome, Confirmed):
                 blocked.block(key, message)
 
-    # Sending ------------------------------------------------------------------------------------------------------
+    # Sending
 
-    def _open(self) -> list[int]:
-        """The messages that have no outcome, and no failure of their own."""
-        failures, found = self._batch.failures, self._batch.unanswered()
-        return [index for index in found if index not in failures or index in self._again] if failures else found
-
-    def _split(self, todo: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
-        """What can go pipelined, and what has to go alone once all before it of its key is there."""
-        batch, most, unprimed = (
-            self._batch,
-            self._client.queue_bytes // 2,
-            self._topics.unprimed(self._batch.destinations),
+    def _pending(self) -> list[int]:
+        """Return the messages that have no outcome and may still be sent."""
+        failures, unanswered = self._batch.failures, self._batch.unanswered()
+        return (
+            [index for index in unanswered if index not in failures or index in self._to_resend]
+            if failures
+            else unanswered
         )
-        if not (unprimed or self._blocked or self._too_large or self._doubted) and self._largest < most:
-            return todo, ()
+
+    def _split_by_producer(self, pending: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
+        """Select the messages for the gapless producer, and the oversized ones for the isolated producer."""
+        batch, max_bytes = self._batch, self._client.queue_bytes // 2
+        unprimed = self._topics.unprimed(batch.destinations)
+        if not (unprimed or self._blocked or self._too_large or self._suspects) and self._largest_payload < max_bytes:
+            return pending, ()
         bulk: list[int] = []
-        suspects: list[int] = []
-        cut: set[OrderingKey] = set()
-        flowing: set[OrderingKey] = set()  # nothing but their own size can stop these
-        for index in todo:
+        isolated: list[int] = []
+        deferred: set[OrderingKey] = set()  # the remaining messages of these keys wait for a later round
+        pipelined: set[OrderingKey] = (
+            set()
+        )  # the remaining messages of these keys can follow, unless they are oversized
+        for index in pending:
             key = batch.ordering_key(index)
-            if key in cut or key in self._blocked:
+            if key in deferred or key in self._blocked:
                 continue
-            if self._doubted and index not in self._doubted:
-                cut |= {key} if key is not None else set()
+            if self._suspects and index not in self._suspects:
+                deferred |= {key} if key is not None else set()
                 continue
             message = batch.messages[index]
-            small = len(message.payload) < self._too_large.get(message.destination, most)
-            (bulk if small else suspects).append(index)
-            if key is None or (small and key in flowing):
+            small = len(message.payload) < self._too_large.get(message.destination, max_bytes)
+            (bulk if small else isolated).append(index)
+            if key is None or (small and key in pipelined):
                 continue
-            # The next one may be handed over before this one is confirmed where the broker would refuse a gap.
+            # The key's next message can follow without a confirmation only if the broker would reject a gap.
             primed = key[0] not in unprimed or self._topics.partition(*key) in unprimed[key[0]]
-            (flowing if small and primed else cut).add(key)
-        return bulk, suspects
+            (pipelined if small and primed else deferred).add(key)
+        return bulk, isolated
 
     def _send(self, indexes: Sequence[int]) -> None:
         batch, producer = self._batch, self._client.producer("gapless")
         unprimed = self._topics.unprimed(batch.destinations)
         self._start(indexes)
-        hand_over(producer, batch, indexes, self._blocked)
-        if await_reports(producer, [batch], self._hopeless) != "sound":
+        produce_messages(producer, batch, indexes, self._blocked)
+        if await_reports(producer, [batch], self._should_stop_waiting) != "ok":
             self._client.discard("gapless")
             return
         for index in indexes if unprimed else ():
             outcome = batch.outcomes[index]
             if isinstance(outcome, Confirmed) and outcome.partition is not None:
-                self._client.primed.note(batch.messages[index].destination, outcome.partition)
+                self._client.primed.mark(batch.messages[index].destination, outcome.partition)
 
-    def _send_alone(self, indexes: Sequence[int]) -> None:
-        """One message of each key: whatever becomes of it, nothing behind it is under way."""
+    def _send_isolated(self, indexes: Sequence[int]) -> None:
+        """Send at most one message per key, so that no later message of the key is in flight if it fails."""
         self._start(indexes)
-        if not send_alone(self._client.producer("alone"), self._batch, indexes, self._hopeless):
-            self._client.discard("alone")
+        if not send_isolated(self._client.producer("isolated"), self._batch, indexes, self._should_stop_waiting):
+            self._client.discard("isolated")
 
     def _start(self, indexes: Sequence[int]) -> None:
-        self._batch.start(indexes)
-        if self._again:
-            self._again.difference_update(indexes)
+        self._batch.reset_failures(indexes)
+        if self._to_resend:
+            self._to_resend.difference_update(indexes)
 
-    # Learning from failures ---------------------------------------------------------------------------------------
+    # Handling failures
 
-    def _learn(self, *, alone: bool) -> bool:
-        """Settle the failures that name their culprit, and say which others may be sent again. False: give up."""
+    def _handle_failures(self, *, was_isolated: bool) -> bool:
+        """Reject the messages that caused failures, and schedule the others for resending. Return False to stop."""
         batch = self._batch
-        fresh = [index for index in batch.failures if index not in self._again]
-        self._doubted.clear()
-        culprits, crowded = self._culprits(fresh, alone=alone)
-        # Where the time ends before the culprit is found, the next call goes on with small batches.
-        doubted = len(self._doubted)
-        if doubted or culprits or not fresh:
-            self._client.limit_batches(None if not doubted else 1 if doubted <= _FEW else isqrt(doubted))
-        if not fresh:
+        new_failures = [index for index in batch.failures if index not in self._to_resend]
+        self._suspects.clear()
+        offenders, batch_too_large = self._find_offenders(new_failures, was_isolated=was_isolated)
+        # The limit is stored in the client, so that the next call continues the search if this one runs out of time.
+        suspect_count = len(self._suspects)
+        if suspect_count or offenders or not new_failures:
+            self._client.limit_batches(
+                None if not suspect_count else 1 if suspect_count <= _MAX_SINGLE_SENDS else isqrt(suspect_count)
+            )
+        if not new_failures:
             return True
-        if not (culprits or self._doubted) and not (crowded and self._client.make_batches_smaller()):
+        if not (offenders or self._suspects) and not (batch_too_large and self._client.make_batches_smaller()):
             return False
-        for index in culprits:
-            self._refuse(index)
+        for index in offenders:
+            self._reject(index)
         for index, failure in list(batch.failures.items()):
-            if failure.code == PURGED_IN_FLIGHT:  # it may be there, and nobody waits for the answer any more
+            if failure.code == PURGED_IN_FLIGHT:  # the broker may have stored it, and its report will never arrive
                 self._blocked.block(batch.ordering_key(index), batch.messages[index])
             else:
-                self._try_again(index)
-        if self._refusing:
-            batch.refuse(self._refusing)
+                self._schedule_resend(index)
+        if self._rejected_topics:
+            batch.fail_topics(self._rejected_topics)
         return True
 
-    def _try_again(self, index: int) -> None:
+    def _schedule_resend(self, index: int) -> None:
         failures = self._batch.failures
-        if failures[index].code in OF_ITS_BATCH:  # it is not there, and nothing is known against it
-            self._answered = True
+        if failures[index].code in RECORD_BATCH_ERRORS:  # it was not stored, and it may well be valid
+            self._broker_responded = True
             del failures[index]
-        elif self._batch.ordering_key(index) in self._blocked:  # behind the culprit, so it was never sent
+        elif self._batch.ordering_key(index) in self._blocked:  # it follows the offender, so it was never sent
             del failures[index]
         else:
-            self._again.add(index)
+            self._to_resend.add(index)
 
-    def _culprits(self, failed: Sequence[int], *, alone: bool) -> tuple[list[int], bool]:
-        """The messages that were refused for what they are, and whether a refused record batch hides one too large.
+    def _find_offenders(self, failed: Sequence[int], *, was_isolated: bool) -> tuple[list[int], bool]:
+        """Return the messages that caused their own rejection, and whether a record batch was too large.
 
-        Notes what is in doubt for another reason.
+        The members of a record batch that contains an unidentified invalid record become suspects.
         """
         failures, messages = self._batch.failures, self._batch.messages
-        together: dict[tuple[str, int], list[int]] = defaultdict(list)
-        culprits = []
+        by_partition: dict[tuple[str, int], list[int]] = defaultdict(list)
+        offenders = []
         for index in failed:
             failure = failures[index]
-            if failure.code in OF_ITS_BATCH and failure.partition >= 0 and not alone:
-                together[messages[index].destination, failure.partition].append(index)
-            elif isinstance(outcome_of(failure.code, failure.text), Rejected):
-                culprits.append(index)
-        crowded = False
-        for some in together.values():
-            # Where several are to blame, brokers and clients of today say which (KIP-467): the others are SPOILED.
-            blamed = [index for index in some if failures[index].code != SPOILED]
-            topic = messages[some[0]].destination
-            if len(blamed) < len(some):
-                self._taking.add(topic)
-            if len(some) == 1 or len(blamed) < len(some) or topic in self._refusing:
-                culprits += blamed
-            elif failures[some[0]].code in TOO_LARGE:
-                crowded = True
+            if failure.code in RECORD_BATCH_ERRORS and failure.partition >= 0 and not was_isolated:
+                by_partition[messages[index].destination, failure.partition].append(index)
+            elif isinstance(classify_error(failure.code, failure.text), Rejected):
+                offenders.append(index)
+        batch_too_large = False
+        for indexes in by_partition.values():
+            # Recent brokers and clients identify invalid records (KIP-467). The others get INVALID_DIFFERENT_RECORD.
+            blamed = [index for index in indexes if failures[index].code != INVALID_DIFFERENT_RECORD]
+            topic = messages[indexes[0]].destination
+            if len(blamed) < len(indexes):
+                self._accepting_topics.add(topic)
+            if len(indexes) == 1 or len(blamed) < len(indexes) or topic in self._rejected_topics:
+                offenders += blamed
+            elif failures[indexes[0]].code in TOO_LARGE:
+                batch_too_large = True
             else:
-                self._doubted.update(some)
-        return culprits, crowded
+                self._suspects.update(indexes)
+        return offenders, batch_too_large
 
-    def _refuse(self, index: int) -> None:
+    def _reject(self, index: int) -> None:
         batch, message = self._batch, self._batch.messages[index]
         failure, topic = batch.failures.pop(index), message.destination
-        outcome = batch.outcomes[index] = self._refusing.get(topic) or outcome_of(failure.code, failure.text)
+        outcome = batch.outcomes[index] = self._rejected_topics.get(topic) or classify_error(failure.code, failure.text)
         self._blocked.block(batch.ordering_key(index), message)
         if failure.code in MISSING:
             self._topics.forget(topic)
@@ -225,15 +245,15 @@ class Epochs:
             return
         assert isinstance(outcome, Rejected)
         if outcome.destination_wide:
-            self._refusing[topic] = outcome
+            self._rejected_topics[topic] = outcome
             return
         self._invalid[topic] += 1
-        if self._invalid[topic] >= _ENOUGH and not self._takes(topic):
-            reason = f"all that were tried are refused: {outcome.reason}"
-            self._refusing[topic] = Rejected(reason, permanent=False, destination_wide=True)
+        if self._invalid[topic] >= _INVALID_PER_TOPIC_LIMIT and not self._accepts_messages(topic):
+            reason = f"every message that was tried was rejected: {outcome.reason}"
+            self._rejected_topics[topic] = Rejected(reason, permanent=False, destination_wide=True)
 
-    def _takes(self, topic: str) -> bool:
+    def _accepts_messages(self, topic: str) -> bool:
         pairs = zip(self._batch.messages, self._batch.outcomes, strict=True)
-        return topic in self._taking or any(
+        return topic in self._accepting_topics or any(
             message.destination == topic and isinstance(outcome, Confirmed) for message, outcome in pairs
         )

@@ -1,8 +1,8 @@
-"""Which partitions this member holds, how far each is finished, and telling the group so.
+"""Tracks a consumer's assigned partitions and its progress in each, and commits the offsets.
 
-Offsets are committed by one request at a time, sent again until the group has them or the partition left. Nobody waits
-for them, except when partitions are given away or the member leaves, and then not for long: an offset that is not
-committed costs a redelivery, which the inbox recognises.
+Offsets are committed asynchronously, one request at a time. A failed commit is retried until it succeeds or the
+partition is revoked. The consumer waits for a commit only when it loses partitions or closes, and then only briefly: an
+uncommitted offset merely causes a redelivery, which the inbox discards.
 """
 
 from __future__ import annotations
@@ -14,212 +14,213 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
-from confluent_kafka.cimpl import Consumer as Client
+from confluent_kafka.cimpl import Consumer as Consumer
 
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.brokers.kafka")
 
-AGAIN_SECONDS: Final = 1.0
-"""Between two attempts at offsets that the group refused, e.g. in the middle of a rebalance."""
+COMMIT_RETRY_SECONDS: Final = 1.0
+"""The pause before retrying a commit that was rejected, for example during a rebalance."""
 
 _REBALANCING: Final = frozenset({KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION})
 _REBALANCE_POLL_SECONDS: Final = 0.1
 
-Place = tuple[str, int]
-"""A topic and a partition number."""
+TopicAndPartition = tuple[str, int]
 
 
 @dataclass(slots=True, eq=False)
-class HeldPartition:
-    """One partition from its assignment to its revocation. ``unfinished`` are the offsets handed out, in order.
+class AssignedPartition:
+    """The progress in one partition, from its assignment until its revocation."""
 
-    ``deleted``: its topic was, and made again. Nobody will get these messages once more, so they stay here.
-    """
-
-    place: Place
-    unfinished: dict[int, None] = field(default_factory=dict)
+    partition_id: TopicAndPartition
+    unfinished: dict[int, None] = field(default_factory=dict)  # an ordered set of delivered, unacknowledged offsets
     first_offset: int = -1
     next_offset: int = -1
-    deleted: bool = False
+    deleted: bool = False  # the topic was recreated, so these messages cannot be redelivered and must be finished here
 
     @property
     def position(self) -> int:
-        """The offset to commit: everything below it is finished."""
+        """The offset to commit. All lower offsets have been acknowledged."""
         return next(iter(self.unfinished), self.next_offset)
 
 
 class RecordPosition(NamedTuple):
-    """Where a message stands, and in which partition of its partition it was handed out."""
+    """A record's offset, and the partition assignment during which it was delivered."""
 
-    partition: HeldPartition
+    partition: AssignedPartition
     offset: int
 
 
-class Partitions:
-    """The partitions of one group member. A partition that is revoked and assigned again is another one."""
+class PartitionTracker:
+    """The partitions assigned to one group member. A partition that is assigned again starts with fresh state."""
 
     def __init__(self) -> None:
-        self._held: dict[Place, HeldPartition] = {}
+        self._assigned: dict[TopicAndPartition, AssignedPartition] = {}
 
-    def assigned(self, places: Iterable[Place]) -> None:
-        """The group gave these to this member."""
-        for place in places:
-            self._held[place] = HeldPartition(place)
+    def assigned(self, partition_ids: Iterable[TopicAndPartition]) -> None:
+        """Start tracking newly assigned partitions."""
+        for partition_id in partition_ids:
+            self._assigned[partition_id] = AssignedPartition(partition_id)
 
-    def revoked(self, places: Iterable[Place]) -> int:
-        """The group took these away; returns how many messages were handed out and not finished."""
-        lost = [self._held.pop(place, None) for place in places]
+    def revoked(self, partition_ids: Iterable[TopicAndPartition]) -> int:
+        """Stop tracking revoked partitions. Return the number of their unacknowledged messages."""
+        lost = [self._assigned.pop(partition_id, None) for partition_id in partition_ids]
         return sum(len(partition.unfinished) for partition in lost if partition is not None)
 
-    def hand_out(self, place: Place, offset: int) -> RecordPosition | None:
-        """Note that a message is on its way to the handlers; None when its partition is not held any more."""
-        partition = self._held.get(place)
+    def record_delivery(self, partition_id: TopicAndPartition, offset: int) -> RecordPosition | None:
+        """Record that a message is being delivered. Return its position, or None if its partition was revoked."""
+        partition = self._assigned.get(partition_id)
         if partition is None:
             return None
-        if offset < partition.next_offset:  # it counts anew: the old offsets mean nothing to the new topic
-            partition = self.begin_anew(place)
+        if offset < partition.next_offset:  # the offsets restarted, so the topic was recreated
+            partition = self.reset(partition_id)
         if partition.first_offset < 0:
             partition.first_offset = offset
         partition.unfinished[offset] = None
         partition.next_offset = offset + 1
         return RecordPosition(partition, offset)
 
-    def begin_anew(self, place: Place) -> HeldPartition:
-        """The topic of this partition, which is held, was made again."""
-        self._held[place].deleted = True
-        self._held[place] = HeldPartition(place)
-        return self._held[place]
+    def reset(self, partition_id: TopicAndPartition) -> AssignedPartition:
+        """Restart the tracking of an assigned partition whose topic was recreated."""
+        self._assigned[partition_id].deleted = True
+        self._assigned[partition_id] = AssignedPartition(partition_id)
+        return self._assigned[partition_id]
 
     def owns(self, position: RecordPosition) -> bool:
-        """True while the message's partition has not been revoked since it was handed out."""
+        """Return whether the message is unacknowledged and its partition has not been revoked since its delivery."""
         partition = position.partition
-        still_ours = partition.deleted or self._held.get(partition.place) is partition
-        return still_ours and position.offset in partition.unfinished
+        still_assigned = partition.deleted or self._assigned.get(partition.partition_id) is partition
+        return still_assigned and position.offset in partition.unfinished
 
-    def finish(self, positions: Iterable[RecordPosition]) -> dict[Place, int]:
-        """These are done, in any order. Returns the offsets to commit for the partitions that are still held.
+    def finish(self, positions: Iterable[RecordPosition]) -> dict[TopicAndPartition, int]:
+        """Mark messages as acknowledged, in any order. Return the offsets to commit for partitions still assigned.
 
-        Only what is finished without a gap counts: an unfinished message holds its partition's offset back.
+        A partition's offset never advances past an unacknowledged message.
         """
-        touched: dict[Place, HeldPartition] = {}
+        changed: dict[TopicAndPartition, AssignedPartition] = {}
         for position in positions:
             position.partition.unfinished.pop(position.offset, None)
-            if self._held.get(position.partition.place) is position.partition:
-                touched[position.partition.place] = position.partition
-        return {place: partition.position for place, partition in touched.items()}
+            if self._assigned.get(position.partition.partition_id) is position.partition:
+                changed[position.partition.partition_id] = position.partition
+        return {partition_id: partition.position for partition_id, partition in changed.items()}
 
     @property
-    def held(self) -> list[Place]:
-        """The partitions held now."""
-        return list(self._held)
+    def assignment(self) -> list[TopicAndPartition]:
+        """The currently assigned partitions."""
+        return list(self._assigned)
 
 
 class OffsetCommits:
-    """Used by one thread; ``confirmed`` is told what the group has."""
+    """Commits offsets, and passes each successful commit to ``on_committed``. It is used by a single thread."""
 
     def __init__(
-        self, consumer: str, confirmed: Callable[[Mapping[Place, int]], None], monotonic: Callable[[], float]
+        self,
+        consumer: str,
+        on_committed: Callable[[Mapping[TopicAndPartition, int]], None],
+        monotonic: Callable[[], float],
     ) -> None:
         self._consumer = consumer
-        self._confirmed = confirmed
+        self._on_committed = on_committed
         self._monotonic = monotonic
-        self._waiting: dict[Place, int] = {}
-        self._sent: dict[Place, int] = {}
+        self._pending: dict[TopicAndPartition, int] = {}
+        self._in_flight: dict[TopicAndPartition, int] = {}
         self._not_before = 0.0
 
-    def note(self, offsets: Mapping[Place, int]) -> None:
-        """Everything below these offsets is finished; send says it to the group."""
-        self._waiting |= offsets
+    def add(self, offsets: Mapping[TopicAndPartition, int]) -> None:
+        """Queue offsets for the next commit."""
+        self._pending |= offsets
 
-    def send(self, client: Client) -> None:
-        """Send what waits, unless a request is under way."""
-        if not self._waiting or self._sent or self._monotonic() < self._not_before:
+    def send(self, client: Consumer) -> None:
+        """Commit the queued offsets asynchronously, unless a commit is already in flight."""
+        if not self._pending or self._in_flight or self._monotonic() < self._not_before:
             return
-        self._sent, self._waiting = self._waiting, {}
+        self._in_flight, self._pending = self._pending, {}
         try:
-            client.commit(offsets=_topic_partitions(self._sent), asynchronous=True)
+            client.commit(offsets=_topic_partitions(self._in_flight), asynchronous=True)
         except KafkaException as error:
-            self._failed(list(self._sent), error.args[0])
+            self._retry_later(list(self._in_flight), error.args[0])
 
-    def answered(self, error: KafkaError | None, partitions: Iterable[TopicPartition]) -> None:
-        """The group's answer, as the client's callback brings it."""
-        had: dict[Place, int] = {}
+    def on_commit(self, error: KafkaError | None, partitions: Iterable[TopicPartition]) -> None:
+        """Handle the result of an asynchronous commit. This is the client's ``on_commit`` callback."""
+        committed: dict[TopicAndPartition, int] = {}
         for partition in partitions:
-            place, refused = (partition.topic, partition.partition), partition.error or error
-            if self._sent.get(place) != partition.offset:
-                continue  # revoked meanwhile, or the answer to a farewell
-            if refused is None:
-                had[place] = self._sent.pop(place)
+            partition_id, commit_error = (partition.topic, partition.partition), partition.error or error
+            if self._in_flight.get(partition_id) != partition.offset:
+                continue  # the partition was revoked, or this is the result of a final synchronous commit
+            if commit_error is None:
+                committed[partition_id] = self._in_flight.pop(partition_id)
             else:
-                self._failed([place], refused)
-        if had:
-            self._confirmed(had)
+                self._retry_later([partition_id], commit_error)
+        if committed:
+            self._on_committed(committed)
 
-    def revoked(self, client: Client, places: Iterable[Place], seconds: float) -> None:
-        """Commit what these partitions have, wait at most ``seconds``, and forget them: they are another's."""
-        left: dict[Place, int] = {}
-        for place in places:
-            # What is noted last is the furthest; a request under way may be lost with the generation.
-            for known in (self._sent, self._waiting):
-                if place in known:
-                    left[place] = known.pop(place)
-        if left:
+    def revoked(self, client: Consumer, partition_ids: Iterable[TopicAndPartition], seconds: float) -> None:
+        """Commit the final offsets of revoked partitions, wait for at most ``seconds``, and forget the partitions."""
+        final_offsets: dict[TopicAndPartition, int] = {}
+        for partition_id in partition_ids:
+            # PendingCall offsets are the newest. Resend in-flight ones too, because the rebalance may invalidate them.
+            for offsets in (self._in_flight, self._pending):
+                if partition_id in offsets:
+                    final_offsets[partition_id] = offsets.pop(partition_id)
+        if final_offsets:
             started = time.monotonic()
-            thread = threading.Thread(target=self._finally, args=(client, left), daemon=True)
+            thread = threading.Thread(target=self._commit_and_log, args=(client, final_offsets), daemon=True)
             thread.start()
             thread.join(seconds)
             if thread.is_alive():
-                spent = time.monotonic() - started
-                _log.warning("consumer %s: no answer to the last offsets in %.1f s", self._consumer, spent)
+                elapsed = time.monotonic() - started
+                _log.warning("consumer %s: the final offset commit got no response in %.1f s", self._consumer, elapsed)
 
-    def lost(self, places: Iterable[Place]) -> None:
-        """Forget these partitions: another member has them already."""
-        for place in places:
-            self._waiting.pop(place, None)
-            self._sent.pop(place, None)
+    def lost(self, partition_ids: Iterable[TopicAndPartition]) -> None:
+        """Forget partitions that already belong to another member, without committing."""
+        for partition_id in partition_ids:
+            self._pending.pop(partition_id, None)
+            self._in_flight.pop(partition_id, None)
 
-    def farewell(self, client: Client, seconds: float) -> None:
+    def commit_on_close(self, client: Consumer, seconds: float) -> None:
         """Commit the remaining offsets. If a rebalance prevents that, keep trying for up to ``seconds``."""
         deadline = self._monotonic() + seconds
-        while offsets := self._sent | self._waiting:
-            self._sent, self._waiting = {}, {}
+        while offsets := self._in_flight | self._pending:
+            self._in_flight, self._pending = {}, {}
             errors = self._commit(client, offsets)
             if self._monotonic() >= deadline or not any(error.code() in _REBALANCING for error in errors.values()):
                 self._log_errors(errors)
                 return
             # A rebalance only finishes if the client polls. Its callbacks remove the partitions that move to another
-            # member, whose offsets we must not overwrite. A message fetched here is not committed, so it is not lost.
-            self._waiting = {place: offsets[place] for place in errors}
+            # member, whose offsets must not be overwritten. A message fetched here is not committed, so it is not lost.
+            self._pending = {partition_id: offsets[partition_id] for partition_id in errors}
             client.poll(_REBALANCE_POLL_SECONDS)
 
-    def _finally(self, client: Client, offsets: Mapping[Place, int]) -> None:
+    def _commit_and_log(self, client: Consumer, offsets: Mapping[TopicAndPartition, int]) -> None:
         self._log_errors(self._commit(client, offsets))
 
-    def _commit(self, client: Client, offsets: Mapping[Place, int]) -> dict[Place, KafkaError]:
+    def _commit(
+        self, client: Consumer, offsets: Mapping[TopicAndPartition, int]
+    ) -> dict[TopicAndPartition, KafkaError]:
         """Commit synchronously, and return the errors by partition."""
         try:
-            answers = client.commit(offsets=_topic_partitions(offsets), asynchronous=False)
+            results = client.commit(offsets=_topic_partitions(offsets), asynchronous=False)
         except KafkaException as error:
             return dict.fromkeys(offsets, error.args[0])
-        except RuntimeError as error:  # the client was closed meanwhile
+        except RuntimeError as error:  # the client has been closed
             return dict.fromkeys(offsets, KafkaError(KafkaError._DESTROY, str(error)))
-        return {(answer.topic, answer.partition): answer.error for answer in answers or () if answer.error is not None}
+        return {(result.topic, result.partition): result.error for result in results or () if result.error is not None}
 
-    def _log_errors(self, errors: Mapping[Place, KafkaError]) -> None:
+    def _log_errors(self, errors: Mapping[TopicAndPartition, KafkaError]) -> None:
         for (topic, partition), error in errors.items():
             text = "consumer %s: the last offset of %s/%d was not committed: %s"
             _log.warning(text, self._consumer, topic, partition, error.str())
 
-    def _failed(self, places: Iterable[Place], error: KafkaError) -> None:
-        for place in places:
-            offset = self._sent.pop(place)
-            if error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # another topic of that name would get this offset
-                self._waiting.setdefault(place, offset)
+    def _retry_later(self, partition_ids: Iterable[TopicAndPartition], error: KafkaError) -> None:
+        for partition_id in partition_ids:
+            offset = self._in_flight.pop(partition_id)
+            if error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # a retry could apply the offset to a recreated topic
+                self._pending.setdefault(partition_id, offset)
         if self._monotonic() >= self._not_before:
-            _log.warning("consumer %s: offsets were not committed, again soon: %s", self._consumer, error.str())
-        self._not_before = self._monotonic() + AGAIN_SECONDS
+            _log.warning("consumer %s: offsets were not committed and will be retried: %s", self._consumer, error.str())
+        self._not_before = self._monotonic() + COMMIT_RETRY_SECONDS
 
 
-def _topic_partitions(offsets: Mapping[Place, int]) -> list[TopicPartition]:
+def _topic_partitions(offsets: Mapping[TopicAndPartition, int]) -> list[TopicPartition]:
     return [TopicPartition(topic, number, offset) for (topic, number), offset in offsets.items()]

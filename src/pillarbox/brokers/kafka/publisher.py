@@ -1,4 +1,4 @@
-"""Publishing to Kafka: all replicas, idempotent, each message's own delivery report."""
+"""The Kafka publisher. It uses an idempotent producer and waits until all in-sync replicas have each message."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from typing import Any
 
 from confluent_kafka import KafkaException
 
-from pillarbox.brokers.kafka.batch import Failure, HeadersOf, KafkaBatch
-from pillarbox.brokers.kafka.client import Client
-from pillarbox.brokers.kafka.epochs import Epochs
-from pillarbox.brokers.kafka.pipeline import Pipeline
-from pillarbox.brokers.kafka.replication import TopicReplication, Watch, observe
-from pillarbox.brokers.kafka.sending import Ending, await_reports
-from pillarbox.brokers.kafka.topics import Topics, TopicState
-from pillarbox.brokers.kafka.url import KafkaUrl, gapless, parse_kafka_url
-from pillarbox.brokers.kafka.verdicts import MISSING, needs_metadata, outcome_of
+from pillarbox.brokers.kafka.client import KafkaClients
+from pillarbox.brokers.kafka.epochs import EpochSender
+from pillarbox.brokers.kafka.errors import MISSING, classify_error, needs_metadata
+from pillarbox.brokers.kafka.sending import Failure, HeaderEncoder, KafkaBatch, Pipeline, WaitResult, await_reports
+from pillarbox.brokers.kafka.topics import (
+    ReplicationLogger,
+    TopicCache,
+    TopicReplication,
+    TopicState,
+    describe_replication,
+)
+from pillarbox.brokers.kafka.url import KafkaUrl, gapless_config, parse_kafka_url
 from pillarbox.brokers.publishing import (
     BrokerIdentity,
     InFlightBatch,
@@ -28,43 +31,43 @@ from pillarbox.brokers.publishing import (
     Rejected,
     Unavailable,
     Unknown,
+    check_not_forked,
 )
-from pillarbox.errors import UsedAfterForkError
 from pillarbox.events.cloudevents import to_binary
 from pillarbox.events.message import Message, to_headers
 
 
 class KafkaPublisher:
-    """Publishes to the topics that destinations name; routing keys mean nothing to Kafka.
+    """Publishes each message to the topic that its destination names. Routing keys are ignored.
 
-    ``deadline`` (seconds) bounds each publish. Whatever has no report by then is purged from the client and its
-    producer thrown away, so that nothing is sent later unnoticed. Safe between threads, one publish at a time; not
-    across a fork (PB-028).
+    ``deadline`` limits each ``publish`` call, in seconds. Messages without a delivery report by then are purged and the
+    producer is discarded, so that nothing is sent later unnoticed. The publisher is thread-safe and handles one call at
+    a time. It cannot be used after a fork (PB-028).
     """
 
     capabilities = PublisherCapabilities(scheme="kafka", positions=True, headers=True)
 
-    def __init__(self, url: KafkaUrl, *, deadline: float, client: Client | None = None) -> None:
+    def __init__(self, url: KafkaUrl, *, deadline: float, client: KafkaClients | None = None) -> None:
         self._url = url
         self._deadline = deadline
         self._lock = threading.Lock()
         self._pid = os.getpid()
-        self._client = client or Client(url)
-        self._topics = Topics(self._client)
-        self._headers_of = _headers(url.cloudevents)
+        self._client = client or KafkaClients(url)
+        self._topics = TopicCache(self._client)
+        self._headers_of = _header_encoder(url.cloudevents)
         self._pipeline = Pipeline(self._client, self._topics)
-        self._sending = 0.8 * deadline  # seconds; the rest is for finding out what silence means
+        self._send_timeout = 0.8 * deadline  # the remaining time is used to diagnose missing delivery reports
         self._closed = False
-        self._look_first = False  # the last publish, or the time since, had trouble: ask the cluster before sending
+        self._check_cluster_first = False  # set after errors, so that metadata is fetched before the next send
 
     @classmethod
     def from_url(cls, url: str, *, deadline: float, config: Mapping[str, Any] | None = None) -> KafkaPublisher:
-        """``kafka://host:port,host:port?option=value``; see :func:`.url.parse_kafka_url`. ``config`` are further
-        settings of librdkafka, among them functions: ``{"oauth_cb": …}``."""
+        """Create a publisher from a ``kafka://`` URL.
+
+        ``config`` holds additional librdkafka settings, including callbacks such as ``oauth_cb``.
+        """
         parts = parse_kafka_url(url, deadline=deadline, config=config or {})
-        gapless(
-            parts, parts.batch_size
-        )  # InvalidUrlError (PB-002) for what would break the order: now, not at the first event
+        gapless_config(parts, parts.batch_size)  # reject settings that break ordering now, not at the first event
         return cls(parts, deadline=deadline)
 
     def open(self) -> None:
@@ -73,29 +76,29 @@ class KafkaPublisher:
             self._check_process()
             self._closed = False
             self._client.connect(min(5.0, self._deadline / 2))
-            self._client.producer("gapless")  # it takes half a second to get its id: no event is to wait for that
-            self._topics.notice = Watch(self._client.new_admin).notice
+            self._client.producer("gapless")  # getting a producer ID takes 0.5 s, which should not delay an event
+            self._topics.on_topic_found = ReplicationLogger(self._client.new_admin).on_topic_found
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiablePublisher."""
+        """Return the bootstrap addresses and the cluster ID."""
         addresses = tuple(self._url.settings["bootstrap.servers"].lower().split(","))
         return BrokerIdentity("kafka", addresses, cluster_id=self._client.cluster_id)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """By a producer that leaves no gaps; see :mod:`.epochs`. An ordering key is a topic and key."""
+        """Publish the messages and wait for their outcomes. The ordering key is the topic and the message key."""
         wait = self.begin(messages, unordered)
         while (outcomes := wait(self._deadline)) is None:
             pass
         return outcomes
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """See ports.PipelinedPublisher, and :mod:`.pipeline` for what it takes to be handed over at once."""
+        """Start publishing a batch. :class:`.sending.Pipeline` describes when it is sent immediately."""
         if not messages:
             return lambda seconds: []
         with self._lock:
             self._check_process()
-            until = time.monotonic() + self._sending
-            batch = KafkaBatch(messages, unordered, until=until, headers_of=self._headers_of)
+            deadline_at = time.monotonic() + self._send_timeout
+            batch = KafkaBatch(messages, unordered, deadline_at=deadline_at, encode_headers=self._headers_of)
             if not self._pipeline:
                 self._prepare(batch)
             self._pipeline.add(batch)
@@ -104,151 +107,150 @@ class KafkaPublisher:
     def _wait(self, batch: KafkaBatch, seconds: float) -> list[Outcome] | None:
         with self._lock:
             self._check_process()
-            if not batch.ended and self._pipeline.first is batch and self._pipeline.only_waits(seconds):
+            if not batch.finished and self._pipeline.first is batch and self._pipeline.poll_first(seconds):
                 return None
-            while not batch.ended:
-                self._end_first()
+            while not batch.finished:
+                self._finish_first()
             return batch.results()
 
-    def _end_first(self) -> None:
-        """Of the batches under way: do all that is needed, until its deadline, and give it its outcomes."""
+    def _finish_first(self) -> None:
+        """Complete the oldest batch, blocking at most until its deadline, and assign its outcomes."""
         batch = self._pipeline.first
         try:
             if not batch.is_confirmed:
                 self._finish(batch)
-            exceptions = [*batch.refusals, *(batch.outcomes[index] for index in batch.failures)]
-            self._look_first = any(map(_is_outage, exceptions))
+            failed_outcomes = [*batch.early_outcomes, *(batch.outcomes[index] for index in batch.failures)]
+            self._check_cluster_first = any(map(_is_outage, failed_outcomes))
         finally:
-            self._pipeline.end_first(self._sending)
+            self._pipeline.finish_first(self._send_timeout)
 
     def replication(self) -> tuple[TopicReplication, ...]:
-        """Replicas, ``min.insync.replicas`` and who is in sync now, of every topic that was published to.
+        """Fetch the current replication of every topic that this publisher has used.
 
-        Asks the cluster, beside what is being published. Raises BrokerUnavailableError (PB-005).
+        It can run concurrently with ``publish``. Raises BrokerUnavailableError (PB-005).
         """
         self._check_process()
-        return observe(self._client, self._topics.names(), seconds=self._deadline)
+        return describe_replication(self._client, self._topics.names(), seconds=self._deadline)
 
     def close(self) -> None:
-        """Leave. What was begun and is awaited by nobody, or by another thread, is not sent any more: Unknown."""
-        if os.getpid() == self._pid:  # a forked child has not the client's threads to end
+        """Stop sending and discard the clients. Messages that are still in flight get the outcome ``Unknown``."""
+        if os.getpid() == self._pid:  # the client's threads do not exist in a forked child
             self._closed = True
             self._client.close()
 
     def _check_process(self) -> None:
-        if os.getpid() != self._pid:
-            raise UsedAfterForkError("This Kafka publisher was made in another process (before a fork).")
+        check_not_forked(self._pid, "This Kafka publisher")
 
-    def _refuse_in_advance(self, batch: KafkaBatch, timeout: float) -> None:
-        """A missing topic would otherwise show only by its time-out, and so would a cluster that is away."""
-        if self._look_first:
+    def _precheck_topics(self, batch: KafkaBatch, timeout: float) -> None:
+        """Detect missing topics and an unavailable cluster before sending. Otherwise they only cause timeouts."""
+        if self._check_cluster_first:
             self._topics.forget_all()
-        answers: dict[str, Outcome] = {}
-        for name in self._topics.unknown(batch.destinations):
-            answer = self._answer_in_advance(name, timeout)
-            if answer is not None:
-                answers[name] = answer
-            if isinstance(answer, Unavailable):
-                timeout = min(timeout, 0.1)  # the first topic has waited for the brokers long enough
-        if answers:
-            batch.refuse(answers)
+        outcomes: dict[str, Outcome] = {}
+        for name in self._topics.uncached(batch.destinations):
+            outcome = self._precheck_topic(name, timeout)
+            if outcome is not None:
+                outcomes[name] = outcome
+            if isinstance(outcome, Unavailable):
+                timeout = min(timeout, 0.1)  # do not wait for the same unavailable brokers once per topic
+        if outcomes:
+            batch.fail_topics(outcomes)
 
-    def _answer_in_advance(self, name: str, timeout: float) -> Outcome | None:
+    def _precheck_topic(self, name: str, timeout: float) -> Outcome | None:
         if not name:
             return Rejected("the topic's name is empty", permanent=True)
         try:
-            state = self._look_up_twice(name, timeout)
+            state = self._fetch_state_with_retry(name, timeout)
         except KafkaException as error:
             return Unavailable(f"Kafka at {self._url.redacted} does not answer: {self._client.reason(error)}")
-        if state.refused is not None:
-            return state.refused
-        return (
-            Unavailable(state.trouble, broker_reachable=True)
-            if self._look_first and state.stuck and state.trouble
-            else None
-        )
+        if state.rejection is not None:
+            return state.rejection
+        if self._check_cluster_first and state.unwritable and state.problem:
+            return Unavailable(state.problem, broker_reachable=True)
+        return None
 
-    def _look_up_twice(self, name: str, timeout: float) -> TopicState:
-        """A question on a connection that was cut meanwhile fails at once; the next one goes over another."""
-        until = time.monotonic() + timeout
+    def _fetch_state_with_retry(self, name: str, timeout: float) -> TopicState:
+        """Fetch a topic's state. Retry a quick failure once: a stale connection fails at once and is then replaced."""
+        deadline_at = time.monotonic() + timeout
         try:
-            return self._topics.look_up(name, timeout)
+            return self._topics.fetch_state(name, timeout)
         except KafkaException:
-            if until - time.monotonic() < timeout / 2:
+            if deadline_at - time.monotonic() < timeout / 2:
                 raise
-            return self._topics.look_up(name, until - time.monotonic())
+            return self._topics.fetch_state(name, deadline_at - time.monotonic())
 
     def _finish(self, batch: KafkaBatch) -> None:
-        ending: Ending = "sound"
+        result: WaitResult = "ok"
         if batch.producer is not None:
-            ending = await_reports(batch.producer, self._pipeline.handed_over(), self._hopeless)
-            if ending != "sound":
+            result = await_reports(batch.producer, self._pipeline.produced_batches(), self._should_stop_waiting)
+            if result != "ok":
                 self._pipeline.end_epoch()
         elif not (batch.prepared or self._closed):
             self._prepare(batch)
         if self._closed:
             return
-        epochs = Epochs(self._client, self._topics, batch, self._hopeless)
-        if ending != "given up":
-            epochs.run()
-        self._judge(batch, until=batch.until + 0.15 * self._deadline)
-        epochs.finish()
+        sender = EpochSender(self._client, self._topics, batch, self._should_stop_waiting)
+        if result != "abandoned":
+            sender.run()
+        self._classify_failures(batch, deadline_at=batch.deadline_at + 0.15 * self._deadline)
+        sender.finish()
 
     def _prepare(self, batch: KafkaBatch) -> None:
         batch.prepared = True
         self._client.renew()
-        self._look_first = self._client.had_trouble() or self._look_first
-        self._refuse_in_advance(batch, timeout=min(3.0, self._deadline / 4))
+        self._check_cluster_first = self._client.consume_errors() or self._check_cluster_first
+        self._precheck_topics(batch, timeout=min(3.0, self._deadline / 4))
 
-    def _hopeless(self, batch: KafkaBatch, silent: bool, seconds: float) -> bool:
-        """Does the cluster itself say that waiting is senseless? ``silent``: no report has come for long."""
-        names = batch.open_topics()
+    def _should_stop_waiting(self, batch: KafkaBatch, long_silence: bool, seconds: float) -> bool:
+        """Return whether the cluster's metadata shows that the missing delivery reports will not arrive."""
+        names = batch.pending_topics()
         try:
-            batch.states = {name: self._topics.look_up(name, seconds / max(1, len(names))) for name in names}
+            batch.states = {name: self._topics.fetch_state(name, seconds / max(1, len(names))) for name in names}
         except KafkaException as error:
-            batch.states = dict.fromkeys(names, self._no_answer(error))
-            # One frozen broker may have been asked, while the others work; but not when all are down, nor for long.
-            return silent or self._client.all_down
-        return all(state.refused is not None or state.stuck for state in batch.states.values())
+            batch.states = dict.fromkeys(names, self._unreachable_state(error))
+            # The request may have gone to a single frozen broker while the others still work.
+            return long_silence or self._client.all_down
+        return all(state.rejection is not None or state.unwritable for state in batch.states.values())
 
-    def _judge(self, batch: KafkaBatch, *, until: float) -> None:
+    def _classify_failures(self, batch: KafkaBatch, *, deadline_at: float) -> None:
         for index, failure in batch.failures.items():
             name = batch.messages[index].destination
             if failure.code in MISSING:
                 self._topics.forget(name)
             if not needs_metadata(failure.code):
-                batch.outcomes[index] = outcome_of(failure.code, failure.text)
+                batch.outcomes[index] = classify_error(failure.code, failure.text)
                 continue
             if name not in batch.states:
-                batch.states[name] = self._state(name, until - time.monotonic())
+                batch.states[name] = self._fetch_state(name, deadline_at - time.monotonic())
             state = batch.states[name]
-            # A topic that does not exist (any more) has not got the message, whatever became of the request.
-            batch.outcomes[index] = state.refused or self._open_question(failure, state)
+            # A topic that does not exist cannot contain the message, whatever happened to the request.
+            batch.outcomes[index] = state.rejection or self._classify_ambiguous_failure(failure, state)
 
-    def _open_question(self, failure: Failure, state: TopicState) -> Outcome:
-        if failure.is_of_broken_client:
-            return Unavailable(f"the producer had broken: {self._client.broke or failure.text}")
-        trouble, answered = state.trouble, state.answered
-        if trouble is None and self._client.was_slowed(self._deadline):
-            trouble = "a quota of the cluster holds this client up"
-        outcome = outcome_of(failure.code, failure.text, trouble=trouble, broker_reachable=answered)
-        if isinstance(outcome, Unknown) and self._client.broke:
-            return outcome._replace(reason=f"{outcome.reason}: {self._client.broke}")
+    def _classify_ambiguous_failure(self, failure: Failure, state: TopicState) -> Outcome:
+        if failure.is_from_failed_producer:
+            return Unavailable(f"the producer had a fatal error: {self._client.fatal_error or failure.text}")
+        problem, broker_reachable = state.problem, state.broker_reachable
+        if problem is None and self._client.was_throttled(self._deadline):
+            problem = "a quota of the cluster is throttling this client"
+        outcome = classify_error(failure.code, failure.text, problem=problem, broker_reachable=broker_reachable)
+        if isinstance(outcome, Unknown) and self._client.fatal_error:
+            return outcome._replace(reason=f"{outcome.reason}: {self._client.fatal_error}")
         return outcome
 
-    def _state(self, name: str, seconds: float) -> TopicState:
+    def _fetch_state(self, name: str, seconds: float) -> TopicState:
         if seconds < 0.1:
-            return TopicState(None, "no time was left to ask the cluster", True, answered=False)
+            return TopicState(None, "no time was left to fetch metadata", True, broker_reachable=False)
         try:
-            return self._topics.look_up(name, min(2.0, seconds))
+            return self._topics.fetch_state(name, min(2.0, seconds))
         except KafkaException as error:
-            return self._no_answer(error)
+            return self._unreachable_state(error)
 
-    def _no_answer(self, error: KafkaException) -> TopicState:
-        return TopicState(None, f"the cluster does not answer: {self._client.reason(error)}", True, answered=False)
+    def _unreachable_state(self, error: KafkaException) -> TopicState:
+        return TopicState(
+            None, f"the cluster does not answer: {self._client.reason(error)}", True, broker_reachable=False
+        )
 
 
-def _headers(source: str | None) -> HeadersOf:
+def _header_encoder(source: str | None) -> HeaderEncoder:
     return to_headers if source is None else lambda message: to_binary(to_headers(message), source)
 
 

@@ -1,109 +1,230 @@
-"""Handing a batch to the client and waiting for its reports."""
+"""Passes batches to a Kafka producer and collects their delivery reports. This is the relay's hot path."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MethodType
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import Message as Report
 from confluent_kafka.cimpl import Producer
 
-from pillarbox.brokers.kafka.batch import KafkaBatch
-from pillarbox.brokers.kafka.client import FrailProducer
-from pillarbox.brokers.ordering import BlockedKeys
+from pillarbox.brokers.kafka.client import KafkaClients, TrackedProducer
+from pillarbox.brokers.kafka.topics import TopicCache, TopicState
+from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.publishing import Confirmed, Outcome
+from pillarbox.events.message import Message, to_headers
 
-_SLICE: Final = 0.1
-"""Seconds. In a longer flush the binding goes on serving reports after a fatal error, and loses them."""
+HeaderEncoder = Callable[[Message], list[tuple[str, str]]]
 
-_PATIENCE: Final = 3.0
-"""Seconds without any report after which the cluster is asked whether waiting makes sense; then every 2 seconds."""
+_new_tuple = tuple.__new__
 
-_SILENCE: Final = 8.0
-"""Seconds without any report after which a cluster that answers nothing is given up. A new leader takes 6."""
+
+class Failure(NamedTuple):
+    """A delivery error. ``partition`` is -1 if the client rejected the message without sending it."""
+
+    code: int
+    text: str
+    partition: int = -1
+
+    @property
+    def is_from_failed_producer(self) -> bool:
+        """Whether the message was not sent because the producer had already had a fatal error."""
+        return self.code == KafkaError._FATAL and self.partition < 0
+
+
+class KafkaBatch(MessageBatch):
+    """The state of one ``publish`` call on Kafka. ``deadline_at`` is a monotonic time."""
+
+    def __init__(
+        self,
+        messages: Sequence[Message],
+        unordered: Collection[int] = (),
+        *,
+        deadline_at: float,
+        encode_headers: HeaderEncoder = to_headers,
+    ) -> None:
+        super().__init__(messages, unordered)
+        self.deadline_at = deadline_at
+        self.encode_headers = encode_headers
+        self.destinations = {message.destination for message in messages}
+        self.bytes = sum([len(message.payload) for message in messages])
+        self.blocked = BlockedKeys()  # keys that earlier batches left unconfirmed after this batch was started
+        self.producer: Producer | None = None  # None until the batch is produced, and after the producer is discarded
+        self.fully_produced = False  # every message has been passed to the producer
+        self.prepared = False  # its topics and the client's background errors have been checked
+        self.finished = False
+        self._first_unanswered = 0  # all messages before this index have an outcome
+        self.failures: dict[int, Failure] = {}
+        self.states: dict[str, TopicState] = {}  # topic metadata that was fetched to interpret failures
+        self.early_outcomes: list[Outcome] = []  # outcomes that were assigned to whole topics without sending
+        self.producer_failed = False  # the producer had a fatal error and must be discarded
+        self.has_failure_report = False  # a delivery report contained an error
+
+    def reset_failures(self, indexes: Iterable[int]) -> None:
+        """Clear the previous failures of messages that are about to be sent."""
+        self.has_failure_report = False
+        if self.failures:
+            for index in indexes:
+                self.failures.pop(index, None)
+
+    def delivery_callback(self) -> Callable[[int, KafkaError | None, Report], None]:
+        """Return the delivery callback, whose first argument is the message's index. It runs once per message."""
+        outcomes = self.outcomes
+
+        def report(index: int, error: KafkaError | None, report: Report) -> None:
+            if error is None:
+                # Equivalent to Confirmed(partition, offset), but skips the slow Python-level __new__.
+                outcomes[index] = _new_tuple(Confirmed, (report.partition(), report.offset()))
+            else:
+                self.has_failure_report = True
+                self.fail(index, error, report.partition())
+
+        return report
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether every message was confirmed without any failure, so that nothing remains to be done."""
+        return not (self.has_failed or self.early_outcomes) and self._has_all_outcomes()
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the producer or any message has failed."""
+        return self.producer_failed or self.has_failure_report or bool(self.failures)
+
+    def _has_all_outcomes(self) -> bool:
+        # This is called every few milliseconds, so resume the search where it last stopped.
+        try:
+            self._first_unanswered = self.outcomes.index(None, self._first_unanswered)
+        except ValueError:
+            self._first_unanswered = len(self.outcomes)
+        return self._first_unanswered == len(self.outcomes)
+
+    def fail_topics(self, outcomes_by_topic: Mapping[str, Outcome]) -> None:
+        """Assign an outcome to all pending messages of the given topics, without sending them."""
+        for index, message in enumerate(self.messages):
+            if self.outcomes[index] is None and index not in self.failures:
+                self.outcomes[index] = outcomes_by_topic.get(message.destination)
+        self.early_outcomes += outcomes_by_topic.values()
+
+    def fail(self, index: int, error: KafkaError, partition: int | None = -1) -> None:
+        """Record an error from a delivery report or from ``produce()``."""
+        self.failures[index] = Failure(error.code(), error.str(), -1 if partition is None else partition)
+        self.producer_failed = self.producer_failed or error.fatal() or error.code() == KafkaError._FATAL
+
+    def pending_topics(self) -> set[str]:
+        """Return the topics of the messages that are waiting for a delivery report."""
+        return {self.messages[index].destination for index in self.unanswered() if index not in self.failures}
+
+    def block_unconfirmed(self, blocked: BlockedKeys) -> None:
+        """Add the ordering key of every unconfirmed message to ``blocked``."""
+        for index, outcome in enumerate(self.outcomes):
+            if type(outcome) is not Confirmed:
+                blocked.block(self.ordering_key(index), self.messages[index])
+
+
+_MAX_FLUSH_SECONDS: Final = 0.1
+"""In a longer flush, confluent-kafka keeps processing delivery reports after a fatal error, and loses them."""
+
+_CHECK_CLUSTER_AFTER_SECONDS: Final = 3.0
+"""After this long without a delivery report, check the cluster's metadata. The check is repeated every 2 seconds."""
+
+_LONG_SILENCE_SECONDS: Final = 8.0
+"""After this long without a delivery report, stop waiting for an unresponsive cluster. A leader election takes 6 s."""
 
 _ANY_PARTITION: Final = -1
-"""The client chooses, by the key."""
+"""Lets the client choose the partition from the key."""
 
-Ending = Literal["sound", "failed", "given up"]
-"""All is confirmed; a message failed; or reports are missing, and nobody waits for them any more."""
+WaitResult = Literal["ok", "failed", "abandoned"]
+"""No delivery failed, a delivery failed, or the wait ended while delivery reports were still missing."""
 
-Hopeless = Callable[[KafkaBatch, bool, float], bool]
-"""Called with the batch, whether the silence is long, and the seconds it may take to find out."""
+ShouldStopWaiting = Callable[[KafkaBatch, bool, float], bool]
+"""Decides whether to abandon a batch. Receives the batch, whether the silence has been long, and a timeout."""
 
 
-def send_alone(producer: Producer, batch: KafkaBatch, indexes: Sequence[int], hopeless: Hopeless) -> bool:
-    """Hand over these messages and wait until each has its report, the time is over, or it is ``hopeless``.
+def send_isolated(
+    producer: Producer, batch: KafkaBatch, indexes: Sequence[int], should_stop: ShouldStopWaiting
+) -> bool:
+    """Send messages with the isolated producer, where one failure does not affect the others, and wait for them.
 
-    For a producer that sends each by itself, so that a failure is of no concern to the others. False: it is of no more
-    use.
+    Return False if the producer must be discarded.
     """
-    hand_over(producer, batch, indexes, None)
-    _wait(producer, batch, hopeless, stop=lambda: batch.broken)
-    return _clear(producer, batch)
+    produce_messages(producer, batch, indexes, None)
+    _wait_for_reports(producer, batch, should_stop, stop=lambda: batch.producer_failed)
+    return _purge_remaining(producer, batch)
 
 
-def await_reports(producer: Producer, batches: Sequence[KafkaBatch], hopeless: Hopeless) -> Ending:
-    """Wait until the first batch is confirmed or a report is a failure: then only for what is under way.
+def await_reports(producer: Producer, batches: Sequence[KafkaBatch], should_stop: ShouldStopWaiting) -> WaitResult:
+    """Wait until the first batch is confirmed. After a failure, wait only for the requests that are in flight.
 
-    Unless it is sound, the producer must be discarded. It has no batches but these.
+    ``batches`` must include every batch in the producer. Unless the result is ``"ok"``, discard the producer.
     """
 
     def failed() -> bool:
-        return any(batch.broken or batch.reported for batch in batches)
+        return any(batch.producer_failed or batch.has_failure_report for batch in batches)
 
     first = batches[0]
-    _wait(producer, first, hopeless, stop=lambda: failed() or first.is_confirmed)
+    _wait_for_reports(producer, first, should_stop, stop=lambda: failed() or first.is_confirmed)
     if first.is_confirmed and not failed():
-        return "sound"  # those behind it may still be under way, each with its own time
-    ending: Ending = "failed" if failed() else "sound"
-    while ending == "failed" and len(producer) and time.monotonic() < first.until:
-        # Again and again: what is under way may come back to the queue, where a broken producer leaves it for ever.
+        return "ok"  # later batches may still be in flight, and have their own deadlines
+    result: WaitResult = "failed" if failed() else "ok"
+    while result == "failed" and len(producer) and time.monotonic() < first.deadline_at:
+        # Purge repeatedly: an in-flight message can return to the queue, where a failed producer leaves it forever.
         producer.purge(in_flight=False)
-        serve(producer, first, 0.02)
-    # After a purge the sequence numbers have a gap.
-    return ending if _clear(producer, first) or ending == "failed" else "given up"
+        flush_reports(producer, first, 0.02)
+    # Purging leaves a gap in the sequence numbers, so the producer cannot be reused.
+    return result if _purge_remaining(producer, first) or result == "failed" else "abandoned"
 
 
-def hand_over(producer: Producer, batch: KafkaBatch, indexes: Sequence[int], blocked: BlockedKeys | None) -> bool:
-    """Give these messages to the client, but none of blocked keys; what the client refuses blocks its key.
+def produce_messages(
+    producer: Producer, batch: KafkaBatch, indexes: Sequence[int], blocked: BlockedKeys | None
+) -> bool:
+    """Pass messages to the producer, skipping blocked keys. If the client rejects a message, block its key.
 
-    False: the queue stayed full until the time was over, or the producer broke; the last ones were not given to it.
-    None for ``blocked``: no message is of any concern to the others, and all are tried.
+    If ``blocked`` is None, the messages are independent and all of them are tried. Return False if some messages were
+    not produced, because the queue stayed full until the deadline or the producer failed.
     """
-    produce, messages, report, headers_of = producer.produce, batch.messages, batch.reporter(), batch.headers_of
+    produce, messages, report, encode_headers = (
+        producer.produce,
+        batch.messages,
+        batch.delivery_callback(),
+        batch.encode_headers,
+    )
     for index in indexes:
         message = messages[index]
         if blocked and batch.ordering_key(index) in blocked:
             continue
         while True:
             try:
-                # No timestamp (0): retention goes by it, and an old event must not expire as soon as it is written.
-                # The other arguments by their places, too: the binding takes a third of its time to look up names.
+                # The timestamp 0 means "now". Retention is based on it, and an old event must not expire on arrival.
+                # All arguments are positional, because keyword arguments account for a third of the call's time.
                 produce(
                     message.destination,
                     message.payload,
                     message.key,
                     _ANY_PARTITION,
-                    MethodType(report, index),  # as partial would, with one object instead of three
+                    MethodType(report, index),  # like functools.partial, but allocates one object instead of three
                     None,
                     0,
-                    headers_of(message),  # type: ignore[arg-type]  # lists are invariant
+                    encode_headers(message),  # type: ignore[arg-type]  # lists are invariant
                 )
-            except BufferError:  # the client's queue is full: serve reports until there is room
-                if blocked is not None and (batch.broken or batch.reported or time.monotonic() >= batch.until):
+            except BufferError:  # the client's queue is full, so process delivery reports until it has space
+                if blocked is not None and (
+                    batch.producer_failed or batch.has_failure_report or time.monotonic() >= batch.deadline_at
+                ):
                     return False
-                if time.monotonic() < batch.until and len(producer):
-                    serve(producer, batch, 0.05)
+                if time.monotonic() < batch.deadline_at and len(producer):
+                    flush_reports(producer, batch, 0.05)
                     continue
-                batch.fail(
-                    index, KafkaError(KafkaError._QUEUE_FULL)
-                )  # in time, or ever: it is more than the queue takes
+                # The deadline has passed, or the message is larger than the whole queue.
+                batch.fail(index, KafkaError(KafkaError._QUEUE_FULL))
             except KafkaException as error:
                 batch.fail(index, error.args[0])
                 if blocked is not None:
-                    if batch.broken:  # it was not this message's fault
+                    if batch.producer_failed:  # this message did not cause the error
                         del batch.failures[index]
                         return False
                     blocked.block(batch.ordering_key(index), message)
@@ -111,42 +232,138 @@ def hand_over(producer: Producer, batch: KafkaBatch, indexes: Sequence[int], blo
     return True
 
 
-def serve(producer: Producer, batch: KafkaBatch, seconds: float) -> int:
-    """Send what waits and take reports for up to ``seconds``: how many messages are left. Notes whether it broke."""
+def flush_reports(producer: Producer, batch: KafkaBatch, seconds: float) -> int:
+    """Flush and process delivery reports for up to ``seconds``. Return the number of messages still in the producer."""
     try:
-        return producer.flush(min(_SLICE, seconds))
-    except KafkaException as error:  # fatal; each message's own report says what it means
-        batch.broken = True
-        if isinstance(producer, FrailProducer):
-            producer.fatal = error.args[0].str()
+        return producer.flush(min(_MAX_FLUSH_SECONDS, seconds))
+    except KafkaException as error:  # a fatal error; each message still gets its own delivery report
+        batch.producer_failed = True
+        if isinstance(producer, TrackedProducer):
+            producer.fatal_message = error.args[0].str()
         return len(producer)
 
 
-def _wait(producer: Producer, batch: KafkaBatch, hopeless: Hopeless, *, stop: Callable[[], bool]) -> None:
-    waiting, quiet_since, ask_after = len(producer), time.monotonic(), _PATIENCE
-    while waiting and not stop():
+def _wait_for_reports(
+    producer: Producer, batch: KafkaBatch, should_stop: ShouldStopWaiting, *, stop: Callable[[], bool]
+) -> None:
+    pending, last_report_at, check_after = len(producer), time.monotonic(), _CHECK_CLUSTER_AFTER_SECONDS
+    while pending and not stop():
         now = time.monotonic()
-        if now >= batch.until:
+        if now >= batch.deadline_at:
             return
-        if now - quiet_since >= ask_after:
-            ask_after += 2.0
-            if hopeless(batch, now - quiet_since >= _SILENCE, min(2.0, batch.until - now)):
+        if now - last_report_at >= check_after:
+            check_after += 2.0
+            if should_stop(batch, now - last_report_at >= _LONG_SILENCE_SECONDS, min(2.0, batch.deadline_at - now)):
                 return
             continue
-        left = serve(producer, batch, batch.until - now)
-        if left < waiting:
-            quiet_since, ask_after = time.monotonic(), _PATIENCE
-        waiting = left
+        remaining = flush_reports(producer, batch, batch.deadline_at - now)
+        if remaining < pending:
+            last_report_at, check_after = time.monotonic(), _CHECK_CLUSTER_AFTER_SECONDS
+        pending = remaining
 
 
-def _clear(producer: Producer, batch: KafkaBatch) -> bool:
-    """Purge what is left, so that nothing is sent later unnoticed. False: the producer must be thrown away."""
-    broken, left = batch.broken, len(producer)
-    if left:
-        # The binding's `blocking` means the opposite of what it says, so the reports are waited for here.
+def _purge_remaining(producer: Producer, batch: KafkaBatch) -> bool:
+    """Purge unsent messages, so that none is sent later unnoticed. Return False if the producer must be discarded."""
+    producer_failed, remaining = batch.producer_failed, len(producer)
+    if remaining:
+        # purge(blocking=...) does the opposite of what its name suggests, so wait for the delivery reports here.
         producer.purge()
         deadline = time.monotonic() + 1.0
-        while serve(producer, batch, 0.1) and time.monotonic() < deadline:
+        while flush_reports(producer, batch, 0.1) and time.monotonic() < deadline:
             pass
-    batch.broken = False
-    return not left and not broken
+    batch.producer_failed = False
+    return not remaining and not producer_failed
+
+
+# Pipelining
+
+_POLL_SECONDS: Final = 0.002
+"""How often to check the first batch. A longer flush would return only when the later batches are confirmed too."""
+
+_STALL_SECONDS: Final = 0.5
+"""After this long without a delivery report, stop pipelining and block until the first batch is finished."""
+
+_MAX_IN_FLIGHT_MESSAGES: Final = 50_000
+"""Half of the number of messages that the client can queue."""
+
+
+class Pipeline:
+    """The batches in flight, oldest first. A batch can be produced while earlier batches await their reports.
+
+    All batches share the gapless producer, and a key always maps to the same partition, so a later batch cannot
+    overtake an earlier one. A batch is produced early only if that is safe: its topics are known, their partitions are
+    primed, the client's queue has space, and no error has occurred. After the first failure the producer is purged and
+    discarded. Each batch then sends its remaining messages in turn, except for keys that an earlier batch left
+    unconfirmed. This class is not thread-safe.
+    """
+
+    def __init__(self, client: KafkaClients, topics: TopicCache) -> None:
+        self._client = client
+        self._topics = topics
+        self._batches: deque[KafkaBatch] = deque()
+        self._remaining = 0  # the number of messages in the producer after the last flush
+        self._last_report_at = 0.0
+
+    def __bool__(self) -> bool:
+        return bool(self._batches)
+
+    @property
+    def first(self) -> KafkaBatch:
+        """The oldest unfinished batch."""
+        return self._batches[0]
+
+    def add(self, batch: KafkaBatch) -> None:
+        """Append a batch, and produce it immediately if that is safe."""
+        if self._can_produce_now(batch):
+            batch.producer = self._client.producer("gapless")
+            batch.fully_produced = produce_messages(batch.producer, batch, range(len(batch.messages)), BlockedKeys())
+            self._last_report_at = time.monotonic()
+        self._batches.append(batch)
+
+    def poll_first(self, seconds: float) -> bool:
+        """Process delivery reports for up to ``seconds``. Return True if the first batch only needs more time."""
+        first, now = self.first, time.monotonic()
+        if first.producer is None or self._has_failed():
+            return False
+        remaining = flush_reports(
+            first.producer, first, min(seconds, _POLL_SECONDS) if len(self._batches) > 1 else seconds
+        )
+        if remaining != self._remaining:
+            self._remaining, self._last_report_at = remaining, now
+        is_pending = not (self._has_failed() or first.is_confirmed)
+        return is_pending and now < first.deadline_at and now - self._last_report_at < _STALL_SECONDS
+
+    def produced_batches(self) -> list[KafkaBatch]:
+        """Return the batches that have been passed to the current producer."""
+        return [batch for batch in self._batches if batch.producer is not None]
+
+    def end_epoch(self) -> None:
+        """Discard the gapless producer and detach all batches from it."""
+        self._client.discard("gapless")
+        for batch in self._batches:
+            batch.producer = None
+            batch.producer_failed = batch.has_failure_report = False
+
+    def finish_first(self, deadline: float) -> None:
+        """Remove the finished first batch. Restart the later batches' deadlines, and block its unconfirmed keys."""
+        finished = self._batches.popleft()
+        finished.finished = True
+        for batch in self._batches:
+            batch.deadline_at = time.monotonic() + deadline
+            finished.block_unconfirmed(batch.blocked)
+
+    def _has_failed(self) -> bool:
+        return any(batch.has_failed for batch in self._batches)
+
+    def _can_produce_now(self, batch: KafkaBatch) -> bool:
+        batches = [*self._batches, batch]
+        return (
+            all(earlier.producer is not None and earlier.fully_produced for earlier in self._batches)
+            and not any(queued.has_failed or queued.early_outcomes for queued in batches)
+            and not (self._batches and self._client.has_errors)
+            and not (self._client.is_isolating_invalid_record or self._client.is_outdated)
+            and sum(queued.bytes for queued in batches) < self._client.queue_bytes // 2
+            and sum(len(queued.messages) for queued in batches) <= _MAX_IN_FLIGHT_MESSAGES
+            and not self._topics.uncached(batch.destinations)
+            and not self._topics.unprimed(batch.destinations)
+        )

@@ -1,4 +1,4 @@
-"""Reading Kafka topics as a member of a group. One thread uses it; librdkafka sends the heartbeats from its own."""
+"""The Kafka source: reads topics as a member of a consumer group. librdkafka sends heartbeats from its own thread."""
 
 from __future__ import annotations
 
@@ -7,19 +7,26 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, Message, TopicPartition
-from confluent_kafka.cimpl import Consumer as Client
+from confluent_kafka.cimpl import Consumer
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
-from pillarbox.brokers.kafka.client import Client as ProducerClient
-from pillarbox.brokers.kafka.consumer_client import MISSING, Fetching, Setting, make_client, read_url, topics_there
-from pillarbox.brokers.kafka.offsets import OffsetCommits, Partitions, Place
-from pillarbox.brokers.kafka.own_topics import OwnTopics, RetryPurge
-from pillarbox.brokers.kafka.records import Headers, KafkaRecord, readable_headers, text_headers, text_key
-from pillarbox.brokers.kafka.topic_ids import TopicIds
+from pillarbox.brokers.kafka.client import (
+    MISSING,
+    FetchSettings,
+    KafkaClients,
+    Setting,
+    create_consumer,
+    parse_consumer_url,
+    require_topics,
+)
+from pillarbox.brokers.kafka.dead_letters import ConsumerTopics, RetryPurger
+from pillarbox.brokers.kafka.offsets import OffsetCommits, PartitionTracker, RecordPosition, TopicAndPartition
+from pillarbox.brokers.kafka.reader import Headers, readable_headers, text_headers, text_key
+from pillarbox.brokers.kafka.topics import TopicIdMonitor
 from pillarbox.brokers.retries import (
     HEADERS,
     DelayedMessages,
@@ -35,23 +42,37 @@ _log = get_logger("pillarbox.brokers.kafka")
 
 CLOSE_SECONDS: Final = 5.0
 REVOKE_SECONDS: Final = 3.0
-"""How long a rebalance may be held up by the last offsets."""
+"""How long the final offset commit may delay a rebalance."""
 _FATAL: Final = frozenset({KafkaError._FATAL, KafkaError.FENCED_INSTANCE_ID})
 RENEW_SECONDS: Final = 5.0
-"""Between two looks whether somebody has renewed certificates or the password."""
-LOOKS: Final = 2
-LOOK_AGAIN_SECONDS: Final = 1.0
+"""How often to check whether a certificate or the password has been rotated."""
+METADATA_CHECKS: Final = 2
+METADATA_CHECK_SECONDS: Final = 1.0
+
+
+class KafkaRecord(NamedTuple):
+    """The ``position`` of an IncomingMessage from Kafka."""
+
+    position: RecordPosition
+    message: Message  # kept for exact dead-letter and retry copies
+    original: str  # the partition/offset of the original message, also for a retry
 
 
 class KafkaSource:
-    """Topics at ``kafka://host:port,host:port?option=value``. They must exist; the consumer's own topics for dead
-    letters and retries are created.
+    """Implements :class:`pillarbox.brokers.Source` for Kafka.
 
-    ``prefetch`` messages and ``prefetch_bytes`` wait in the client. ``instance_id``, different in each process, makes
-    static members: a restart within 45 s (``session.timeout.ms``) moves no partition, but one that stays away holds its
-    partitions up for so long. ``config`` are further librdkafka settings, e.g. ``{"session.timeout.ms": 30000}``. A
-    member that does not poll for ``max.poll.interval.ms`` (5 minutes) loses its partitions, and the events come again.
-    ``deadline`` (seconds) bounds each wait for the cluster.
+    A member that does not poll for ``max.poll.interval.ms`` (5 minutes) loses its partitions, and their messages are
+    redelivered.
+
+    Args:
+        url: ``kafka://host:port,host:port?option=value``.
+        consumer: The consumer's name, which is also the group ID.
+        sources: The topics to read. They must exist. The dead-letter and retry topics are created automatically.
+        deadline: The timeout of each request, in seconds.
+        config: Additional librdkafka settings, such as ``{"session.timeout.ms": 30000}``.
+        **fetching: ``prefetch`` and ``prefetch_bytes`` limit the client's buffer. ``instance_id``, which must differ
+            between processes, enables static membership. A restart within 45 s (``session.timeout.ms``) then moves no
+            partitions, but the partitions of a member that does not return are stalled for that long.
     """
 
     def __init__(
@@ -64,337 +85,342 @@ class KafkaSource:
         config: Mapping[str, Setting] | None = None,
         **fetching: Any,
     ) -> None:
-        self._url = read_url(url, config or {}, deadline=deadline)
-        self._fetching = Fetching(**fetching)
+        self._url = parse_consumer_url(url, config or {}, deadline=deadline)
+        self._fetching = FetchSettings(**fetching)
         if self._fetching.prefetch < 1 or self._fetching.prefetch_bytes < 1:
             raise InvalidConsumerError(
-                "prefetch and prefetch_bytes are at least 1.", fix="Correct the consumer's options."
+                "prefetch and prefetch_bytes must be at least 1.", fix="Correct the consumer's options."
             )
         self._consumer = consumer
         self._sources = tuple(sources)
-        self._retries = {retry_name(source, consumer): source for source in sources}
+        self._retry_sources = {retry_name(source, consumer): source for source in sources}
         self._deadline = deadline
-        self._producers = ProducerClient(self._url)
-        self._own_topics = OwnTopics(self._url, self._producers, deadline=deadline)
-        self._partitions = Partitions()
-        self._commits = OffsetCommits(consumer, self._confirmed, time.monotonic)
-        self._purge = RetryPurge(self._producers.admin, time.monotonic)
-        self._ids = TopicIds(self._producers.admin, {*self._sources, *self._retries}, time.monotonic)
-        self._unasked = DelayedMessages()  # what the client delivered while nobody asked for messages
-        self._delayed = DelayedMessages()  # what came by a retry topic and is not due yet
-        self._paused: set[Place] = set()
-        self._left_paused: set[Place] = set()  # the client keeps a pause beyond the assignment
-        self._unsure: set[Place] = set()  # came back so
-        self._client: Client | None = None
-        self._told: set[int] = set()
-        self._looks = LOOKS
-        self._looked_at = 0.0
-        self._broken: str | None = None
-        self._clients = 0
-        self._stamp = self._url.stamp
-        self._stamp_seen = time.monotonic()
+        self._clients = KafkaClients(self._url)
+        self._consumer_topics = ConsumerTopics(self._url, self._clients, deadline=deadline)
+        self._partitions = PartitionTracker()
+        self._commits = OffsetCommits(consumer, self._on_committed, time.monotonic)
+        self._purger = RetryPurger(self._clients.admin, time.monotonic)
+        self._topic_ids = TopicIdMonitor(self._clients.admin, {*self._sources, *self._retry_sources}, time.monotonic)
+        self._buffered = DelayedMessages()  # messages that arrived during poll(limit=0)
+        self._delayed = DelayedMessages()  # retries that are not due yet
+        self._paused: set[TopicAndPartition] = set()
+        self._paused_when_revoked: set[TopicAndPartition] = set()  # the client remembers a pause across assignments
+        self._maybe_paused: set[TopicAndPartition] = set()  # those of them that have been assigned again
+        self._client: Consumer | None = None
+        self._logged_codes: set[int] = set()
+        self._metadata_checks_left = METADATA_CHECKS
+        self._metadata_checked_at = 0.0
+        self._fatal_error: str | None = None
+        self._client_generation = 0
+        self._fingerprint = self._url.fingerprint
+        self._fingerprint_checked_at = time.monotonic()
 
     def open(self) -> None:
-        """Check the topics and subscribe. Raises SourceMissingError (PB-042), BrokerUnavailableError (PB-005), AccessDeniedError
-        (PB-008) or InvalidUrlError (PB-002)."""
+        """Check that the source topics exist, create the dead-letter and retry topics, and subscribe."""
         client = self._client = self._new_client()
-        self._producers.connect(self._deadline)
-        there = topics_there(self._producers, self._url, self._sources, self._deadline)
-        own = [*map(self._dead_name, self._sources), *self._retries]
-        missing = [name for name in own if name not in there]
-        self._own_topics.create(missing)
+        self._clients.connect(self._deadline)
+        existing = require_topics(self._clients, self._url, self._sources, self._deadline)
+        consumer_topics = [*map(self._dead_letter_topic, self._sources), *self._retry_sources]
+        missing = [name for name in consumer_topics if name not in existing]
+        self._consumer_topics.create(missing)
         if missing:
-            self._own_topics.wait_until_known({*self._sources, *own})
+            self._consumer_topics.wait_until_known({*self._sources, *consumer_topics})
         self._subscribe(client)
 
-    def _new_client(self) -> Client:
-        number = self._clients + 1
-        callbacks = {"error_cb": partial(self._on_error_of, number), "on_commit": self._commits.answered}
-        client = make_client(self._url, self._consumer, self._fetching, callbacks)
-        self._clients = number
+    def _new_client(self) -> Consumer:
+        number = self._client_generation + 1
+        callbacks = {"error_cb": partial(self._on_client_error, number), "on_commit": self._commits.on_commit}
+        client = create_consumer(self._url, self._consumer, self._fetching, callbacks)
+        self._client_generation = number
         return client
 
-    def _subscribe(self, client: Client) -> None:
+    def _subscribe(self, client: Consumer) -> None:
         client.subscribe(
-            [*self._sources, *self._retries],
+            [*self._sources, *self._retry_sources],
             on_assign=self._on_assign,
             on_revoke=self._on_revoke,
             on_lost=self._on_lost,
         )
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        """The next messages; also where the group's rebalances are taken part in."""
-        if self._broken is not None:
+        """Return the next messages. Rebalance callbacks also run during this call."""
+        if self._fatal_error is not None:
             raise BrokerUnavailableError(
-                f"Kafka's client broke for good: {self._broken}.", fix="Start the consumer again."
+                f"The Kafka client had a fatal error: {self._fatal_error}.", fix="Restart the consumer."
             )
         self._commits.send(self._open_client)
-        self._purge.run()
-        self._renew()
-        self._look()
-        self._begin_anew()
+        self._purger.run()
+        self._reload_credentials()
+        self._refresh_metadata()
+        self._rewind_recreated_topics()
         if limit == 0:
-            self._serve(timeout)
+            self._poll_without_delivering(timeout)
             return []
         now = time.time()
-        found = self._delayed.take(now, limit)
-        found += self._unasked.take(now, limit - len(found))
+        messages = self._delayed.take(now, limit)
+        messages += self._buffered.take(now, limit - len(messages))
         self._adjust_pauses()
-        if not found:
+        if not messages:
             message = self._open_client.poll(self._delayed.seconds_until_next(now, timeout))
-            # Before the next call, which may take part in a rebalance.
-            found = [] if message is None else self._incoming([message])
-        if found and len(found) < limit:
-            found += self._incoming(self._open_client.consume(limit - len(found), timeout=0))
-        return found
+            # Record the delivery before the next client call, which may run a rebalance.
+            messages = [] if message is None else self._convert_all([message])
+        if messages and len(messages) < limit:
+            messages += self._convert_all(self._open_client.consume(limit - len(messages), timeout=0))
+        return messages
 
     @property
     def outage_reason(self) -> str:
-        """Why the last question about its topics failed; empty when it did not."""
-        return self._ids.failure and f"Kafka at {self._url.redacted}: {self._ids.failure}"
+        """The error of the last topic check, or an empty string if it succeeded."""
+        return self._topic_ids.failure and f"Kafka at {self._url.redacted}: {self._topic_ids.failure}"
 
     def owns(self, incoming: IncomingMessage) -> bool:
-        """False once the partition was revoked: the message comes again at its new owner."""
-        return self._partitions.owns(_record(incoming).position)
+        """Return False if the partition was revoked, in which case its new owner receives the message."""
+        return self._partitions.owns(_record_of(incoming).position)
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
-        """Commit how far the partitions that are still held are finished; the group's answer comes with a later poll.
+        """Commit offsets asynchronously for the partitions that are still assigned.
 
-        What it refuses is sent again, and what is left when the source closes is waited for.
+        A later ``poll`` handles the result and retries a rejected commit. ``close`` waits for the remaining offsets.
         """
-        self._commits.note(self._partitions.finish(_record(incoming).position for incoming in done))
+        self._commits.add(self._partitions.finish(_record_of(incoming).position for incoming in done))
         self._commits.send(self._open_client)
 
     def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
         """Copy the record, byte for byte and with its headers, to the dead-letter topic and wait for the report."""
-        added = dead_letter_headers(incoming, self._consumer, _record(incoming).original, reason, attempts)
-        self._copy(self._dead_name(incoming.source), incoming, added)
+        added = dead_letter_headers(incoming, self._consumer, _record_of(incoming).original, reason, attempts)
+        self._copy(self._dead_letter_topic(incoming.source), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Copy the record to the consumer's retry topic, likewise."""
-        added = retry_headers(_record(incoming).original, seconds, reason, attempts)
+        """Copy the record to the consumer's retry topic and wait for the delivery report."""
+        added = retry_headers(_record_of(incoming).original, seconds, reason, attempts)
         self._copy(retry_name(incoming.source, self._consumer), incoming, added)
 
     def _copy(self, topic: str, incoming: IncomingMessage, added: list[tuple[str, str]]) -> None:
-        record = _record(incoming)
-        ours = {name for name, _ in added}
-        if record.position.partition.place[0] in self._retries:
-            ours |= HEADERS
-        headers: Headers = [(name, value) for name, value in readable_headers(record.message) if name not in ours]
+        record = _record_of(incoming)
+        replaced = {name for name, _ in added}
+        if record.position.partition.partition_id[0] in self._retry_sources:
+            replaced |= HEADERS
+        headers: Headers = [(name, value) for name, value in readable_headers(record.message) if name not in replaced]
         try:
-            self._own_topics.put(topic, record.message.key(), record.message.value(), [*headers, *added])
+            self._consumer_topics.write(topic, record.message.key(), record.message.value(), [*headers, *added])
         except BrokerUnavailableError:
-            self._own_topics.create_if_deleted(topic)  # for the next attempt
+            self._consumer_topics.create_if_deleted(topic)  # so that the next attempt can succeed
             raise
 
     def close(self) -> None:
-        """Leave the group; unfinished messages come again elsewhere."""
+        """Leave the group. Unacknowledged messages are redelivered to another member."""
         self._leave_group()
-        self._producers.close()
+        self._clients.close()
 
     def _leave_group(self) -> None:
         client, self._client = self._client, None
         if client is not None:
-            # On a thread of its own: with frozen brokers the client would wait for its farewell.
-            leaving = threading.Thread(
+            # Use a thread, because closing the client blocks while the brokers are frozen.
+            thread = threading.Thread(
                 target=self._leave, args=(client,), name=f"pillarbox-kafka-leave-{self._consumer}", daemon=True
             )
-            leaving.start()
-            leaving.join(CLOSE_SECONDS)
+            thread.start()
+            thread.join(CLOSE_SECONDS)
 
-    def _leave(self, client: Client) -> None:
-        self._commits.farewell(client, CLOSE_SECONDS - 1.0)  # leaving the group needs some time, too
+    def _leave(self, client: Consumer) -> None:
+        self._commits.commit_on_close(client, CLOSE_SECONDS - 1.0)  # leaving the group needs some time, too
         client.close()
 
-    def _renew(self) -> None:
-        """The client reads certificates and password only once, and would be cut off at its next connection: when they
-        were renewed, another one takes its place in the group."""
+    def _reload_credentials(self) -> None:
+        """Replace the client after a certificate or the password is rotated.
+
+        The client reads them only once, so its next connection would be rejected.
+        """
         now = time.monotonic()
-        if now - self._stamp_seen < RENEW_SECONDS:
+        if now - self._fingerprint_checked_at < RENEW_SECONDS:
             return
-        self._stamp_seen, stamp = now, self._url.stamp
-        if stamp == self._stamp:
+        self._fingerprint_checked_at, fingerprint = now, self._url.fingerprint
+        if fingerprint == self._fingerprint:
             return
         try:
             client = self._new_client()
-        except InvalidUrlError as error:  # a certificate is there, and its key not yet
-            _log.warning("consumer %s: the renewed files are not used yet: %s", self._consumer, error.message)
+        except InvalidUrlError as error:  # for example, a new certificate has no matching key yet
+            _log.warning("consumer %s: the changed files cannot be loaded yet: %s", self._consumer, error.message)
             return
-        _log.info("consumer %s: certificates or password were renewed: it joins the group anew", self._consumer)
+        _log.info("consumer %s: the certificates or password changed; rejoining the group", self._consumer)
         self._leave_group()
-        self._forget(_topic_partitions(self._partitions.held), "gets back")
-        self._left_paused.clear()
-        self._producers.renew()
-        self._client, self._stamp, self._looks = client, stamp, LOOKS
+        self._drop_partitions(_topic_partitions(self._partitions.assignment), "released")
+        self._paused_when_revoked.clear()
+        self._clients.renew()
+        self._client, self._fingerprint, self._metadata_checks_left = client, fingerprint, METADATA_CHECKS
         self._subscribe(client)
 
-    def _look(self) -> None:
-        """Until the client has seen all topics twice in a row: one that was made just now is not known to every broker
-        yet, and the client by itself looks again much later."""
+    def _refresh_metadata(self) -> None:
+        """Refresh the metadata until it has contained all topics twice in a row.
+
+        A new topic does not reach every broker at once, and the client's own refresh would come much later.
+        """
         now = time.monotonic()
-        if self._looks and now - self._looked_at >= LOOK_AGAIN_SECONDS:
-            self._looked_at = now
-            with suppress(KafkaException):  # no broker answers; the client says so by itself
-                seen = self._open_client.list_topics(timeout=LOOK_AGAIN_SECONDS).topics
-                self._looks = self._looks - 1 if seen.keys() >= {*self._sources, *self._retries} else LOOKS
+        if self._metadata_checks_left and now - self._metadata_checked_at >= METADATA_CHECK_SECONDS:
+            self._metadata_checked_at = now
+            with suppress(KafkaException):  # the cluster is unavailable, which the error callback reports
+                topics = self._open_client.list_topics(timeout=METADATA_CHECK_SECONDS).topics
+                self._metadata_checks_left = (
+                    self._metadata_checks_left - 1
+                    if topics.keys() >= {*self._sources, *self._retry_sources}
+                    else METADATA_CHECKS
+                )
 
-    def _begin_anew(self) -> None:
-        """Read topics from their beginning that were deleted and made again; the inbox knows what comes twice."""
-        topics = self._ids.made_again()
-        if self._ids.missing:  # the client by itself would look for it much later
-            self._looks = LOOKS
+    def _rewind_recreated_topics(self) -> None:
+        """Read recreated topics from the beginning. The inbox discards any duplicates."""
+        topics = self._topic_ids.poll_recreated()
+        if self._topic_ids.missing:  # the client's own metadata refresh would come much later
+            self._metadata_checks_left = METADATA_CHECKS
         for name in topics:
-            _log.warning(
-                "consumer %s: the topic %r was made again, it is read from its beginning", self._consumer, name
-            )
-        for place in [place for place in self._partitions.held if place[0] in topics]:
-            self._partitions.begin_anew(place)
-            self._commits.lost([place])
-            with suppress(KafkaException):  # it is not fetched yet, and begins where the group says
-                self._open_client.seek(TopicPartition(*place, OFFSET_BEGINNING))
+            _log.warning("consumer %s: the topic %r was recreated; reading it from the beginning", self._consumer, name)
+        for partition_id in [partition_id for partition_id in self._partitions.assignment if partition_id[0] in topics]:
+            self._partitions.reset(partition_id)
+            self._commits.lost([partition_id])
+            with suppress(KafkaException):  # fetching has not started, and will start at the group's offset
+                self._open_client.seek(TopicPartition(*partition_id, OFFSET_BEGINNING))
 
-    # Waiting --------------------------------------------------------------------------------------------------------
+    # Backpressure
 
-    def _serve(self, timeout: float) -> None:
-        """Stay in the group without handing out messages; those that come are kept for later, up to a bound."""
-        until = time.monotonic() + timeout
+    def _poll_without_delivering(self, timeout: float) -> None:
+        """Keep polling to stay in the group, and buffer any messages that arrive."""
+        deadline_at = time.monotonic() + timeout
         while True:
             self._adjust_pauses()
-            message = self._open_client.poll(max(0.0, until - time.monotonic()))
-            for incoming in self._incoming([] if message is None else [message]):
-                self._unasked.add(incoming)
-            if time.monotonic() >= until:
+            message = self._open_client.poll(max(0.0, deadline_at - time.monotonic()))
+            for incoming in self._convert_all([] if message is None else [message]):
+                self._buffered.add(incoming)
+            if time.monotonic() >= deadline_at:
                 return
 
     def _adjust_pauses(self) -> None:
-        """Fetch no more than there is room for."""
-        held = self._partitions.held
-        if self._unasked.full:
-            wanted = set(held)
+        """Pause the partitions whose buffer is full, and resume the others."""
+        assignment = self._partitions.assignment
+        if self._buffered.full:
+            wanted = set(assignment)
         elif self._delayed.full:
-            wanted = {place for place in held if place[0] in self._retries}
+            wanted = {partition_id for partition_id in assignment if partition_id[0] in self._retry_sources}
         else:
             wanted = set()
-        if wanted != self._paused or self._unsure:
+        if wanted != self._paused or self._maybe_paused:
             self._open_client.pause(_topic_partitions(wanted - self._paused))
-            self._open_client.resume(_topic_partitions((self._paused | self._unsure) - wanted))
-            self._left_paused -= self._unsure
-            self._paused, self._unsure = wanted, set()
+            self._open_client.resume(_topic_partitions((self._paused | self._maybe_paused) - wanted))
+            self._paused_when_revoked -= self._maybe_paused
+            self._paused, self._maybe_paused = wanted, set()
 
-    # What comes -----------------------------------------------------------------------------------------------------
+    # Converting records
 
-    def _incoming(self, messages: Iterable[Message]) -> list[IncomingMessage]:
-        return [incoming for incoming in map(self._one, messages) if incoming is not None]
+    def _convert_all(self, messages: Iterable[Message]) -> list[IncomingMessage]:
+        return [incoming for incoming in map(self._convert, messages) if incoming is not None]
 
-    def _one(self, message: Message) -> IncomingMessage | None:
+    def _convert(self, message: Message) -> IncomingMessage | None:
         error = message.error()
         if error is not None:
             if error.code() in MISSING:
-                self._looks = LOOKS
-                if message.topic() in self._retries:
-                    return None  # made just now, and not known to every broker yet
+                self._metadata_checks_left = METADATA_CHECKS
+                if message.topic() in self._retry_sources:
+                    return None  # the topic is new, and not every broker has it yet
             self._on_error(error)
             return None
         topic, number = cast("str", message.topic()), cast("int", message.partition())
         offset = cast("int", message.offset())
-        position = self._partitions.hand_out((topic, number), offset)
+        position = self._partitions.record_delivery((topic, number), offset)
         if position is None:
             return None
-        self._told.clear()
-        headers, here = text_headers(message), f"{number}/{offset}"
+        self._logged_codes.clear()
+        headers, location = text_headers(message), f"{number}/{offset}"
         incoming = IncomingMessage(topic, headers, message.value() or b"", text_key(message), None, redelivered=False)
         if offset == position.partition.first_offset:
             incoming = incoming._replace(resumed=True)
-        if topic not in self._retries:
-            return incoming._replace(position=KafkaRecord(position, message, here))
-        return self._again(incoming, KafkaRecord(position, message, here))
+        if topic not in self._retry_sources:
+            return incoming._replace(position=KafkaRecord(position, message, location))
+        return self._restore_retry(incoming, KafkaRecord(position, message, location))
 
-    def _again(self, incoming: IncomingMessage, record: KafkaRecord) -> IncomingMessage | None:
-        """From the retry topic: as it was at first, now or when it is due."""
-        waited = read_retry_headers(incoming.headers)
+    def _restore_retry(self, incoming: IncomingMessage, record: KafkaRecord) -> IncomingMessage | None:
+        """Restore the original form of a retry. Return it if it is due, or else buffer it and return None."""
+        retry = read_retry_headers(incoming.headers)
         original = incoming._replace(
-            source=self._retries[incoming.source],
+            source=self._retry_sources[incoming.source],
             headers=without_retry_headers(incoming.headers),
-            position=record._replace(original=waited.position or record.original),
-            attempts=waited.attempts,
-            due=waited.due,
+            position=record._replace(original=retry.position or record.original),
+            attempts=retry.attempts,
+            due=retry.due,
         )
-        if waited.due <= time.time():
+        if retry.due <= time.time():
             return original
-        self._delayed.add(original, waited.due)
+        self._delayed.add(original, retry.due)
         return None
 
-    # What the group says --------------------------------------------------------------------------------------------
+    # Client callbacks
 
-    def _on_assign(self, _client: Client, partitions: list[TopicPartition]) -> None:
-        places = _places(partitions)
-        self._partitions.assigned(places)
-        self._unsure |= self._left_paused.intersection(places)
+    def _on_assign(self, _client: Consumer, partitions: list[TopicPartition]) -> None:
+        partition_ids = _partition_ids(partitions)
+        self._partitions.assigned(partition_ids)
+        self._maybe_paused |= self._paused_when_revoked.intersection(partition_ids)
         if partitions:
-            _log.info("consumer %s: the group gave it %s", self._consumer, _listed(partitions))
+            _log.info("consumer %s: assigned partitions %s", self._consumer, _format_partitions(partitions))
 
-    def _on_revoke(self, client: Client, partitions: list[TopicPartition]) -> None:
+    def _on_revoke(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         if self._client not in (client, None):
-            return  # the one before, which was long in leaving
-        self._commits.revoked(client, _places(partitions), REVOKE_SECONDS)
-        self._forget(partitions, "took back")
+            return  # a replaced client that is still closing
+        self._commits.revoked(client, _partition_ids(partitions), REVOKE_SECONDS)
+        self._drop_partitions(partitions, "revoked")
 
-    def _on_lost(self, client: Client, partitions: list[TopicPartition]) -> None:
+    def _on_lost(self, client: Consumer, partitions: list[TopicPartition]) -> None:
         if self._client not in (client, None):
             return
-        self._commits.lost(_places(partitions))
-        self._forget(partitions, "has given away")
+        self._commits.lost(_partition_ids(partitions))
+        self._drop_partitions(partitions, "lost")
 
-    def _forget(self, partitions: list[TopicPartition], what: str) -> None:
-        gone = set(_places(partitions))
-        lost = self._partitions.revoked(gone)
-        self._left_paused |= self._paused & gone
-        self._paused -= gone
-        self._unsure -= gone
-        self._unasked.drop_revoked(self.owns)
+    def _drop_partitions(self, partitions: list[TopicPartition], verb: str) -> None:
+        revoked = set(_partition_ids(partitions))
+        unacknowledged_count = self._partitions.revoked(revoked)
+        self._paused_when_revoked |= self._paused & revoked
+        self._paused -= revoked
+        self._maybe_paused -= revoked
+        self._buffered.drop_revoked(self.owns)
         self._delayed.drop_revoked(self.owns)
         if partitions:
-            text = "consumer %s: the group %s %s; %d messages in hand come again there"
-            _log.info(text, self._consumer, what, _listed(partitions), lost)
+            text = "consumer %s: %s partitions %s; %d unacknowledged messages will be redelivered"
+            _log.info(text, self._consumer, verb, _format_partitions(partitions), unacknowledged_count)
 
-    def _confirmed(self, offsets: Mapping[Place, int]) -> None:
-        self._purge.note({place: offset for place, offset in offsets.items() if place[0] in self._retries})
+    def _on_committed(self, offsets: Mapping[TopicAndPartition, int]) -> None:
+        self._purger.add(
+            {partition_id: offset for partition_id, offset in offsets.items() if partition_id[0] in self._retry_sources}
+        )
 
-    def _on_error_of(self, number: int, error: KafkaError) -> None:
-        if number == self._clients:
+    def _on_client_error(self, number: int, error: KafkaError) -> None:
+        if number == self._client_generation:
             self._on_error(error)
 
     def _on_error(self, error: KafkaError) -> None:
         if error.fatal() or error.code() in _FATAL:
-            self._broken = error.str()  # raised by the next poll: this may be a callback
-        if error.code() not in self._told:
+            self._fatal_error = error.str()  # this may run in a callback, so the next poll raises it
+        if error.code() not in self._logged_codes:
             _log.warning("consumer %s: Kafka at %s: %s", self._consumer, self._url.redacted, error.str())
-        self._told.add(error.code())
-
-    # The clients ----------------------------------------------------------------------------------------------------
+        self._logged_codes.add(error.code())
 
     @property
-    def _open_client(self) -> Client:
+    def _open_client(self) -> Consumer:
         if self._client is None:
             raise BrokerUnavailableError("The source is closed.")
         return self._client
 
-    def _dead_name(self, source: str) -> str:
+    def _dead_letter_topic(self, source: str) -> str:
         return dead_letter_name(source, self._consumer)
 
 
-def _record(incoming: IncomingMessage) -> KafkaRecord:
+def _record_of(incoming: IncomingMessage) -> KafkaRecord:
     assert isinstance(incoming.position, KafkaRecord)
     return incoming.position
 
 
-def _places(partitions: Iterable[TopicPartition]) -> list[Place]:
+def _partition_ids(partitions: Iterable[TopicPartition]) -> list[TopicAndPartition]:
     return [(partition.topic, partition.partition) for partition in partitions]
 
 
-def _listed(partitions: Iterable[TopicPartition]) -> str:
+def _format_partitions(partitions: Iterable[TopicPartition]) -> str:
     return ", ".join(f"{partition.topic}/{partition.partition}" for partition in partitions)
 
 
-def _topic_partitions(places: Iterable[Place]) -> list[TopicPartition]:
-    return [TopicPartition(topic, number) for topic, number in places]
+def _topic_partitions(partition_ids: Iterable[TopicAndPartition]) -> list[TopicPartition]:
+    return [TopicPartition(topic, number) for topic, number in partition_ids]

@@ -1,131 +1,357 @@
-"""What the cluster's metadata says about topics: whether they exist, and whether they can take messages now."""
+"""Topic metadata: whether a topic exists, whether it can accept messages, and how it is replicated."""
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import Future
+from typing import Any, Final, NamedTuple
 
-from confluent_kafka import KafkaError
-from confluent_kafka.admin import TopicMetadata  # type: ignore[attr-defined]  # documented, but not in its __all__
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented, but not in its __all__
+    AdminClient,
+    ConfigResource,
+    ResourceType,
+    TopicMetadata,
+)
 
-from pillarbox.brokers.kafka.client import Client
-from pillarbox.brokers.kafka.replication import min_in_sync
+from pillarbox.brokers.kafka.client import MISSING, KafkaClients
+from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.publishing import Rejected
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.logs import get_logger
 
-KNOWN_FOR: Final = 300.0
-"""Seconds for which a topic that was found is not looked up again."""
+_log = get_logger("pillarbox.brokers.kafka")
+
+MIN_IN_SYNC: Final = "min.insync.replicas"
+_CONFIG_TIMEOUT: Final = 10.0
+
+# Replication
+
+
+class TopicReplication(NamedTuple):
+    """A snapshot of a topic's replication, which determines how durable an acknowledged event is.
+
+    ``acks=all`` waits only for the replicas that are currently in sync, however few they are. Only
+    ``min.insync.replicas`` keeps the leader from acknowledging a message alone.
+
+    Attributes:
+        topic: The topic name.
+        replicas: The IDs of the brokers that hold each partition.
+        in_sync: The IDs of the in-sync brokers of each partition.
+        min_in_sync: The topic's ``min.insync.replicas``, or None if the user lacks ``DESCRIBE_CONFIGS``.
+    """
+
+    topic: str
+    replicas: Mapping[int, tuple[int, ...]]
+    in_sync: Mapping[int, tuple[int, ...]]
+    min_in_sync: int | None
+
+    @property
+    def replication_factor(self) -> int:
+        """The smallest number of replicas of any partition."""
+        return min(map(len, self.replicas.values()), default=0)
+
+    @property
+    def fewest_in_sync(self) -> int:
+        """The smallest number of in-sync replicas of any partition. 0 if a partition has no leader."""
+        return min(map(len, self.in_sync.values()), default=0)
+
+    @property
+    def acknowledged_by(self) -> int | None:
+        """The minimum number of replicas that store an acknowledged event, or None if that is unknown."""
+        if self.replication_factor <= 1:
+            return self.replication_factor
+        # Brokers cap min.insync.replicas at the number of replicas (KIP-966).
+        return None if self.min_in_sync is None else min(self.min_in_sync, self.replication_factor)
+
+    def warning(self) -> str | None:
+        """Return a warning if a single replica can acknowledge a message, or else None."""
+        if self.acknowledged_by is None or self.acknowledged_by > 1:
+            return None
+        if self.replication_factor <= 1:
+            return (
+                f"topic {self.topic!r} has a single replica (replication factor 1): it acknowledges alone, and events "
+                "that were acknowledged are lost with its disk. Raise the replication factor to 3."
+            )
+        return (
+            f"one replica of topic {self.topic!r} alone would acknowledge (min.insync.replicas {self.min_in_sync}, "
+            f"replication factor {self.replication_factor}): events that were acknowledged while the others were "
+            "behind are lost with its disk. Set min.insync.replicas=2 for the topic."
+        )
+
+    def __str__(self) -> str:
+        needed = "unknown" if self.min_in_sync is None else self.min_in_sync
+        return (
+            f"topic {self.topic!r}: {len(self.replicas)} partitions, replication factor {self.replication_factor}, "
+            f"{MIN_IN_SYNC} {needed}, in sync now {self.fewest_in_sync} at least"
+        )
+
+
+def observe_topics(url: str, topics: Iterable[str], *, deadline: float = 10.0) -> tuple[TopicReplication, ...]:
+    """Implement :func:`pillarbox.brokers.inspect_kafka_topics`."""
+    client = KafkaClients(parse_kafka_url(url, deadline=deadline))
+    try:
+        client.connect(deadline)
+        return describe_replication(client, topics, seconds=deadline)
+    finally:
+        client.close()
+
+
+def describe_replication(
+    client: KafkaClients, topics: Iterable[str], *, seconds: float
+) -> tuple[TopicReplication, ...]:
+    """Fetch the replication of the topics through an existing client. Omit topics that do not exist."""
+    admin = client.new_admin()
+    try:
+        existing = admin.list_topics(timeout=seconds).topics
+        metadata_by_name = {
+            name: existing[name] for name in topics if name in existing and existing[name].error is None
+        }
+        futures = {name: _request_config(admin, name, seconds) for name in metadata_by_name}
+    except KafkaException as error:
+        raise BrokerUnavailableError(f"Kafka does not answer: {client.reason(error)}.") from error
+    return tuple(
+        build_replication(name, metadata, _read_min_in_sync(futures[name], seconds))
+        for name, metadata in metadata_by_name.items()
+    )
+
+
+def fetch_min_in_sync(admin: AdminClient, topic: str, seconds: float) -> int | None:
+    """Return the topic's ``min.insync.replicas``, or None if the request is denied or times out."""
+    return _read_min_in_sync(_request_config(admin, topic, seconds), seconds + 1)
+
+
+class ReplicationLogger:
+    """Logs each topic's replication once, with a warning if it is unsafe.
+
+    It fetches ``min.insync.replicas`` on a background thread with a short-lived admin client, because a child process
+    that is forked while an admin client exists crashes at exit.
+    """
+
+    def __init__(self, make_admin: Callable[[], AdminClient]) -> None:
+        self._make_admin = make_admin
+        self._seen_topics: set[str] = set()
+        self._pending: list[tuple[str, TopicMetadata]] = []
+        self._busy = False
+        self._lock = threading.Lock()
+
+    def on_topic_found(self, name: str, metadata: TopicMetadata) -> None:
+        """Schedule the log entry for a topic, unless it has already been logged."""
+        if name in self._seen_topics:
+            return
+        self._seen_topics.add(name)
+        with self._lock:
+            self._pending.append((name, metadata))
+            if self._busy:
+                return
+            self._busy = True
+        threading.Thread(target=self._run, name="pillarbox-kafka-replication", daemon=True).start()
+
+    def _run(self) -> None:
+        admin = self._make_admin()
+        while True:
+            with self._lock:
+                batch, self._pending = self._pending, []
+                if not batch:
+                    self._busy = False
+                    return
+            futures = [(name, metadata, _request_config(admin, name, _CONFIG_TIMEOUT)) for name, metadata in batch]
+            for name, metadata, future in futures:
+                _log_replication(build_replication(name, metadata, _read_min_in_sync(future, _CONFIG_TIMEOUT + 1)))
+
+
+def _log_replication(replication: TopicReplication) -> None:
+    _log.info("%s", replication)
+    if warning := replication.warning():
+        _log.warning("%s", warning)
+
+
+def _request_config(admin: AdminClient, name: str, seconds: float) -> Future[Any]:
+    resource = ConfigResource(ResourceType.TOPIC, name)
+    futures: Mapping[Any, Future[Any]] = admin.describe_configs([resource], request_timeout=seconds)
+    return futures[resource]
+
+
+def _read_min_in_sync(future: Future[Any], seconds: float) -> int | None:
+    try:
+        return int(future.result(seconds)[MIN_IN_SYNC].value)
+    except (KafkaException, TimeoutError) as error:
+        _log.debug("%s is not known: %s", MIN_IN_SYNC, error)
+        return None
+
+
+def build_replication(name: str, metadata: TopicMetadata, min_in_sync: int | None) -> TopicReplication:
+    """Build a TopicReplication from a topic's metadata."""
+    partitions = metadata.partitions
+    return TopicReplication(
+        name,
+        {number: tuple(partition.replicas) for number, partition in partitions.items()},
+        {number: tuple(partition.isrs) if partition.leader >= 0 else () for number, partition in partitions.items()},
+        min_in_sync,
+    )
+
+
+# Topic state for the publisher
+
+CACHE_SECONDS: Final = 300.0
+"""How long a topic that was found is assumed to exist."""
 
 _DESCRIBE_SECONDS: Final = 2.0
 
 
 class TopicState(NamedTuple):
-    """``refused``: nothing can be sent there. ``trouble``: what is wrong; ``stuck``: with every partition.
+    """The result of a metadata request for one topic."""
 
-    ``answered`` False: the cluster did not say so, it said nothing.
-    """
-
-    refused: Rejected | None
-    trouble: str | None
-    stuck: bool
-    answered: bool = True
+    rejection: Rejected | None  # set if the topic is missing, invalid or forbidden
+    problem: str | None  # describes partitions that cannot accept messages
+    unwritable: bool  # no partition can accept messages
+    broker_reachable: bool = True  # False if the metadata request itself failed
 
 
-class Topics:
-    """Remembers which topics exist, so that a missing one is found before anything is sent to it."""
+class TopicCache:
+    """Caches which topics exist, so that the publisher detects a missing topic before it sends anything to it."""
 
-    def __init__(self, client: Client, *, monotonic: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, client: KafkaClients, *, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._client = client
         self._monotonic = monotonic
-        self._found: dict[str, float] = {}
+        self._found_at: dict[str, float] = {}
         self._partitions: dict[str, int] = {}
         self._min_in_sync: dict[str, int] = {}
-        self.notice: Callable[[str, TopicMetadata], None] | None = None
-        """Called with each topic that is found, by name."""
+        self.on_topic_found: Callable[[str, TopicMetadata], None] | None = None
 
-    def unknown(self, names: Iterable[str]) -> list[str]:
-        """Those that have to be looked up."""
+    def uncached(self, names: Iterable[str]) -> list[str]:
+        """Return the topics whose metadata must be fetched."""
         now = self._monotonic()
-        return [name for name in names if now - self._found.get(name, -KNOWN_FOR) >= KNOWN_FOR]
+        return [name for name in names if now - self._found_at.get(name, -CACHE_SECONDS) >= CACHE_SECONDS]
 
-    def look_up(self, name: str, timeout: float) -> TopicState:
-        """Ask the cluster about a topic. Raises KafkaException when no broker answers within ``timeout`` seconds."""
+    def fetch_state(self, name: str, timeout: float) -> TopicState:
+        """Fetch a topic's metadata. Raise KafkaException if no broker responds within ``timeout`` seconds."""
         cluster = self._client.producer().list_topics(name, timeout=timeout)
         self._client.cluster_id = cluster.cluster_id or self._client.cluster_id
         metadata = cluster.topics[name]
         code = metadata.error.code() if metadata.error is not None else KafkaError.NO_ERROR
-        if code in _REFUSED:
+        if code in _REJECTIONS:
             self.forget(name)
-            text, permanent = _REFUSED[code]
-            refused = Rejected(text.format(name=name), permanent=permanent, destination_wide=not permanent)
-            return TopicState(refused, None, True)
+            text, permanent = _REJECTIONS[code]
+            rejection = Rejected(text.format(name=name), permanent=permanent, destination_wide=not permanent)
+            return TopicState(rejection, None, True)
         if metadata.partitions:
-            self._found[name] = self._monotonic()
+            self._found_at[name] = self._monotonic()
             self._partitions[name] = len(metadata.partitions)
-            if self.notice is not None:
-                self.notice(name, metadata)
-        return self._state(name, metadata)
+            if self.on_topic_found is not None:
+                self.on_topic_found(name, metadata)
+        return self._state_from_metadata(name, metadata)
 
     def names(self) -> list[str]:
-        """All that were ever found."""
+        """Return all topics that have ever been found."""
         return list(self._partitions)
 
     def partitions(self, name: str) -> int:
-        """How many it had when it was looked up last; 0 when that is not known."""
+        """Return the topic's last known number of partitions, or 0 if it is unknown."""
         return self._partitions.get(name, 0)
 
     def partition(self, name: str, key: str) -> int | None:
-        """Where the key goes; None where only the client knows."""
-        return self._client.primed.where(key, self.partitions(name))
+        """Return the key's partition, or None if it cannot be predicted."""
+        return self._client.primed.partition_of(key, self.partitions(name))
 
     def unprimed(self, names: Iterable[str]) -> dict[str, frozenset[int]]:
-        """Those with a partition that is not primed, and the ones that are. See :mod:`.priming`."""
-        found = {name: self._client.primed.partitions(name) for name in names}
-        return {name: numbers for name, numbers in found.items() if len(numbers) < max(1, self.partitions(name))}
+        """Map each topic that still has an unprimed partition to its primed partitions. See ``PrimedPartitions``."""
+        primed = {name: self._client.primed.partitions(name) for name in names}
+        return {name: numbers for name, numbers in primed.items() if len(numbers) < max(1, self.partitions(name))}
 
     def forget(self, name: str) -> None:
-        """Look it up again before the next use."""
-        self._found.pop(name, None)
+        """Fetch the topic's metadata again before its next use."""
+        self._found_at.pop(name, None)
 
     def forget_all(self) -> None:
-        """Look all of them up again: something is wrong with the cluster."""
-        self._found.clear()
+        """Fetch the metadata of every topic again before its next use."""
+        self._found_at.clear()
 
-    def _state(self, name: str, metadata: TopicMetadata) -> TopicState:
+    def _state_from_metadata(self, name: str, metadata: TopicMetadata) -> TopicState:
         partitions = metadata.partitions
         if not partitions:
             return TopicState(None, f"topic {name!r} has no partitions yet", True)
         leaderless = sum(partition.leader < 0 for partition in partitions.values())
-        short = 0
-        # Asking for min.insync.replicas takes a client of its own: only where a replica is missing at all.
+        under_replicated = 0
+        # Fetching min.insync.replicas needs an admin client, so do it only if a replica is out of sync.
         if any(len(partition.isrs) < len(partition.replicas) for partition in partitions.values()):
-            needed = self._needed(name)
-            # More than there are replicas cannot be asked for: brokers cap it (KIP-966).
-            short = sum(
-                one.leader >= 0 and len(one.isrs) < min(needed, len(one.replicas)) for one in partitions.values()
+            required = self._required_replicas(name)
+            # Brokers cap min.insync.replicas at the number of replicas (KIP-966).
+            under_replicated = sum(
+                partition.leader >= 0 and len(partition.isrs) < min(required, len(partition.replicas))
+                for partition in partitions.values()
             )
-        if not leaderless and not short:
+        if not leaderless and not under_replicated:
             return TopicState(None, None, False)
         text = (
-            f"{leaderless} of {len(partitions)} partitions of {name!r} have no leader, {short} too few replicas in sync"
+            f"{leaderless} of {len(partitions)} partitions of {name!r} have no leader,"
+            f" and {under_replicated} have too few replicas in sync"
         )
-        return TopicState(None, text, leaderless + short == len(partitions))
+        return TopicState(None, text, leaderless + under_replicated == len(partitions))
 
-    def _needed(self, name: str) -> int:
+    def _required_replicas(self, name: str) -> int:
         if name not in self._min_in_sync:
-            found = min_in_sync(self._client.admin(), name, _DESCRIBE_SECONDS)
-            if found is None:
-                return 1  # then only a missing leader counts
-            self._min_in_sync[name] = found
+            configured = fetch_min_in_sync(self._client.admin(), name, _DESCRIBE_SECONDS)
+            if configured is None:
+                return 1  # without the setting, only a missing leader can be detected
+            self._min_in_sync[name] = configured
         return self._min_in_sync[name]
 
 
-_REFUSED: Final = {
+_REJECTIONS: Final = {
     KafkaError.UNKNOWN_TOPIC_OR_PART: ("no topic {name!r}", False),
     KafkaError._UNKNOWN_TOPIC: ("no topic {name!r}", False),
-    KafkaError.TOPIC_EXCEPTION: ("{name!r} is no valid topic name", True),
+    KafkaError.TOPIC_EXCEPTION: ("{name!r} is not a valid topic name", True),
     KafkaError.TOPIC_AUTHORIZATION_FAILED: (
-        "not authorised for topic {name!r}: give the relay's user WRITE and DESCRIBE on it",
+        "not authorized for topic {name!r}: grant the relay's user WRITE and DESCRIBE on it",
         False,
     ),
 }
+
+
+# Recreated topics
+
+TOPIC_ID_CHECK_SECONDS: Final = 5.0
+
+
+class TopicIdMonitor:
+    """Detects topics that were deleted and recreated, by periodically fetching their IDs. Needs Kafka 2.8 or later.
+
+    The offsets of a recreated topic restart at 0, and neither the broker nor the client reports that. Once the new
+    topic is longer than the old one was, a consumer would silently continue in the middle of it.
+    """
+
+    def __init__(
+        self, admin: Callable[[], AdminClient], names: Collection[str], monotonic: Callable[[], float]
+    ) -> None:
+        self._admin = admin
+        self._names = sorted(names)
+        self._monotonic = monotonic
+        self._ids: dict[str, str] = {}
+        self._futures: Mapping[str, Future[Any]] = {}
+        self._next_check_at = 0.0
+        self.failure = ""  # the error of the last check, if any
+        self.missing = False  # a topic was missing at the last check
+
+    def poll_recreated(self) -> set[str]:
+        """Return the topics whose ID has changed since the previous check. Does not block."""
+        recreated = set()
+        if self._futures and all(future.done() for future in self._futures.values()):
+            errors = [future.exception() for future in self._futures.values()]
+            self.failure = next((str(error) for error in errors if error is not None), "")
+            self.missing = any(
+                isinstance(error, KafkaException) and error.args[0].code() in MISSING for error in errors
+            )
+            for name, future in self._futures.items():
+                if future.exception() is None:  # otherwise the topic is missing or the cluster is unavailable
+                    topic_id = str(future.result().topic_id)
+                    if self._ids.setdefault(name, topic_id) != topic_id:
+                        self._ids[name] = topic_id
+                        recreated.add(name)
+            self._futures = {}
+        if not self._futures and self._monotonic() >= self._next_check_at:
+            self._next_check_at = self._monotonic() + TOPIC_ID_CHECK_SECONDS
+            self._futures = self._admin().describe_topics(TopicCollection(self._names), request_timeout=10)
+        return recreated

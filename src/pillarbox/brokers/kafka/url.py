@@ -1,4 +1,4 @@
-"""``kafka://`` URLs as the client's configuration."""
+"""Converts ``kafka://`` URLs to librdkafka configurations."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pillarbox.brokers.url import (
     Fingerprint,
     Reloading,
     fingerprint_files,
+    format_host,
     load_password,
     parse_broker_url,
 )
@@ -21,154 +22,148 @@ EXAMPLE: Final = "kafka://host1:9092,host2:9092?security.protocol=SSL"
 
 CLOUDEVENTS: Final = "cloudevents.source"
 
-_NO_MORE: Final[Mapping[str, Any]] = MappingProxyType({})
+_NO_CONFIG: Final[Mapping[str, Any]] = MappingProxyType({})
 
-_NOT_YOURS: Final = {
+_RESERVED_OPTIONS: Final = {
     "acks": "every message waits for all in-sync replicas",
     "request.required.acks": "every message waits for all in-sync replicas",
-    "enable.idempotence": "it is always on: without it the client's own retries repeat and reorder messages",
-    "bootstrap.servers": "the URL's hosts say it",
-    "metadata.broker.list": "the URL's hosts say it",
-    "transactional.id": "this publisher uses no transactions",
+    "enable.idempotence": "it is always enabled, because otherwise the client's retries duplicate and reorder messages",
+    "bootstrap.servers": "the brokers are taken from the URL's hosts",
+    "metadata.broker.list": "the brokers are taken from the URL's hosts",
+    "transactional.id": "this publisher does not use transactions",
 }
 
 
 class KafkaUrl(NamedTuple):
-    """The client's settings, and the URL without password and options for messages."""
+    """A parsed Kafka URL."""
 
-    settings: dict[str, Any]  # numbers, text, and functions (oauth_cb)
-    redacted: str
-    cloudevents: str | None = None  # the source of the CloudEvents to be sent; None: plain headers
-    password: Reloading[str | None] | None = None  # where it is in a file
+    settings: dict[str, Any]  # librdkafka settings, including callbacks such as oauth_cb
+    redacted: str  # the URL without credentials and options, for messages
+    cloudevents: str | None = None  # the CloudEvents source attribute, or None to send plain headers
+    password: Reloading[str | None] | None = None  # set only if the password comes from a file
 
     def __repr__(self) -> str:
         return f"<KafkaUrl {self.redacted}>"
 
     @property
     def config(self) -> dict[str, Any]:
-        """The settings for a client that is made now."""
-        return (
-            self.settings
-            if self.password is None
-            else {**self.settings, "sasl.password": self.password.current() or ""}
-        )
+        """The settings for a new client, with the current password."""
+        if self.password is None:
+            return self.settings
+        return {**self.settings, "sasl.password": self.password.current() or ""}
 
     @property
-    def stamp(self) -> Fingerprint:
-        """Another one as soon as somebody has renewed a certificate or the password: clients read them only once."""
+    def fingerprint(self) -> Fingerprint:
+        """A value that changes when a certificate or the password is rotated. A client reads those only once."""
         files = [str(value) for name, value in self.settings.items() if name.endswith(".location")]
         return (*fingerprint_files(files), *(self.password.fingerprint if self.password else ()))
 
     @property
     def batch_size(self) -> int:
-        """Bytes of a batch, at most; a single larger message is a batch of its own."""
+        """The maximum size of a record batch, in bytes. A larger message is sent in a batch of its own."""
         return int(self.settings.get("batch.size", 1_000_000))
 
     @property
     def queue_bytes(self) -> int:
-        """Bytes that wait in a producer, at most."""
+        """The capacity of a producer's queue, in bytes."""
         return int(self.settings["queue.buffering.max.kbytes"]) * 1024
 
 
-def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _NO_MORE) -> KafkaUrl:
-    """Read ``kafka://host:port,host:port?option=value``; options are those of librdkafka, and ``config`` has more.
+def parse_kafka_url(url: str, *, deadline: float, config: Mapping[str, Any] = _NO_CONFIG) -> KafkaUrl:
+    """Parse ``kafka://host:port,host:port?option=value``. The options and ``config`` are librdkafka settings.
 
-    ``user:password@`` means SASL: PLAIN over TLS unless ``sasl.mechanism`` and ``security.protocol`` say otherwise.
-    ``cloudevents.source=/shop`` is ours: headers are those of CloudEvents in binary mode, with this source.
+    ``user:password@`` enables SASL PLAIN over TLS, unless ``sasl.mechanism`` or ``security.protocol`` override that.
+    Pillarbox's own option ``cloudevents.source=/shop`` switches the headers to the CloudEvents binary content mode.
     """
     parts = parse_broker_url(url, example=EXAMPLE, default_port=9092)
     if parts.path:
         raise InvalidUrlError(
-            f"{parts.redacted} has a path; a Kafka URL names brokers only.", fix=f"Write it as e.g. {EXAMPLE}."
+            f"{parts.redacted} has a path, but a Kafka URL lists only brokers.", fix=f"Use a URL such as {EXAMPLE}."
         )
     for name in (*parts.options, *config):
-        if name in _NOT_YOURS:
-            raise InvalidUrlError(f"{parts.redacted} sets {name}: {_NOT_YOURS[name]}.", fix=f"Leave {name} out.")
+        if name in _RESERVED_OPTIONS:
+            raise InvalidUrlError(f"{parts.redacted} sets {name}: {_RESERVED_OPTIONS[name]}.", fix=f"Remove {name}.")
     options = {name: value for name, value in parts.options.items() if name not in (CLOUDEVENTS, PASSWORD_FILE)}
     password = load_password(parts)
     source = parts.options.get(CLOUDEVENTS)
     if source is not None and not is_source(source):
         raise InvalidUrlError(
-            f"{parts.redacted} sets {CLOUDEVENTS}={source!r}, which is no URI reference.",
-            fix=f"Name what the events come from, e.g. {CLOUDEVENTS}=/shop or {CLOUDEVENTS}=urn:example:shop.",
+            f"{parts.redacted} sets {CLOUDEVENTS}={source!r}, which is not a URI reference.",
+            fix=f"Identify the origin of the events, e.g. {CLOUDEVENTS}=/shop or {CLOUDEVENTS}=urn:example:shop.",
         )
-    ours: dict[str, Any] = {
-        "bootstrap.servers": ",".join(f"{_bracketed(host)}:{port}" for host, port in parts.hosts),
+    defaults: dict[str, Any] = {
+        "bootstrap.servers": ",".join(f"{format_host(host)}:{port}" for host, port in parts.hosts),
         "client.id": "pillarbox",
         "acks": "all",
         "enable.idempotence": True,
-        # Java's and Debezium's choice of partition; librdkafka's own default would put a key on another one.
+        # Matches the Java client and Debezium. librdkafka's default would map a key to a different partition.
         "partitioner": "murmur2_random",
-        # A batch is flushed as soon as it is handed over, and a flush ends the linger: it delays nothing. It only keeps
-        # a slow hand-over (busy machine, large batch) from being cut into many small requests, a third more time.
+        # This adds no latency, because every batch is flushed right after it is produced. It keeps a large batch on a
+        # busy machine from being split into many small requests, which would take a third longer.
         "linger.ms": 50,
-        # A frozen broker holds up what was sent to it until this is over, then the next attempt goes elsewhere.
+        # Requests to a frozen broker are stuck until this timeout expires. They are then retried on another broker.
         "socket.timeout.ms": 6_000,
         "request.timeout.ms": 5_000,
         "socket.keepalive.enable": True,
         "reconnect.backoff.ms": 250,
         "reconnect.backoff.max.ms": 1_000,
-        "log_level": 2,  # what matters arrives at the error callback, once and not at every reconnection
-        # The publisher's own deadline purges what is left, and then knows what was in flight; this is the backstop.
+        "log_level": 2,  # important errors reach the error callback, which does not log them at every reconnect
+        # Only a fallback. The publisher purges the queue at its own deadline, which shows what was in flight.
         "message.timeout.ms": int(deadline * 1_000) + 1_000,
-        # The broker is the judge of what is too large, topic by topic.
+        # Let the broker enforce the size limit, which differs per topic.
         "message.max.bytes": 1_000_000_000,
-        # The client copies what it is handed. A full queue is back-pressure; a larger message is sent alone.
+        # The client copies each message. A full queue applies backpressure. Larger messages use the isolated producer.
         "queue.buffering.max.kbytes": 65_536,
     }
     if parts.user is not None:
-        ours |= {
+        defaults |= {
             "security.protocol": "SASL_SSL",
             "sasl.mechanism": "PLAIN",
             "sasl.username": parts.user,
             "sasl.password": password.current() or "",
         }
-    file = password if PASSWORD_FILE in parts.options else None
-    settings = {**ours, **options, **config}
+    password_file = password if PASSWORD_FILE in parts.options else None
+    settings = {**defaults, **options, **config}
     _refuse_unused_tls_options(settings, parts.redacted)
-    return KafkaUrl(settings, parts.redacted, source, file)
+    return KafkaUrl(settings, parts.redacted, source, password_file)
 
 
-def _refuse_unused_tls_options(settings: Mapping[str, Any], shown: str) -> None:
+def _refuse_unused_tls_options(settings: Mapping[str, Any], redacted: str) -> None:
     """librdkafka ignores its TLS options unless the security protocol is SSL or SASL_SSL."""
-    given = sorted(name for name in settings if name.startswith(("ssl.", "ssl_", "enable.ssl.")))
-    if given and str(settings.get("security.protocol")).upper() not in ("SSL", "SASL_SSL"):
+    tls_options = sorted(name for name in settings if name.startswith(("ssl.", "ssl_", "enable.ssl.")))
+    if tls_options and str(settings.get("security.protocol")).upper() not in ("SSL", "SASL_SSL"):
         raise InvalidUrlError(
-            f"{shown} has the TLS option {given[0]}, but would connect without TLS.",
+            f"{redacted} has the TLS option {tls_options[0]}, but would connect without TLS.",
             fix="Set security.protocol=SSL (SASL_SSL with a user and password), or remove the option.",
         )
 
 
-def alone(url: KafkaUrl) -> dict[str, Any]:
-    """For a producer that sends each message in a batch of its own, however large."""
+def isolated_config(url: KafkaUrl) -> dict[str, Any]:
+    """Return the settings for a producer that sends each message, however large, in a record batch of its own."""
     return {**url.config, "batch.num.messages": 1, "queue.buffering.max.kbytes": 1_048_576}
 
 
-def gapless(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
-    """For a producer that leaves no gap: nothing is sent to a partition after a message that is not there.
+def gapless_config(url: KafkaUrl, batch_size: int) -> dict[str, Any]:
+    """Return the settings for a producer that sends nothing more to a partition after a message has failed.
 
-    Raises InvalidUrlError (PB-002) for a partitioner that scatters keys.
+    Raises InvalidUrlError if the partitioner ignores keys.
     """
     if url.config["partitioner"] == "random":
         raise InvalidUrlError(
-            f"{url.redacted} sets partitioner=random, which scatters a key over partitions: there is no order then.",
-            fix="Leave partitioner out, or choose one that goes by key.",
+            f"{url.redacted} sets partitioner=random, which spreads a key over partitions and breaks its order.",
+            fix="Remove the partitioner option, or choose a partitioner that uses the key.",
         )
     return {
-        **{name: value for name, value in url.config.items() if name not in _OTHER_NAMES},
+        **{name: value for name, value in url.config.items() if name not in _OVERRIDDEN_ALIASES},
         "enable.gapless.guarantee": True,
-        # The guarantee does not cover messages that expire in the client: ours is the only deadline.
+        # The guarantee does not cover messages that expire in the client, so only the publisher's deadline applies.
         "message.timeout.ms": 0,
         "retries": 2_147_483_647,
-        # A broker that has not yet heard of this producer takes any first sequence number: with two requests under
-        # way the second may be accepted although the first was refused. One at a time costs nothing that shows.
+        # A broker accepts any first sequence number from a new producer. With two requests in flight, it could accept
+        # the second after rejecting the first. One request at a time has no measurable cost.
         "max.in.flight.requests.per.connection": 1,
         "batch.size": batch_size,
     }
 
 
-_OTHER_NAMES: Final = frozenset({"delivery.timeout.ms", "message.send.max.retries", "max.in.flight"})
-
-
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host
+_OVERRIDDEN_ALIASES: Final = frozenset({"delivery.timeout.ms", "message.send.max.retries", "max.in.flight"})

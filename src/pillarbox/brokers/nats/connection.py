@@ -75,7 +75,8 @@ class Connection(Client):
     async def ask(self, subject: str, question: object, seconds: float) -> dict[str, Any]:
         """Ask JetStream's API. The answer may hold an ``error``.
 
-        Raises AccessDeniedError (PB-008) where permissions forbid it, BrokerUnavailableError (PB-005) without an answer.
+        Raises AccessDeniedError (PB-008) where permissions forbid it, BrokerUnavailableError (PB-005) without an
+        answer.
         """
         seen = len(self.violations)
         body = json.dumps(question).encode() if question is not None else b""

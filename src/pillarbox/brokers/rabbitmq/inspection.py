@@ -51,8 +51,8 @@ def inspect(url: str, destinations: Sequence[Destination], *, deadline: float = 
     """The facts about each destination, within ``deadline`` seconds.
 
     The API is asked at the option ``management`` of the URL, or at port 15672 of its first host (15671 for amqps), with
-    the URL's user, who needs the tag ``management``. Raises InvalidUrlError (PB-002), BrokerUnavailableError (PB-005) or
-    AccessDeniedError (PB-008).
+    the URL's user, who needs the tag ``management``. Raises InvalidUrlError (PB-002), BrokerUnavailableError (PB-005)
+    or AccessDeniedError (PB-008).
     """
     api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=deadline), time.monotonic() + deadline)
     return [_facts(api, destination) for destination in destinations]

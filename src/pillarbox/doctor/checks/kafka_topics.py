@@ -12,7 +12,7 @@ from pillarbox.i18n import gettext
 from pillarbox.wording import age
 
 if TYPE_CHECKING:
-    from pillarbox.brokers.kafka.replication import TopicReplication
+    from pillarbox.brokers.kafka.topics import TopicReplication
 
 _CLUSTER: Final = "--bootstrap-server BROKER"
 

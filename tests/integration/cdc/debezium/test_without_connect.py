@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 from sqlalchemy import Engine
 
 from pillarbox import Event, Outbox, relay_for
-from pillarbox.brokers.kafka.browser import KafkaTopicReader
+from pillarbox.brokers.kafka.reader import KafkaTopicReader
 from pillarbox.cdc.debezium import sql as capture
 from pillarbox.cdc.debezium.receipts import missing_from_kafka, write_receipts
 from pillarbox.cdc.switching import use_connector, use_log

@@ -1,0 +1,118 @@
+"""Maps Kafka error codes to publish outcomes. ``retriable()`` cannot be used: it is False in every delivery report."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from confluent_kafka import KafkaError
+
+from pillarbox.brokers.publishing import Outcome, Rejected, Unavailable, Unknown
+
+TOO_LARGE: Final = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.RECORD_LIST_TOO_LARGE})
+
+INVALID_DIFFERENT_RECORD: Final = -138
+"""The record was rejected because another record in its batch is invalid. confluent-kafka has no constant for it."""
+
+_INVALID: Final = frozenset({KafkaError.INVALID_RECORD, KafkaError.INVALID_MSG_SIZE, KafkaError.POLICY_VIOLATION})
+
+RECORD_BATCH_ERRORS: Final = TOO_LARGE | _INVALID | {KafkaError.INVALID_TIMESTAMP, INVALID_DIFFERENT_RECORD}
+"""These errors reject a whole record batch. None of it is written, and any message in it may be the cause."""
+
+MISSING: Final = frozenset({KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION})
+"""These errors are retried, so that events do not have to be replayed if the topic is created a little later."""
+
+_PERMANENT: Final = (
+    TOO_LARGE | _INVALID | {KafkaError.TOPIC_EXCEPTION, KafkaError._KEY_SERIALIZATION, KafkaError._VALUE_SERIALIZATION}
+)
+"""The message itself or the topic name is invalid, so a retry cannot succeed."""
+
+_ADVICE: Final = {
+    KafkaError.TOPIC_AUTHORIZATION_FAILED: "grant the relay's user WRITE and DESCRIBE on the topic",
+    KafkaError.INVALID_TIMESTAMP: (
+        "correct the clock of the relay's host, or check the topic's message.timestamp.before.max.ms and after.max.ms"
+    ),
+    KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT: "raise the topic's message.format.version",
+    KafkaError.UNSUPPORTED_COMPRESSION_TYPE: "choose another compression.type in the relay's URL",
+}
+"""The broker rejects every message for the topic until an operator follows this advice."""
+
+_CAUSE: Final = {
+    KafkaError.INVALID_RECORD: "a compacted topic rejects events without a key, or the broker validates records",
+}
+
+_NOT_WRITTEN: Final = frozenset(
+    {
+        KafkaError.NOT_ENOUGH_REPLICAS,
+        KafkaError.LEADER_NOT_AVAILABLE,
+        KafkaError.NOT_LEADER_FOR_PARTITION,
+        KafkaError.BROKER_NOT_AVAILABLE,
+        KafkaError.KAFKA_STORAGE_ERROR,
+        KafkaError.SASL_AUTHENTICATION_FAILED,
+        KafkaError.CLUSTER_AUTHORIZATION_FAILED,
+        KafkaError._AUTHENTICATION,
+        KafkaError._QUEUE_FULL,
+    }
+)
+
+_OUTAGE: Final = frozenset(
+    {
+        KafkaError._TRANSPORT,
+        KafkaError._ALL_BROKERS_DOWN,
+        KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+        # The broker and the producer are out of sync, for example after the broker lost data. No message is at fault.
+        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,
+        KafkaError.UNKNOWN_PRODUCER_ID,
+        KafkaError.INVALID_PRODUCER_EPOCH,
+        KafkaError._FATAL,
+    }
+)
+
+PURGED_IN_FLIGHT: Final = KafkaError._PURGE_INFLIGHT
+
+_PURGED: Final = {
+    # A message that was already sent and is waiting for the client's retry is purged from the queue like an unsent one.
+    # So even this error does not prove that the broker has not stored the message.
+    KafkaError._PURGE_QUEUE: "not confirmed in time (it was waiting to be sent, perhaps again)",
+    PURGED_IN_FLIGHT: "sent and not confirmed in time",
+}
+
+
+def needs_metadata(code: int) -> bool:
+    """Return whether the cluster's metadata is needed to decide if the destination is healthy."""
+    return not {code} & (_PERMANENT | MISSING | _NOT_WRITTEN | _ADVICE.keys())
+
+
+_PARTITION_ERRORS: Final = frozenset(
+    {
+        KafkaError.NOT_ENOUGH_REPLICAS,
+        KafkaError.LEADER_NOT_AVAILABLE,
+        KafkaError.NOT_LEADER_FOR_PARTITION,
+        KafkaError.KAFKA_STORAGE_ERROR,
+    }
+)
+"""The broker is reachable, and the error affects only one partition."""
+
+
+def classify_error(code: int, text: str, *, problem: str | None = None, broker_reachable: bool = False) -> Outcome:
+    """Return the outcome for an error from a delivery report or from ``produce()``.
+
+    An unlisted error code results in ``Unknown``, because the broker may have stored the message.
+
+    Args:
+        code: The Kafka error code.
+        text: The error message.
+        problem: What is wrong with the topic, or None if it is healthy.
+        broker_reachable: ``problem`` comes from the cluster's metadata, rather than from a failed metadata request.
+    """
+    if code in _PERMANENT:
+        return Rejected(f"{text} ({_CAUSE[code]})" if code in _CAUSE else text, permanent=True)
+    if code in _ADVICE:
+        return Rejected(f"{text}: {_ADVICE[code]}", permanent=False, destination_wide=True)
+    if code in MISSING:
+        return Rejected(text, permanent=False, destination_wide=True)
+    if code in _NOT_WRITTEN:
+        return Unavailable(text, broker_reachable=code in _PARTITION_ERRORS)
+    reason = _PURGED.get(code, text)
+    if problem is not None:
+        return Unknown(f"{reason}: {problem}", destination_healthy=False, broker_reachable=broker_reachable)
+    return Unknown(reason, destination_healthy=code not in _OUTAGE and code != KafkaError._PURGE_QUEUE)

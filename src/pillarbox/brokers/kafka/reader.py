@@ -1,0 +1,189 @@
+"""Reads Kafka records: decodes their headers, and reads offset ranges without joining a consumer group."""
+
+from __future__ import annotations
+
+import gc
+import operator
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from typing import Final, cast
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka.admin import ConfigResource  # type: ignore[attr-defined]
+
+from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.brokers.kafka.client import (
+    FetchSettings,
+    KafkaClients,
+    create_consumer,
+    parse_consumer_url,
+    require_topics,
+)
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.events.destination import Destination
+from pillarbox.events.ids import decode_header, read_event_id
+from pillarbox.events.message import KEY, PACKED, unpacked
+
+Headers = list[tuple[str, str | bytes | None]]
+
+
+def readable_headers(message: Message) -> Headers:
+    """Return the record's headers. A name that is not UTF-8 is replaced with U+FFFD."""
+    try:
+        # The client returns normally with the exception still set. CPython does not check for that in a direct call
+        # once it has optimized the call, but it always checks in operator.call().
+        headers = cast("Headers", operator.call(message.headers) or [])
+    except (SystemError, UnicodeDecodeError):
+        headers = _repair_headers(message)
+    return _unpack_debezium_headers(headers) if headers and headers[-1][0] == PACKED else headers
+
+
+def _repair_headers(message: Message) -> Headers:
+    """Replace the client's cached headers after it failed to decode a name.
+
+    confluent-kafka raises once, but caches a list in which that name is a NULL pointer. Reading the name crashes the
+    interpreter. ``gc.get_referents`` skips NULL pointers, so it can tell which pairs are affected.
+    """
+    try:
+        cached = cast("Headers", operator.call(message.headers) or [])
+    except (SystemError, UnicodeDecodeError):  # this version of the client caches nothing
+        return []
+    repaired = [pair if len(gc.get_referents(pair)) == 2 else ("\ufffd", pair[1]) for pair in cached]
+    message.set_headers(repaired)
+    return repaired
+
+
+def _unpack_debezium_headers(headers: Headers) -> Headers:
+    """Convert the headers from Debezium's outbox router to the form in which a relay would have sent them."""
+    *plain, (_, packed) = headers
+    try:
+        return [*(header for header in plain if header[1] is not None), *unpacked(packed or "{}").items()]
+    except ValueError:  # the consumer will fail to decode the event and make it a dead letter
+        return headers
+
+
+def text_headers(message: Message) -> dict[str, str]:
+    """Return the headers as text. Omit headers without a value. If a name is repeated, use its last value."""
+    return {name: _to_text(name, value) for name, value in readable_headers(message) if value is not None}
+
+
+def text_key(message: Message) -> str | None:
+    """Return the record's key as text."""
+    key = message.key()
+    return None if key is None else _to_text(KEY, key)
+
+
+def _to_text(name: str, value: str | bytes) -> str:
+    return value if isinstance(value, str) else decode_header(name, value)
+
+
+READER_SETTINGS: Final = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "fetch.queue.backoff.ms": 10}
+"""The consumer settings that :func:`read_ranges` needs."""
+
+
+def fetch_offset_ranges(consumer: Consumer, topic: str, timeout: float) -> dict[int, range]:
+    """Return the offsets from the low to the high watermark of each partition."""
+    return {
+        number: range(*consumer.get_watermark_offsets(TopicPartition(topic, number), timeout=timeout))
+        for number in consumer.list_topics(topic, timeout=timeout).topics[topic].partitions
+    }
+
+
+def read_ranges(
+    consumer: Consumer, topic: str, offsets: Mapping[int, range], *, timeout: float, batch_size: int = 1_000
+) -> Iterator[list[Message]]:
+    """Yield the records in the given range of each partition, in batches.
+
+    Raises:
+        KafkaException: The client reported an error, or no record arrived for ``timeout`` seconds.
+    """
+    remaining = {number: wanted for number, wanted in offsets.items() if wanted}
+    consumer.assign([TopicPartition(topic, number, wanted.start) for number, wanted in remaining.items()])
+    deadline_at = time.monotonic() + timeout
+    while remaining:
+        assigned = set(remaining)
+        if batch := [*_select_in_range(consumer.consume(batch_size, timeout=0.05), remaining)]:
+            yield batch
+            deadline_at = time.monotonic() + timeout
+        elif remaining and time.monotonic() > deadline_at:
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"reading the topic {topic!r} timed out"))
+        if finished := assigned - remaining.keys():
+            consumer.incremental_unassign([TopicPartition(topic, number) for number in finished])
+
+
+def _select_in_range(messages: Sequence[Message], remaining: dict[int, range]) -> Iterator[Message]:
+    """Yield the messages that are in ``remaining``, and remove each partition from it when its end is reached."""
+    for message in messages:
+        number, offset, error = cast("int", message.partition()), cast("int", message.offset()), message.error()
+        if error is not None and error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+            continue  # reading assigned partitions does not need the group
+        if error is not None and error.code() != KafkaError._PARTITION_EOF:
+            raise KafkaException(error)
+        if number not in remaining:
+            continue
+        if error is None and offset in remaining[number]:
+            yield message
+        if error is not None or offset >= remaining[number][-1]:
+            del remaining[number]
+
+
+class KafkaTopicReader:
+    """Implements :class:`pillarbox.brokers.TopicReader` for Kafka. It connects on first use."""
+
+    def __init__(self, url: str, *, deadline: float = 10.0) -> None:
+        self._url = parse_consumer_url(url, {}, deadline=deadline)
+        self._deadline = deadline
+        self._clients = KafkaClients(self._url)
+        self._consumer: Consumer | None = None
+
+    def topic_of(self, destination: Destination) -> str:
+        return destination.name
+
+    def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
+        with self._connected() as consumer:
+            require_topics(self._clients, self._url, [topic], self._deadline)
+            offsets = fetch_offset_ranges(consumer, topic, self._deadline)
+            if since is not None:
+                timestamps = [TopicPartition(topic, number, int(since.timestamp() * 1_000)) for number in offsets]
+                for result in consumer.offsets_for_times(timestamps, timeout=self._deadline):
+                    if result.error is not None:
+                        raise KafkaException(result.error)
+                    end = offsets[result.partition].stop
+                    offsets[result.partition] = range(result.offset if result.offset >= 0 else end, end)
+            return offsets
+
+    def is_compacted(self, topic: str) -> bool:
+        with self._connected():
+            admin, resource = self._clients.admin(), ConfigResource(ConfigResource.Type.TOPIC, topic)
+            settings = admin.describe_configs([resource], request_timeout=self._deadline)[resource].result()
+            return "compact" in settings["cleanup.policy"].value
+
+    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
+        with self._connected() as consumer:
+            for batch in read_ranges(consumer, topic, offsets, timeout=self._deadline):
+                yield [_to_stored_record(message) for message in batch]
+
+    def close(self) -> None:
+        consumer, self._consumer = self._consumer, None
+        if consumer is not None:
+            consumer.close()
+        self._clients.close()
+
+    @contextmanager
+    def _connected(self) -> Iterator[Consumer]:
+        try:
+            if self._consumer is None:
+                self._clients.connect(self._deadline)
+                self._consumer = create_consumer(
+                    self._url, "pillarbox.browser", FetchSettings(prefetch=20_000), READER_SETTINGS
+                )
+            yield self._consumer
+        except KafkaException as error:
+            raise BrokerUnavailableError(f"Kafka at {self._url.redacted}: {self._clients.reason(error)}.") from error
+
+
+def _to_stored_record(message: Message) -> StoredRecord:
+    partition, offset = cast("int", message.partition()), cast("int", message.offset())
+    return StoredRecord(read_event_id(text_headers(message)), partition, offset, message.timestamp()[1] / 1_000)
