@@ -83,7 +83,7 @@ Outcome = Confirmed | Rejected | Unavailable | Unknown | Withheld
 """The result of trying to publish one message."""
 
 InFlightBatch = Callable[[float], list[Outcome] | None]
-"""Waits for a started batch for up to the given number of seconds. Returns its outcomes, or None if it is unfinished."""
+"""Waits for a started batch for up to the given seconds. Returns its outcomes, or None if it is still in flight."""
 
 
 class PublisherCapabilities(NamedTuple):

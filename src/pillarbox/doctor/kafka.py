@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec, ResourceType  # type: ignore[attr-defined]
 
-from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, make_client
+from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, create_consumer
 from pillarbox.brokers.kafka.reader import readable_headers
-from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, replication_of
+from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, build_replication
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.doctor.check import NotVisible
 from pillarbox.doctor.patience import ANSWER_SECONDS
@@ -57,7 +57,7 @@ def topics(url: str, destinations: Sequence[Destination]) -> dict[str, Topic | N
         for topic, answer in answers.items():
             config = _config(answer)
             needed = int(config[MIN_IN_SYNC]) if config and MIN_IN_SYNC in config else None
-            found[topic.name] = Topic(replication_of(topic.name, there[topic.name], needed), config)
+            found[topic.name] = Topic(build_replication(topic.name, there[topic.name], needed), config)
     return found
 
 
@@ -76,7 +76,7 @@ def tails(url: str, destinations: Sequence[Destination]) -> dict[str, Tail]:
             starts.append(TopicPartition(place.topic, place.partition, offset))
         more = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
         with closing(
-            make_client(parse_kafka_url(url, deadline=ANSWER_SECONDS), _GROUP, FetchSettings(), more)
+            create_consumer(parse_kafka_url(url, deadline=ANSWER_SECONDS), _GROUP, FetchSettings(), more)
         ) as reader:
             return _read(reader, starts)
 

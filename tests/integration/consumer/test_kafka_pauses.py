@@ -21,13 +21,13 @@ def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
 
     def member() -> KafkaSource:
         source = KafkaSource(kafka_url, world.consumer, [world.source])
-        source._unasked = DelayedMessages(max_messages=1)
+        source._buffered = DelayedMessages(max_messages=1)
         source.open()
         return source
 
     first = member()
     world.send(*[world.message(n, key=f"k{n}") for n in range(30)])
-    wait_until(lambda: (first.poll(0.1, 0), first._unasked.full and first._paused)[1])
+    wait_until(lambda: (first.poll(0.1, 0), first._buffered.full and first._paused)[1])
     everything = set(first._partitions.held)
     second = member()
     wait_until(lambda: (first.poll(0.05, 0), second.poll(0.05, 0), second._partitions.held)[2])

@@ -16,4 +16,4 @@ def test_a_search_that_runs_out_of_time_is_not_begun_again_by_the_next_call() ->
         client.limit_batches(1)
         topics = Mock(unprimed=lambda _names: {})
         EpochSender(client, topics, KafkaBatch([MESSAGE], deadline_at=time.monotonic() + 0.3), lambda *_: False).run()
-        assert client.looks_for_a_culprit
+        assert client.is_isolating_invalid_record

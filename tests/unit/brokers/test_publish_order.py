@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from pillarbox.brokers.kafka.client import PRIMED_FOR, PrimedPartitions
+from pillarbox.brokers.kafka.client import PRIMED_SECONDS, PrimedPartitions
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
@@ -100,9 +100,9 @@ def test_failures_injected_in_memory_stop_their_key() -> None:
 
 def test_a_partition_is_primed_by_a_confirm_and_not_for_ever() -> None:
     now = [1_000.0]
-    primed = PrimedPartitions(by_murmur2=True, monotonic=lambda: now[0])
+    primed = PrimedPartitions(uses_murmur2=True, monotonic=lambda: now[0])
     primed.mark("t", 3)
-    now[0] += PRIMED_FOR - 1
+    now[0] += PRIMED_SECONDS - 1
     primed.mark("t", 4)
     assert primed.partitions("t") == {3, 4}
     now[0] += 2
@@ -112,6 +112,6 @@ def test_a_partition_is_primed_by_a_confirm_and_not_for_ever() -> None:
 
 
 def test_where_a_key_goes_is_known_for_the_partitioner_of_java_only() -> None:
-    assert PrimedPartitions(by_murmur2=True).partition_of("order-7", 6) in range(6)
-    assert PrimedPartitions(by_murmur2=True).partition_of("order-7", 0) is None
-    assert PrimedPartitions(by_murmur2=False).partition_of("order-7", 6) is None
+    assert PrimedPartitions(uses_murmur2=True).partition_of("order-7", 6) in range(6)
+    assert PrimedPartitions(uses_murmur2=True).partition_of("order-7", 0) is None
+    assert PrimedPartitions(uses_murmur2=False).partition_of("order-7", 6) is None

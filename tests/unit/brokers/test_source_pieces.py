@@ -20,7 +20,7 @@ def test_whatever_the_order_of_finishing_only_what_has_no_gap_before_it_is_commi
 ) -> None:
     partitions = PartitionTracker()
     partitions.assigned([PLACE])
-    positions = [partitions.hand_out(PLACE, offset) for offset in range(8)]
+    positions = [partitions.record_delivery(PLACE, offset) for offset in range(8)]
     committed = 0
     for offset in order[:finished]:
         position = positions[offset]
@@ -33,9 +33,9 @@ def test_whatever_the_order_of_finishing_only_what_has_no_gap_before_it_is_commi
 def test_a_topic_made_again_counts_anew_and_what_was_in_hand_of_the_old_one_is_finished_here() -> None:
     partitions, place = PartitionTracker(), ("orders", 0)
     partitions.assigned([place])
-    old = [partitions.hand_out(place, offset) for offset in range(300)]
+    old = [partitions.record_delivery(place, offset) for offset in range(300)]
     partitions.finish(one for one in old[:299] if one)
-    new = [partitions.hand_out(place, offset) for offset in range(35)]
+    new = [partitions.record_delivery(place, offset) for offset in range(35)]
     assert partitions.finish(one for one in new if one) == {place: 35}
     assert old[299]
     assert partitions.owns(old[299]), "nobody else will ever get it"
@@ -45,10 +45,10 @@ def test_a_topic_made_again_counts_anew_and_what_was_in_hand_of_the_old_one_is_f
 def test_what_was_handed_out_before_a_partition_left_and_came_back_moves_nothing() -> None:
     partitions = PartitionTracker()
     partitions.assigned([PLACE])
-    before = partitions.hand_out(PLACE, 5)
+    before = partitions.record_delivery(PLACE, 5)
     assert before is not None
     assert partitions.revoked([PLACE]) == 1
-    assert partitions.hand_out(PLACE, 6) is None
+    assert partitions.record_delivery(PLACE, 6) is None
     partitions.assigned([PLACE])
     assert not partitions.owns(before)
     assert partitions.finish([before]) == {}

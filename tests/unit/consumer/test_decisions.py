@@ -142,7 +142,7 @@ def test_a_kafka_header_whose_name_is_no_text_stops_nobody() -> None:
 def test_the_offset_to_commit_is_below_everything_unfinished() -> None:
     partitions = PartitionTracker()
     partitions.assigned([PLACE])
-    five, six, seven = (partitions.hand_out(PLACE, offset) for offset in (5, 6, 7))
+    five, six, seven = (partitions.record_delivery(PLACE, offset) for offset in (5, 6, 7))
     assert five is not None
     assert six is not None
     assert seven is not None
@@ -154,13 +154,13 @@ def test_the_offset_to_commit_is_below_everything_unfinished() -> None:
 def test_nothing_that_was_handed_out_before_a_revocation_is_committed_after_it() -> None:
     partitions = PartitionTracker()
     partitions.assigned([PLACE])
-    before = partitions.hand_out(PLACE, 5)
+    before = partitions.record_delivery(PLACE, 5)
     assert before is not None
     assert partitions.owns(before)
     assert partitions.revoked([PLACE]) == 1
     assert not partitions.owns(before)
     assert partitions.finish([before]) == {}
-    assert partitions.hand_out(PLACE, 6) is None
+    assert partitions.record_delivery(PLACE, 6) is None
     partitions.assigned([PLACE])  # back again: another holding
     assert not partitions.owns(before)
     assert partitions.finish([before]) == {}

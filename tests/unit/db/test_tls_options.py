@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.brokers.kafka.client import read_url
+from pillarbox.brokers.kafka.client import parse_consumer_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
@@ -50,9 +50,9 @@ def test_a_tls_option_without_effect_is_refused(url: str, reason: str) -> None:
 
 
 def test_a_kafka_consumers_url_and_config_are_checked_together() -> None:
-    read_url("kafka://host?ssl.ca.location=ca.pem", {"security.protocol": "ssl"}, deadline=1)
+    parse_consumer_url("kafka://host?ssl.ca.location=ca.pem", {"security.protocol": "ssl"}, deadline=1)
     with pytest.raises(InvalidUrlError, match="without TLS"):
-        read_url("kafka://host", {"ssl.ca.location": "ca.pem"}, deadline=1)
+        parse_consumer_url("kafka://host", {"ssl.ca.location": "ca.pem"}, deadline=1)
 
 
 class RedirectToHttp(BaseHTTPRequestHandler):

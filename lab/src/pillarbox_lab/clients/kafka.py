@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libversion, version
 
-from pillarbox.brokers.kafka.client import FetchSettings, make_client
+from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.events.destination import Destination
 from pillarbox.testing.faults import reach
@@ -121,7 +121,7 @@ def processor(url: str, group: str, topic: str, config: Mapping[str, Any]) -> It
     producer = Producer({**parsed.config, "transactional.id": group})
     producer.init_transactions(2 * _DEADLINE)
     with closing(
-        make_client(parsed, group, FetchSettings(), {**config, "isolation.level": "read_committed"})
+        create_consumer(parsed, group, FetchSettings(), {**config, "isolation.level": "read_committed"})
     ) as consumer:
         consumer.subscribe([topic])
         yield consumer, producer

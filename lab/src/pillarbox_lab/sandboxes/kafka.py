@@ -23,7 +23,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # documented,
     ResourceType,
 )
 
-from pillarbox.brokers.kafka.client import FetchSettings, make_client
+from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.reader import text_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, observe_topics
 from pillarbox.brokers.kafka.url import KafkaUrl
@@ -222,7 +222,7 @@ def ends_of(config: dict[str, Any], topic: str) -> dict[int, int]:
 def _reader(config: dict[str, Any], isolation: str) -> Iterator[Consumer]:
     own = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "isolation.level": isolation}
     # The client wants a group; nothing is subscribed to or committed under it.
-    reader = make_client(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", FetchSettings(), own)
+    reader = create_consumer(KafkaUrl(config, "Kafka"), "pillarbox_lab_reader", FetchSettings(), own)
     try:
         yield reader
     except KafkaException as error:

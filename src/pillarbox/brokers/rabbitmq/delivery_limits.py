@@ -74,8 +74,8 @@ async def refuse_delivery_limits(
             api_error = f" Policies could not be checked: {error.message}"
         if problems[name]:
             raise DeliveryLimitError(
-                f"The queue {name!r} at {url.redacted} {problems[name]}. RabbitMQ counts a delivery each time a consumer
-                " f"stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
+                f"The queue {name!r} at {url.redacted} {problems[name]}. RabbitMQ counts a delivery each time a consumer "
+                f"stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
             )
     return limits
 
