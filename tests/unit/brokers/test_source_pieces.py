@@ -75,7 +75,7 @@ def test_a_store_of_delayed_messages_says_when_it_is_full_and_forgets_what_was_t
     assert delayed.full
     delayed.drop_revoked(lambda incoming: incoming.position != 1)
     assert not delayed.full
-    assert delayed.seconds_until_next(now=5.0, at_most=60.0) == pytest.approx(3.0)
+    assert delayed.seconds_until_next(now=5.0, limit=60.0) == pytest.approx(3.0)
     assert [one.position for one in delayed.take(now=20.0, limit=9)] == [2, 0]
     delayed.add(messages[0]._replace(body=b"x" * 100), due=0.0)
     assert delayed.full

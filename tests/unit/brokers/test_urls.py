@@ -115,7 +115,7 @@ def test_a_kafka_URL_names_brokers_and_passes_options_on() -> None:
 
 
 def test_PB_002_a_kafka_partitioner_that_scatters_keys_is_refused_at_once() -> None:
-    with pytest.raises(InvalidUrlError, match="scatters"):
+    with pytest.raises(InvalidUrlError, match="spreads a key"):
         make_publisher("kafka://h?partitioner=random")
 
 

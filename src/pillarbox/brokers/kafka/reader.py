@@ -24,7 +24,7 @@ from pillarbox.brokers.kafka.client import (
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.ids import decode_header, read_event_id
-from pillarbox.events.message import KEY, PACKED, unpacked
+from pillarbox.events.message import KEY, PACKED, unpack_headers
 
 Headers = list[tuple[str, str | bytes | None]]
 
@@ -59,7 +59,7 @@ def _unpack_debezium_headers(headers: Headers) -> Headers:
     """Convert the headers from Debezium's outbox router to the form in which a relay would have sent them."""
     *plain, (_, packed) = headers
     try:
-        return [*(header for header in plain if header[1] is not None), *unpacked(packed or "{}").items()]
+        return [*(header for header in plain if header[1] is not None), *unpack_headers(packed or "{}").items()]
     except ValueError:  # the consumer will fail to decode the event and make it a dead letter
         return headers
 
