@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from pillarbox.application import Pillarbox
     from pillarbox.consumer import Consumer, ConsumerSettings, FailurePolicy, Received
     from pillarbox.db.engines import sqlite_engine, use_explicit_begin
-    from pillarbox.db.migrations.install import include_object, install
-    from pillarbox.db.migrations.metadata import tables
+    from pillarbox.db.migrations.install import install
+    from pillarbox.db.migrations.metadata import include_object, tables
     from pillarbox.errors import PillarboxError, PillarboxWarning
     from pillarbox.events.destination import Destination, Exchange, Topic
     from pillarbox.events.event import Event
@@ -52,7 +52,7 @@ _WHERE = {
     "Topic": "pillarbox.events.destination",
     "after_commit": "pillarbox.outbox.after_commit",
     "event_type": "pillarbox.events.types",
-    "include_object": "pillarbox.db.migrations.install",
+    "include_object": "pillarbox.db.migrations.metadata",
     "install": "pillarbox.db.migrations.install",
     "relay_for": "pillarbox.relay_factory",
     "sqlite_engine": "pillarbox.db.engines",

@@ -16,7 +16,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from pillarbox.db.credentials import Database, copy_credentials, for_sync_driver, url_of
 from pillarbox.db.errors import mask_database_url, missing_driver, parse_url, translate_error
-from pillarbox.db.naming import dedicate
+from pillarbox.db.naming import set_table_prefix
 from pillarbox.db.pooler import support_poolers
 from pillarbox.db.tls import enforce_tls
 from pillarbox.errors import InvalidUrlError
@@ -76,7 +76,7 @@ def relay_engine(
     'sqlite'
     """
     engine = _relay_engine(database, pool_size, timeouts or Timeouts())
-    dedicate(engine, table_prefix)
+    set_table_prefix(engine, table_prefix)
     return engine
 
 

@@ -1,10 +1,10 @@
-"""A prefix before every name of an outbox: `shop_outbox_event` and `billing_outbox_event`, side by side in one schema.
+"""Table prefixes, which let several outboxes share a schema, such as ``shop_outbox_event`` and ``crm_outbox_event``.
 
-All statements of this package say ``outbox_event``. The prefix is put in where a statement leaves for the driver, in
-one place: by a listener on engines that serve one outbox alone (:func:`prefixed`), by the executor of ``add`` on the
-caller's own connection (:mod:`.write`). Without a prefix neither does anything.
+All SQL in Pillarbox is written with the plain names, such as ``outbox_event``. The prefix is inserted just before a
+statement goes to the driver. On Pillarbox's own engines an event listener does this (see :func:`with_table_prefix`).
+On the application's connections, ``Outbox.add`` does it.
 
-The inbox has no prefix: its rows are told apart by the consumer's name.
+The inbox tables never have a prefix, because their rows already contain the consumer's name.
 """
 
 from __future__ import annotations
@@ -21,163 +21,172 @@ from sqlalchemy import Connection, Dialect, Engine, event
 from pillarbox.errors import ConfigError, InvalidTablePrefixError
 
 MAX_PREFIX_LENGTH: Final = 32
-"""PostgreSQL cuts names at 63 bytes, and the longest that it makes of ours, `outbox_archive_delivery_pkey`, has 28."""
+"""PostgreSQL truncates names to 63 bytes, and the longest name, ``outbox_archive_delivery_pkey``, has 28."""
+
+MAX_CACHED_SQL_LENGTH: Final = 4_096
+"""Longer statements are not cached. They contain lists of values, so they rarely repeat."""
 
 NAMES: Final = frozenset(
     {
-        # Tables and the view.
+        # The tables and the view.
         *("outbox_event", "outbox_ready", "outbox_parked", "outbox_partition", "outbox_hold", "outbox_relay"),
         *("outbox_receipt", "outbox_replay", "outbox_meta", "outbox_status", "outbox_alembic"),
         *("outbox_archive", "outbox_archive_delivery", "outbox_stats", "outbox_attempt", "outbox_incident"),
         *("outbox_log", "outbox_range"),
-        # Indexes and constraints: on PostgreSQL and SQLite, and those of checks on MySQL, names of the whole schema.
+        # Indexes and constraints, whose names most databases require to be unique in the whole schema.
         *("outbox_event_event_id", "outbox_ready_partition", "outbox_parked_due", "outbox_parked_state"),
         *("outbox_hold_mode", "outbox_replay_event", "outbox_alembic_pkc", "outbox_incident_kind"),
     }
 )
-"""Everything that a prefix goes before. A column or an alias must not be called like one of them."""
+"""Every name that gets the prefix. Never use one of them as a column name or an alias."""
 
-OPTION: Final = "pillarbox_naming"
-"""Execution option of an engine whose statements are translated."""
-
-_PREFIX: Final = re.compile(r"[a-z][a-z0-9_]*")
-_SCHEMA: Final = re.compile(r"[\w$-]+")
-# It begins with a fixed text, for which the expression engine has a quick search; what comes before is looked at after.
-_NAME: Final = re.compile(
+_NAMING_OPTION: Final = "pillarbox_naming"  # The execution option in which an engine stores its Naming.
+_VALID_PREFIX: Final = re.compile(r"[a-z][a-z0-9_]*")
+_VALID_SCHEMA: Final = re.compile(r"[\w$-]+")
+# A pattern that starts with literal text is searched much faster, so the word boundary is checked with a lookbehind.
+_NAME_PATTERN: Final = re.compile(
     rf"outbox_(?<!\woutbox_)(?:{'|'.join(sorted(name.removeprefix('outbox_') for name in NAMES))})(?!\w)"
 )
-_KEPT: Final = 4_096
-"""Longer statements are made anew each time (lists of ids): to translate them is cheap beside running them."""
 
 
 class Naming:
-    """One outbox's way to say the names: ``naming(sql)`` for a statement, ``naming.name(…)`` for a name alone.
-
-    ``schema`` is where the application's connections find the tables, whatever their search_path says (on MySQL and
-    MariaDB: a database); :meth:`on` a dialect puts it in. Raises InvalidTablePrefixError (PB-033) unless the prefix is a-z, 0-9
-    and _, begins with a letter, and leaves room; ConfigError (PB-001) for what can be no schema.
+    """The table prefix and schema of one outbox. Call it with a SQL statement to insert the prefix.
 
     >>> Naming("shop_")("SELECT MAX(id) FROM outbox_event")
     'SELECT MAX(id) FROM shop_outbox_event'
+
+    Attributes:
+        prefix: The table prefix, or an empty string.
+        schema: The schema that contains the tables (on MySQL, the database), or an empty string for the default.
+        qualifier: The text that is inserted before each name. It includes the schema only after :meth:`with_schema`.
+
+    Raises:
+        InvalidTablePrefixError: The prefix is not valid (PB-033).
+        ConfigError: The schema name is not valid (PB-001).
     """
 
-    __slots__ = ("front", "prefix", "schema")
+    __slots__ = ("prefix", "qualifier", "schema")
 
     def __init__(self, prefix: str = "", schema: str = "") -> None:
-        self.prefix = self.front = check_prefix(prefix)
+        self.prefix = self.qualifier = check_prefix(prefix)
         self.schema = schema
-        if schema and not _SCHEMA.fullmatch(schema):
-            raise ConfigError(f"{schema!r} is no name of a schema.", fix="Pass the name alone, without quotes.")
+        if schema and not _VALID_SCHEMA.fullmatch(schema):
+            raise ConfigError(f"{schema!r} is not a valid schema name.", fix="Pass only the name, without quotes.")
 
     def __call__(self, sql: str) -> str:
-        if not self.front:
+        if not self.qualifier:
             return sql
-        return _kept(sql, self.front) if len(sql) <= _KEPT else add_prefix(sql, self.front)
+        if len(sql) <= MAX_CACHED_SQL_LENGTH:
+            return _add_prefix_cached(sql, self.qualifier)
+        return add_prefix(sql, self.qualifier)
 
-    def on(self, dialect: Dialect) -> Naming:
-        """The same with the schema before every name, for statements that name nothing but tables."""
+    def with_schema(self, dialect: Dialect) -> Naming:
+        """Return a copy that also inserts the schema. Use it only for statements that name no index or constraint."""
         if not self.schema:
             return self
-        found = Naming(self.prefix, self.schema)
-        found.front = f"{dialect.identifier_preparer.quote_identifier(self.schema)}.{self.prefix}"
-        return found
+        qualified = Naming(self.prefix, self.schema)
+        qualified.qualifier = f"{dialect.identifier_preparer.quote_identifier(self.schema)}.{self.prefix}"
+        return qualified
 
     def name(self, name: str) -> str:
-        """One of :data:`NAMES` as the database knows it; others, of the inbox, as they are."""
+        """Add the prefix to one of :data:`NAMES`. Other names, such as those of the inbox, are returned unchanged."""
         return self.prefix + name if name in NAMES else name
 
-    def ours(self, name: str) -> str:
-        """The other way round."""
+    def strip_prefix(self, name: str) -> str:
+        """Remove the prefix from a name."""
         return name.removeprefix(self.prefix)
 
     def number(self, base: int) -> int:
-        """``base``, the number of an advisory lock, for this outbox alone (64 bits, signed)."""
+        """Return this outbox's key, a signed 64-bit integer, for the PostgreSQL advisory lock numbered ``base``."""
         if not self.prefix:
             return base
         return int.from_bytes(hashlib.sha256(f"{base} {self.prefix}".encode()).digest()[:8], signed=True)
 
-    def mysql_lock(self, kind: str) -> str:
-        """SQL for the name of a user lock. Such names are server-wide and have at most 64 characters, hence a hash of
-        the database's name (MySQL 9.7 has no MD5)."""
-        place = f"CONCAT(DATABASE(), '/{self.prefix}')" if self.prefix else "DATABASE()"
-        return f"CONCAT('{kind}', LEFT(SHA2({place}, 256), 40))"
+    def mysql_lock(self, base: str) -> str:
+        """Return SQL for this outbox's name for the MySQL lock named ``base``.
+
+        Lock names are server-wide and limited to 64 characters, so the name includes a hash of the database's name.
+        The hash is SHA-2 because MySQL 9.7 has no MD5.
+        """
+        outbox = f"CONCAT(DATABASE(), '/{self.prefix}')" if self.prefix else "DATABASE()"
+        return f"CONCAT('{base}', LEFT(SHA2({outbox}, 256), 40))"
 
 
 def check_prefix(prefix: str) -> str:
-    """The prefix itself, or InvalidTablePrefixError (PB-033)."""
-    if prefix and not (_PREFIX.fullmatch(prefix) and len(prefix) <= MAX_PREFIX_LENGTH):
-        raise InvalidTablePrefixError(f"{prefix[:80]!r} is no table prefix.")
+    """Return the prefix if it is valid, or raise InvalidTablePrefixError (PB-033)."""
+    if prefix and not (_VALID_PREFIX.fullmatch(prefix) and len(prefix) <= MAX_PREFIX_LENGTH):
+        raise InvalidTablePrefixError(f"{prefix[:80]!r} is not a valid table prefix.")
     return prefix
 
 
 PLAIN: Final = Naming()
-"""Without a prefix."""
+"""The naming of an outbox without a prefix or schema."""
 
 
-def with_table_prefix(engine: Engine, prefix: str) -> Engine:
-    """The engine as an outbox with this prefix needs it: a copy on the same pool, whose statements are translated.
-
-    Raises InvalidTablePrefixError (PB-033), also for a copy that has another prefix already.
-    """
-    naming, had = Naming(prefix), naming_of(engine)
-    if had.prefix == naming.prefix or not naming.prefix:
-        return engine
-    if had.prefix:
-        raise InvalidTablePrefixError(
-            f"The engine is for the prefix {had.prefix!r}, not {prefix!r}.", fix="Make another engine."
-        )
-    copy = engine.execution_options()
-    dedicate(copy, prefix)
-    return copy
+def add_prefix(sql: str, qualifier: str) -> str:
+    """Insert ``qualifier`` before each of :data:`NAMES` in a statement."""
+    return _NAME_PATTERN.sub(rf"{qualifier}\g<0>", sql) if "outbox_" in sql else sql
 
 
-def dedicate(engine: Engine, prefix: str) -> None:
-    """Let the engine itself serve the outbox with this prefix, and no other: a little cheaper for each statement than a
-    copy, whose events SQLAlchemy joins from two. Raises InvalidTablePrefixError (PB-033)."""
-    naming = Naming(prefix)
-    if not prefix:
-        return
-    engine.update_execution_options(**{OPTION: naming})
-    event.listen(engine, "before_cursor_execute", _translator(naming), retval=True)
-
-
-@contextmanager
-def speaking(connection: Connection, naming: Naming) -> Iterator[None]:
-    """Let a connection of the application's serve the outbox with this naming, for a while."""
-    before = naming_of(connection)
-    if before.prefix == naming.prefix:
-        yield
-        return
-    translate = _translator(naming)
-    connection.execution_options(**{OPTION: naming})
-    event.listen(connection, "before_cursor_execute", translate, retval=True)
-    try:
-        yield
-    finally:
-        event.remove(connection, "before_cursor_execute", translate)
-        connection.execution_options(**{OPTION: before})
-
-
-def _translator(naming: Naming) -> Callable[..., tuple[str, Any]]:
-    def translate(
-        _connection: Any, _cursor: Any, sql: str, parameters: Any, _context: Any, _many: bool
-    ) -> tuple[str, Any]:
-        return naming(sql), parameters
-
-    return translate
+_add_prefix_cached: Final = lru_cache(maxsize=1_024)(add_prefix)
 
 
 def naming_of(source: Connection | Engine) -> Naming:
-    """How the engine, or the connection's engine, says the names."""
-    found: Naming = source.get_execution_options().get(OPTION, PLAIN)
-    return found
+    """Return the naming that an engine or connection applies to its statements."""
+    naming: Naming = source.get_execution_options().get(_NAMING_OPTION, PLAIN)
+    return naming
 
 
-@lru_cache(maxsize=1_024)
-def _kept(sql: str, front: str) -> str:
-    return add_prefix(sql, front)
+def with_table_prefix(engine: Engine, prefix: str) -> Engine:
+    """Return an engine that inserts this prefix: either ``engine`` itself, or a copy that shares its pool.
+
+    Raises:
+        InvalidTablePrefixError: The prefix is not valid, or the engine already has a different prefix (PB-033).
+    """
+    current_prefix = naming_of(engine).prefix
+    if not check_prefix(prefix) or prefix == current_prefix:
+        return engine
+    if current_prefix:
+        raise InvalidTablePrefixError(
+            f"The engine uses the table prefix {current_prefix!r}, not {prefix!r}.", fix="Create another engine."
+        )
+    copy = engine.execution_options()
+    set_table_prefix(copy, prefix)
+    return copy
 
 
-def add_prefix(sql: str, front: str) -> str:
-    """The statement with ``front`` before each of :data:`NAMES`."""
-    return _NAME.sub(rf"{front}\g<0>", sql) if "outbox_" in sql else sql
+def set_table_prefix(engine: Engine, prefix: str) -> None:
+    """Make an engine insert this prefix from now on.
+
+    Its statements run slightly faster than those of a copy, for which SQLAlchemy merges two lists of listeners.
+    """
+    if prefix:
+        naming = Naming(prefix)
+        engine.update_execution_options(**{_NAMING_OPTION: naming})
+        event.listen(engine, "before_cursor_execute", _make_listener(naming), retval=True)
+
+
+@contextmanager
+def temporary_naming(connection: Connection, naming: Naming) -> Iterator[None]:
+    """Make an application's connection insert a table prefix for the duration of the block."""
+    previous = naming_of(connection)
+    if previous.prefix == naming.prefix:
+        yield
+        return
+    listener = _make_listener(naming)
+    connection.execution_options(**{_NAMING_OPTION: naming})
+    event.listen(connection, "before_cursor_execute", listener, retval=True)
+    try:
+        yield
+    finally:
+        event.remove(connection, "before_cursor_execute", listener)
+        connection.execution_options(**{_NAMING_OPTION: previous})
+
+
+def _make_listener(naming: Naming) -> Callable[..., tuple[str, Any]]:
+    def insert_prefix(
+        _connection: Any, _cursor: Any, sql: str, parameters: Any, _context: Any, _executemany: bool
+    ) -> tuple[str, Any]:
+        return naming(sql), parameters
+
+    return insert_prefix

@@ -1,25 +1,10 @@
-"""The tables, as SQLAlchemy Core knows them. One place for names, keys and types; migrations create exactly this.
+"""The definitions of all Pillarbox tables, and the limits of their columns. ``docs/tables.md`` describes their use.
 
-* ``outbox_event``    one immutable row per event, append-only; what change data capture reads.
-* ``outbox_ready``    one narrow row per event and destination that can go now: the hot table, no secondary index.
-* ``outbox_parked``   what cannot go now: RETRY and SCHEDULED (later), HELD (behind another one), DEAD, DISCARDED.
-* ``outbox_partition`` who owns each partition, under which token and nonce, and how far it is settled.
-* ``outbox_hold``     holds: keys (or whole destinations) whose later events wait, and why.
-* ``outbox_relay``    the relays that live, what each is doing, since when and why.
-* ``outbox_stats``   one row a minute and destination in which something was sent or waited.
-* ``outbox_attempt``  one row for each send that was charged or got no answer.
-* ``outbox_incident``     what relays noticed and what people said: kept where the next person looks.
-* ``outbox_receipt``  what was sent, when, by whom, to which partition and offset. SENT is what a receipt says.
-* ``outbox_range``    the same for a run of ids that were sent from the log.
-* ``outbox_log``      one row while the log is the source: how far it is read.
-* ``outbox_replay``   one row per replay of a dead letter: who, when, why, and what had failed.
-* ``outbox_meta``     one row: schema version, number of partitions, hash name and mode.
-* ``inbox_event``     what each consumer has applied; may live in another database, like the next two.
-* ``inbox_effect``    what a handler did outside the database: one row per event, consumer and step.
-* ``inbox_resolution`` what people decided about effects in doubt: who, when, why.
+Work tables have no foreign key to ``outbox_event``, because deleting an event would then lock index gaps in the nearly
+empty ``outbox_ready`` and block writers.
 
-No foreign key from ready to event: deleting parents would lock gaps of a nearly empty hot table.
-Lock order everywhere: partition, key_hash, ready/parked by primary key, event, receipt.
+To avoid deadlocks, every transaction takes its locks in this order: partition, hold, ready and parked rows (by primary
+key), event, receipt.
 """
 
 from __future__ import annotations
@@ -46,390 +31,401 @@ from sqlalchemy.types import TypeEngine
 
 from pillarbox.masking import mask_url
 
-SCHEMA_VERSION: Final = 3
-VERSION_TABLE: Final = "outbox_alembic"
-"""Alembic's own bookkeeping for these tables; users' Alembic keeps its own."""
+SCHEMA_VERSION: Final = 4
+"""The value of ``outbox_meta.schema_version`` that this release works with. Only incompatible migrations change it."""
 
+FIRST_RELEASED_SCHEMA_VERSION: Final = 4
+"""Lower versions were created by development checkouts and cannot be migrated."""
+
+VERSION_TABLE: Final = "outbox_alembic"
 INBOX_VERSION_TABLE: Final = "inbox_alembic"
+"""Alembic's version tables for the outbox and the inbox, separate from the application's ``alembic_version``."""
 
 NEVER: Final = "1970-01-01 00:00:00"
-"""``leased_until`` of a partition nobody holds: never NULL, so that new and expired rows are one predicate."""
+"""The ``leased_until`` of a partition without an owner. Unlike NULL, it matches the condition for an expired lease."""
 
-# Row ids: SQLite only auto-numbers INTEGER. Text columns compare as bytes, so that `a` and `A` are two keys.
-_id = BigInteger().with_variant(sqlite.INTEGER(), "sqlite")
-_moment = (
+MAX_ERROR: Final = 2_000
+"""The maximum length of a stored error message, in characters."""
+
+MAX_ATTEMPTS: Final = 32_767
+"""The largest attempt count that fits in a SMALLINT column."""
+
+MAX_RANGE_LENGTH: Final = 2_000
+"""The maximum number of IDs in one ``outbox_range`` row. It bounds the index scan that finds an event's range."""
+
+
+def sanitize_text(value: str) -> str:
+    """Truncate a text and escape NUL characters and lone surrogates, so that every database can store it.
+
+    One error message that cannot be stored would otherwise prevent its whole batch from ever being settled.
+    """
+    return value[:MAX_ERROR].replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_ERROR]
+
+
+def sanitize_error(error: str) -> str:
+    """Like :func:`sanitize_text`, but also mask URLs, because client libraries may quote them with credentials."""
+    return sanitize_text(mask_url(error, MAX_ERROR))
+
+
+# Column types. MySQL's text columns use binary collations, so that "a" and "A" are different keys.
+
+_ROW_ID: Final = BigInteger().with_variant(sqlite.INTEGER(), "sqlite")  # SQLite only auto-increments INTEGER.
+_TIMESTAMP: Final = (
     DateTime()
     .with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
     .with_variant(postgresql.TIMESTAMP(timezone=True, precision=6), "postgresql")
 )
-_blob = LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")
-
-
-def _mysql_text(length: int, charset: str) -> mysql.VARCHAR:
-    collation = "utf8mb4_bin" if charset == "utf8mb4" else "ascii_bin"
-    return mysql.VARCHAR(length, charset=charset, collation=collation)
-
-
-def _text(length: int) -> TypeEngine[str]:
-    return String(length).with_variant(_mysql_text(length, "utf8mb4"), "mysql", "mariadb")
-
-
-def _ascii(length: int) -> TypeEngine[str]:
-    return String(length).with_variant(_mysql_text(length, "ascii"), "mysql", "mariadb")
-
-
-def _bytewise(found: TypeEngine[str]) -> TypeEngine[str]:
-    """A text in a key. On PostgreSQL it would be in the order of the database's collation, which may change below the
-    data (another image, libc or ICU): the index would no longer find what stands in it."""
-    length = getattr(found, "length", None)
-    return found.with_variant(postgresql.VARCHAR(length, collation="C"), "postgresql")
-
-
-_mysql_long_text = mysql.MEDIUMTEXT(charset="utf8mb4", collation="utf8mb4_bin")
-_long_text = Text().with_variant(_mysql_long_text, "mysql", "mariadb")
-_engine: dict[str, Any] = {
+_BLOB: Final = LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")
+_LONG_TEXT: Final = Text().with_variant(
+    mysql.MEDIUMTEXT(charset="utf8mb4", collation="utf8mb4_bin"), "mysql", "mariadb"
+)
+_INNODB: Final[dict[str, Any]] = {
     "mysql_engine": "InnoDB",
     "mariadb_engine": "InnoDB",
     "mysql_row_format": "DYNAMIC",
     "mariadb_row_format": "DYNAMIC",
 }
 
-SINCE: Final = "since"
-_SINCE_2: Final = {SINCE: 2}  # columns that an older outbox lacks
-_SINCE_3: Final = {SINCE: 3}
+
+def _text(length: int, *, charset: str = "utf8mb4", indexed: bool = False) -> TypeEngine[str]:
+    """Return a VARCHAR type.
+
+    On PostgreSQL, an ``indexed`` column gets the collation "C". The database's default collation can change with a new
+    version of libc or ICU, after which an index in the old order no longer finds its rows.
+    """
+    for_mysql = mysql.VARCHAR(length, charset=charset, collation=f"{charset}_bin")
+    varchar = String(length).with_variant(for_mysql, "mysql", "mariadb")
+    return varchar.with_variant(postgresql.VARCHAR(length, collation="C"), "postgresql") if indexed else varchar
+
+
+def _ascii(length: int, *, indexed: bool = False) -> TypeEngine[str]:
+    return _text(length, charset="ascii", indexed=indexed)
+
+
+# The outbox
 
 outbox_metadata = MetaData()
-inbox_metadata = MetaData()
 
+# One immutable row for each event. This is the table that CDC reads.
 outbox_event = Table(
     "outbox_event",
     outbox_metadata,
-    Column("id", _id, primary_key=True, autoincrement=True),
-    Column("event_id", _bytewise(_ascii(36)), nullable=False),  # UUID in text form: readable, and CDC sends it as it is
+    Column("id", _ROW_ID, primary_key=True, autoincrement=True),
+    Column("event_id", _ascii(36, indexed=True), nullable=False),  # A UUID as text, which CDC can publish unchanged.
     Column("event_type", _text(255), nullable=False),
     Column("schema_version", Integer, nullable=False),
     Column("aggregate_type", _text(255), nullable=True),
     Column("aggregate_id", _text(255), nullable=True),
     Column("event_key", _text(255), nullable=True),
-    Column("destination", _text(255), nullable=False),
+    Column("destination", _text(255), nullable=False),  # The first destination, whose destination_no is 0.
     Column("routing_key", _text(255), nullable=True),
-    Column(
-        "more_destinations", _long_text, nullable=True
-    ),  # JSON [[name, routing key or null], …] for destination_no 1, 2, …
-    Column("headers", _long_text, nullable=True),
+    Column("more_destinations", _LONG_TEXT, nullable=True),  # The others as JSON: [[name, routing key or null], ...]
+    Column("headers", _LONG_TEXT, nullable=True),
     Column("content_type", _text(255), nullable=False),
-    Column("payload", _blob, nullable=False),
-    Column("occurred_at", _moment, nullable=False),  # the application's word
-    Column("recorded_at", _moment, nullable=False),  # the database's clock at the insert
-    Column(
-        "log_key_hash", BigInteger, nullable=True, info=_SINCE_3
-    ),  # hash of the key, if it was written without work rows
+    Column("payload", _BLOB, nullable=False),
+    Column("occurred_at", _TIMESTAMP, nullable=False),  # Set by the application.
+    Column("recorded_at", _TIMESTAMP, nullable=False),  # The database's clock at the insert.
+    Column("log_key_hash", BigInteger, nullable=True),  # The key hash of an event that was written without ready rows.
     UniqueConstraint("event_id", name="outbox_event_event_id"),
-    sqlite_autoincrement=True,  # ids are never used again
-    **_engine,
+    sqlite_autoincrement=True,  # Never reuse a row ID.
+    **_INNODB,
 )
 
+# One row for each delivery that can be published now. It is the busiest table, so it has no secondary index.
 outbox_ready = Table(
     "outbox_ready",
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("id", _id, primary_key=True, autoincrement=False),
+    Column("id", _ROW_ID, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("key_hash", BigInteger, nullable=False),
+    # How often crash recovery has published this delivery in a batch of its own, as a suspected poison event.
     Column("claims", SmallInteger, nullable=False, server_default="0"),
     Column("attempts", SmallInteger, nullable=False, server_default="0"),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# One row for each delivery that cannot be published now.
 outbox_parked = Table(
     "outbox_parked",
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("key_hash", BigInteger, primary_key=True, autoincrement=False),
-    Column("id", _id, primary_key=True, autoincrement=False),
+    Column("id", _ROW_ID, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("state", _bytewise(_ascii(9)), nullable=False),
-    Column("due_at", _moment, nullable=True),  # NULL for HELD, DEAD and DISCARDED
+    Column("state", _ascii(9, indexed=True), nullable=False),  # RETRY, SCHEDULED, HELD, DEAD or DISCARDED
+    Column("due_at", _TIMESTAMP, nullable=True),  # Only set for RETRY and SCHEDULED.
     Column("attempts", SmallInteger, nullable=False),
-    Column("claims", SmallInteger, nullable=False, server_default="0", info=_SINCE_2),
-    Column(
-        "destination_hash", BigInteger, nullable=False, server_default="0", info=_SINCE_2
-    ),  # hash of the destination
-    Column("error", _long_text, nullable=False),
-    Column("error_at", _moment, nullable=False),
+    Column("error", _LONG_TEXT, nullable=False),
+    Column("error_at", _TIMESTAMP, nullable=False),
+    Column("claims", SmallInteger, nullable=False, server_default="0"),
+    Column("destination_hash", BigInteger, nullable=False, server_default="0"),
     Index("outbox_parked_due", "state", "due_at", "partition_no", "id"),
     Index("outbox_parked_state", "state", "id"),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# The lease and the progress of each partition.
 outbox_partition = Table(
     "outbox_partition",
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
     Column("owner", _ascii(64), nullable=False, server_default=""),
-    Column("token", BigInteger, nullable=False, server_default="0"),  # +1 with each owner
-    Column("nonce", BigInteger, nullable=False, server_default="0"),  # a token alone is no fence after a failover
-    Column("leased_until", _moment, nullable=False, server_default=NEVER),
-    Column("lease_ms", Integer, nullable=False, server_default="0"),  # an end further away than this is impossible
-    Column("low_watermark", BigInteger, nullable=False, server_default="0"),  # nothing at or below it can become ready
-    Column(
-        "in_flight_max_id", BigInteger, nullable=False, server_default="0"
-    ),  # ids up to here may be on their way; 0: none
-    Column(
-        "recovery_max_id", BigInteger, nullable=False, server_default="0"
-    ),  # ids up to here were on their way at a crash
+    Column("token", BigInteger, nullable=False, server_default="0"),  # The fencing token. Each claim increments it.
+    # Random for each claim, because a failover that loses commits can issue the same token twice.
+    Column("nonce", BigInteger, nullable=False, server_default="0"),
+    Column("leased_until", _TIMESTAMP, nullable=False, server_default=NEVER),
+    # The length of the lease. A leased_until that is further in the future than this is ignored.
+    Column("lease_ms", Integer, nullable=False, server_default="0"),
+    # No event with this row ID or a lower one can still become ready.
+    Column("low_watermark", BigInteger, nullable=False, server_default="0"),
+    # Events up to this row ID may be in flight. It is 0 if none are.
+    Column("in_flight_max_id", BigInteger, nullable=False, server_default="0"),
+    # Events up to this row ID were in flight when a relay crashed.
+    Column("recovery_max_id", BigInteger, nullable=False, server_default="0"),
     Column("crashes", SmallInteger, nullable=False, server_default="0"),
-    **_engine,
+    **_INNODB,
 )
 
+# One row for each ordering key, or whole destination, whose later events have to wait.
 outbox_hold = Table(
     "outbox_hold",
     outbox_metadata,
     Column("partition_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column(
-        "key_hash", BigInteger, primary_key=True, autoincrement=False
-    ),  # hash of the key; -1: every key of the destination
-    Column("destination_hash", BigInteger, primary_key=True, autoincrement=False),  # hash of the destination
-    Column("mode", _bytewise(_ascii(9)), nullable=False),  # backoff, dead, outage, drain
-    Column("head_id", BigInteger, nullable=False),
-    Column("due_at", _moment, nullable=True),  # NULL for dead
-    Column("since", _moment, nullable=False),
+    Column("key_hash", BigInteger, primary_key=True, autoincrement=False),  # -1 holds every key of the destination.
+    Column("destination_hash", BigInteger, primary_key=True, autoincrement=False),
+    # Why the events wait: "backoff" (the first one will be retried), "dead" (it is a dead letter), "outage" (the
+    # destination is unavailable) or "drain" (the cause is resolved, and the held events are being published).
+    Column("mode", _ascii(9, indexed=True), nullable=False),
+    Column("head_id", BigInteger, nullable=False),  # The row ID of the event that caused the hold.
+    Column("due_at", _TIMESTAMP, nullable=True),  # NULL in mode "dead".
+    Column("since", _TIMESTAMP, nullable=False),
     Column("destination", _text(255), nullable=False),
-    Column("reason", _long_text, nullable=False),
-    # To see each second what is to be drained, among any number. Partial, lest PostgreSQL take it for the primary key.
+    Column("reason", _LONG_TEXT, nullable=False),
+    # Relays look for draining holds every second. The index is partial so that PostgreSQL does not choose it for
+    # lookups that should use the primary key.
     Index("outbox_hold_mode", "mode", "partition_no", postgresql_where=text("mode = 'drain'")),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# The registration and current state of each relay.
 outbox_relay = Table(
     "outbox_relay",
     outbox_metadata,
-    Column("relay_id", _bytewise(_ascii(64)), primary_key=True),
-    Column("alive_until", _moment, nullable=False),
-    Column("lease", _ascii(9), nullable=False),  # partition, or none for a relay that wants no share
+    Column("relay_id", _ascii(64, indexed=True), primary_key=True),
+    Column("alive_until", _TIMESTAMP, nullable=False),  # Extended by each heartbeat.
+    Column("lease", _ascii(9), nullable=False),  # "partition", or "none" if the relay does not want any partitions.
     Column("version", _ascii(32), nullable=False),
     Column("host", _text(255), nullable=False),
-    Column("started_at", _moment, nullable=False),
-    Column("state", _ascii(16), nullable=True, info=_SINCE_3),  # NULL: working since it started
-    Column("state_since", _moment, nullable=True, info=_SINCE_3),
-    Column("reason", _long_text, nullable=True, info=_SINCE_3),
+    Column("started_at", _TIMESTAMP, nullable=False),
+    Column("state", _ascii(16), nullable=True),  # NULL if the relay has worked normally since it started.
+    Column("state_since", _TIMESTAMP, nullable=True),
+    Column("reason", _LONG_TEXT, nullable=True),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# One row for each minute and destination in which events were published or waiting.
 outbox_stats = Table(
     "outbox_stats",
     outbox_metadata,
-    Column("period_start", _moment, primary_key=True),
-    Column("destination", _bytewise(_text(255)), primary_key=True),
+    Column("period_start", _TIMESTAMP, primary_key=True),
+    Column("destination", _text(255, indexed=True), primary_key=True),
     Column("waiting", BigInteger, nullable=False),
-    Column("oldest_ms", BigInteger, nullable=False),
+    Column("oldest_ms", BigInteger, nullable=False),  # The age of the oldest waiting event.
     Column("sent", BigInteger, nullable=False),
     Column("dead", BigInteger, nullable=False),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# One row for each attempt to publish that the broker rejected or did not answer.
 outbox_attempt = Table(
     "outbox_attempt",
     outbox_metadata,
-    Column("id", _id, primary_key=True, autoincrement=False),
+    Column("id", _ROW_ID, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("attempted_at", _moment, primary_key=True),
+    Column("attempted_at", _TIMESTAMP, primary_key=True),
     Column("relay", _ascii(64), nullable=False),
-    Column("outcome", _ascii(9), nullable=False),  # rejected, unknown
-    Column("error", _long_text, nullable=False),
+    Column("outcome", _ascii(9), nullable=False),  # "rejected" or "unknown"
+    Column("error", _LONG_TEXT, nullable=False),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# Problems that relays detected, and acknowledgments by operators. See pillarbox.db.incidents.
 outbox_incident = Table(
     "outbox_incident",
     outbox_metadata,
-    Column("incident_id", _bytewise(_ascii(64)), primary_key=True),
-    Column("kind", _bytewise(_ascii(16)), nullable=False),
-    Column("reported_at", _moment, nullable=False),
+    Column("incident_id", _ascii(64, indexed=True), primary_key=True),
+    Column("kind", _ascii(16, indexed=True), nullable=False),
+    Column("reported_at", _TIMESTAMP, nullable=False),
     Column("reported_by", _text(255), nullable=False),
     Column("subject", _text(255), nullable=False),
-    Column("body", _long_text, nullable=False),
-    Column("first_id", BigInteger, nullable=False),  # the event rows that it is about; 0 for none
+    Column("body", _LONG_TEXT, nullable=False),
+    Column("first_id", BigInteger, nullable=False),  # The range of affected event rows, or 0 and 0.
     Column("last_id", BigInteger, nullable=False),
     Index("outbox_incident_kind", "kind", "reported_at"),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# One row for each delivery that the broker confirmed.
 outbox_receipt = Table(
     "outbox_receipt",
     outbox_metadata,
-    Column("id", _id, primary_key=True, autoincrement=False),
+    Column("id", _ROW_ID, primary_key=True, autoincrement=False),
     Column("destination_no", SmallInteger, primary_key=True, autoincrement=False),
-    Column("sent_at", _moment, nullable=False),
+    Column("sent_at", _TIMESTAMP, nullable=False),
     Column("relay", _ascii(64), nullable=False),
     Column("token", BigInteger, nullable=False),
     Column("broker_partition", Integer, nullable=True),
     Column("broker_offset", BigInteger, nullable=True),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# One receipt for a range of consecutive row IDs that were published from the transaction log.
 outbox_range = Table(
     "outbox_range",
     outbox_metadata,
     Column("last_id", BigInteger, primary_key=True, autoincrement=False),
     Column("first_id", BigInteger, nullable=False),
-    Column("event_id", _ascii(36), nullable=False),  # of the last one
-    Column("sent_at", _moment, nullable=False),
+    Column("event_id", _ascii(36), nullable=False),  # The event ID of row last_id, to detect reused row IDs.
+    Column("sent_at", _TIMESTAMP, nullable=False),
     Column("relay", _ascii(64), nullable=False),
-    **_engine,
+    **_INNODB,
 )
 
+# The state of CDC. The table has one row while events are published from the transaction log, and is otherwise empty.
 outbox_log = Table(
     "outbox_log",
     outbox_metadata,
-    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # always 1
-    Column("epoch", BigInteger, nullable=False),  # random, of the last `init --source`: it fences those before
-    Column("slot", _ascii(63), nullable=False),  # PostgreSQL: name of slot and publication
-    Column("first_id", BigInteger, nullable=False),  # no event up to here waits in the log
-    Column("seen_id", BigInteger, nullable=False),  # the highest id that the log had shown by read_to
-    Column("read_to", _long_text, nullable=False),  # the position; empty while `init` closes a gap
-    Column("read_at", _moment, nullable=False),
-    Column("lost", _long_text, nullable=False),  # why it cannot be read from there; empty when it can
-    **_engine,
+    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
+    Column("epoch", BigInteger, nullable=False),  # Random for each `init --source`. It fences out earlier runs.
+    Column("slot", _ascii(63), nullable=False),  # The name of PostgreSQL's replication slot and publication.
+    Column("first_id", BigInteger, nullable=False),  # No event up to this row ID is waiting in the log.
+    Column("seen_id", BigInteger, nullable=False),  # The highest row ID in the log before the stored position.
+    Column("read_to", _LONG_TEXT, nullable=False),  # The log position. It is empty while `init` closes a gap.
+    Column("read_at", _TIMESTAMP, nullable=False),
+    Column("lost", _LONG_TEXT, nullable=False),  # Why reading cannot resume at the position, or empty if it can.
+    **_INNODB,
 )
 
+# The audit log of dead letters: who replayed or discarded a delivery, why, and what its error was.
 outbox_replay = Table(
     "outbox_replay",
     outbox_metadata,
-    Column("seq", _id, primary_key=True, autoincrement=True),
-    Column("id", _id, nullable=False),
+    Column("seq", _ROW_ID, primary_key=True, autoincrement=True),
+    Column("id", _ROW_ID, nullable=False),
     Column("destination_no", SmallInteger, nullable=False),
-    Column("replayed_at", _moment, nullable=False),
+    Column("replayed_at", _TIMESTAMP, nullable=False),
     Column("replayed_by", _text(255), nullable=False),
-    Column("reason", _long_text, nullable=False),
+    Column("reason", _LONG_TEXT, nullable=False),
     Column("attempts", SmallInteger, nullable=False),
-    Column("error", _long_text, nullable=False),
+    Column("error", _LONG_TEXT, nullable=False),
     Index("outbox_replay_event", "id", "destination_no"),
-    **_engine,
+    **_INNODB,
 )
 
+# One row with the settings that writers and relays must agree on.
 outbox_meta = Table(
     "outbox_meta",
     outbox_metadata,
-    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # always 1
+    Column("singleton", SmallInteger, primary_key=True, autoincrement=False),  # Always 1.
     Column("schema_version", Integer, nullable=False),
     Column("partitions", SmallInteger, nullable=False),
     Column("hash_name", _ascii(32), nullable=False),
-    Column("mode", _ascii(16), nullable=False),  # see .modes
-    Column("lease", _ascii(9), nullable=False, server_default="row", info=_SINCE_2),  # as in outbox_relay
-    **_engine,
+    Column("mode", _ascii(16), nullable=False),  # See pillarbox.db.modes.
+    **_INNODB,
 )
 
+# The inbox, which may be in another database
+
+inbox_metadata = MetaData()
+
+# One inbox record for each event that a consumer has processed.
 inbox_event = Table(
     "inbox_event",
     inbox_metadata,
-    Column("consumer", _bytewise(_text(100)), primary_key=True),
-    Column("event_id", _bytewise(_text(100)), primary_key=True),
-    Column("applied_at", _moment, nullable=False),
+    Column("consumer", _text(100, indexed=True), primary_key=True),
+    Column("event_id", _text(100, indexed=True), primary_key=True),
+    Column("applied_at", _TIMESTAMP, nullable=False),
     sqlite_with_rowid=False,
-    **_engine,
+    **_INNODB,
 )
 
+# One row for each external effect, identified by its consumer, event and step.
 inbox_effect = Table(
     "inbox_effect",
     inbox_metadata,
-    Column("effect_id", _bytewise(_ascii(36)), primary_key=True),  # the idempotency key
+    Column("effect_id", _ascii(36, indexed=True), primary_key=True),  # The idempotency key.
     Column("consumer", _text(100), nullable=False),
     Column("event_id", _text(100), nullable=False),
     Column("step", _text(100), nullable=False),
-    Column("state", _bytewise(_ascii(9)), nullable=False),  # started, done, unknown, not_done
+    Column("state", _ascii(9, indexed=True), nullable=False),  # "started", "done", "unknown" or "not_done"
     Column("attempts", Integer, nullable=False),
-    Column("claim", _ascii(32), nullable=False),  # of the attempt: random
-    Column("started_at", _moment, nullable=False),
-    Column("settled_at", _moment, nullable=True),
-    Column("answer", _long_text, nullable=True),  # JSON
-    Column("refusal", _long_text, nullable=True),
-    Column("error", _long_text, nullable=True),
+    Column("claim", _ascii(32), nullable=False),  # A random token that identifies the current attempt.
+    Column("started_at", _TIMESTAMP, nullable=False),
+    Column("settled_at", _TIMESTAMP, nullable=True),
+    Column("answer", _LONG_TEXT, nullable=True),  # The call's result, as JSON.
+    Column("refusal", _LONG_TEXT, nullable=True),  # Why the other system refused the call.
+    Column("error", _LONG_TEXT, nullable=True),
     Index("inbox_effect_state", "state", "started_at"),
-    **_engine,
+    **_INNODB,
 )
 
+# The audit log of external effects: how an operator resolved an effect whose outcome was unknown.
 inbox_resolution = Table(
     "inbox_resolution",
     inbox_metadata,
-    Column("seq", _id, primary_key=True, autoincrement=True),
-    Column("effect_id", _bytewise(_ascii(36)), nullable=False),
-    Column("resolved_at", _moment, nullable=False),
+    Column("seq", _ROW_ID, primary_key=True, autoincrement=True),
+    Column("effect_id", _ascii(36, indexed=True), nullable=False),
+    Column("resolved_at", _TIMESTAMP, nullable=False),
     Column("resolved_by", _text(255), nullable=False),
-    Column("reason", _long_text, nullable=False),
-    Column("was", _ascii(9), nullable=False),
-    Column("verdict", _ascii(9), nullable=False),  # done, not_done, refused
-    Column("error", _long_text, nullable=True),
+    Column("reason", _LONG_TEXT, nullable=False),
+    Column("was", _ascii(9), nullable=False),  # The effect's state before it was resolved.
+    Column("verdict", _ascii(9), nullable=False),  # "done", "not_done" or "refused"
+    Column("error", _LONG_TEXT, nullable=True),
     Index("inbox_resolution_effect", "effect_id"),
-    **_engine,
+    **_INNODB,
 )
 
+# The archive of pruned events. Its tables are created when they are first needed.
 
-# JOINED The tables of the archive: copies of events that were pruned, and what became of each delivery.
 archive_metadata = MetaData()
-_options: dict[str, Any] = {
-    "mysql_engine": "InnoDB",
-    "mariadb_engine": "InnoDB",
-    "mysql_row_format": "DYNAMIC",
-    "mariadb_row_format": "DYNAMIC",
-}
 
 
-def _like(column: Column[Any], *, key: bool = False, nullable: bool | None = None) -> Column[Any]:
-    empty = column.nullable if nullable is None else nullable
-    return Column(column.name, column.type, primary_key=key, nullable=empty and not key, autoincrement=False)
+def _copy_column(column: Column[Any], *, primary_key: bool = False, nullable: bool = False) -> Column[Any]:
+    nullable = (nullable or bool(column.nullable)) and not primary_key
+    return Column(column.name, column.type, primary_key=primary_key, nullable=nullable, autoincrement=False)
 
 
-# The event id is the key, not the row id: those begin again when somebody empties outbox_event with TRUNCATE.
+# The key is the event ID, because row IDs start again after TRUNCATE outbox_event.
 outbox_archive = Table(
     "outbox_archive",
     archive_metadata,
-    _like(outbox_event.c.event_id, key=True),
-    *(_like(column) for column in outbox_event.c if column.name not in ("event_id", "log_key_hash")),
-    Column("archived_at", outbox_event.c.recorded_at.type, nullable=False),
-    **_options,
+    _copy_column(outbox_event.c.event_id, primary_key=True),
+    *(_copy_column(column) for column in outbox_event.c if column.name not in ("event_id", "log_key_hash")),
+    Column("archived_at", _TIMESTAMP, nullable=False),
+    **_INNODB,
 )
+
 outbox_archive_delivery = Table(
     "outbox_archive_delivery",
     archive_metadata,
-    _like(outbox_event.c.event_id, key=True),
-    _like(outbox_receipt.c.destination_no, key=True),
-    _like(outbox_parked.c.state),  # SENT, DEAD or DISCARDED
-    Column("ended_at", outbox_receipt.c.sent_at.type, nullable=False),
+    _copy_column(outbox_event.c.event_id, primary_key=True),
+    _copy_column(outbox_receipt.c.destination_no, primary_key=True),
+    _copy_column(outbox_parked.c.state),  # SENT, DEAD or DISCARDED
+    Column("ended_at", _TIMESTAMP, nullable=False),
     *(
-        _like(column, nullable=True)
+        _copy_column(column, nullable=True)
         for column in outbox_receipt.c
         if column.name not in ("id", "destination_no", "sent_at")
     ),
-    _like(outbox_parked.c.error, nullable=True),
-    **_options,
+    _copy_column(outbox_parked.c.error, nullable=True),
+    **_INNODB,
 )
-
-
-# JOINED What the columns of a work row can hold.
-MAX_ERROR: Final = 2_000
-MAX_ATTEMPTS: Final = 32_767
-
-MAX_RANGE_LENGTH: Final = 2_000
-"""Ids in one range, at most: the range of an id is found within so many ids behind it."""
-
-
-def sanitize_text(error: str) -> str:
-    """The error text as every database takes it: no NUL, no lone surrogate, at most 2,000 characters.
-
-    A text that cannot be stored would otherwise keep its whole batch from being settled, for ever.
-    """
-    return error[:MAX_ERROR].replace("\0", "\\0").encode("utf-8", "backslashreplace").decode("utf-8")[:MAX_ERROR]
-
-
-def sanitize_error(error: str) -> str:
-    """Like :func:`storable`, with URLs masked: a publisher's or driver's error may quote one with its credentials."""
-    return sanitize_text(mask_url(error, MAX_ERROR))

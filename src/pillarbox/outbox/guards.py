@@ -84,7 +84,7 @@ def inspect_tables(connection: Connection, naming: Naming) -> TableInfo:
         UnorderedIdsError: The database does not allocate row IDs in order (PB-156).
     """
     check_schema(connection, naming=naming)
-    naming = naming.on(connection.dialect)
+    naming = naming.with_schema(connection.dialect)
     check_id_allocation(connection, naming)
     sql = naming("SELECT partitions, hash_name, mode FROM outbox_meta WHERE singleton = 1")
     meta = connection.execute(text(sql)).one()

@@ -75,14 +75,14 @@ class TransactionState:
         self, event_ids: Sequence[str], size: int, naming: Naming = PLAIN, mode: str = modes.POLLING, tenant: str = ""
     ) -> None:
         if mode in modes.LOG_ONLY:
-            self.log_only.setdefault((tenant, naming.front), (len(self.event_ids), mode))
+            self.log_only.setdefault((tenant, naming.qualifier), (len(self.event_ids), mode))
         self.event_ids.extend(event_ids)
         self.namings.extend([naming] * len(event_ids))
         self.size += size
 
     def get_mode(self, naming: Naming, tenant: str = "") -> str:
         """Return the mode in which this transaction has written to an outbox so far."""
-        return self.log_only.get((tenant, naming.front), (0, modes.POLLING))[1]
+        return self.log_only.get((tenant, naming.qualifier), (0, modes.POLLING))[1]
 
     def push_savepoint(self) -> None:
         self._savepoints.append(_Savepoint(len(self.event_ids), self.size, self.partially_written))

@@ -17,8 +17,9 @@ from sqlalchemy.orm import Session
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.listen_notify import listening
-from pillarbox.db.migrations.install import ddl, downgrade, include_object
+from pillarbox.db.migrations.install import ddl, downgrade
 from pillarbox.db.migrations.lock import Place, alone
+from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.naming import NAMES, with_table_prefix
 from pillarbox.errors import (
     ImplicitCommitError,

@@ -1,6 +1,31 @@
-"""The migrations of the two parts, as Alembic scripts; :mod:`pillarbox.db.migrations.install` runs them.
+"""Alembic migrations for Pillarbox's tables. :mod:`pillarbox.db.migrations.install` runs them.
 
-``outbox/`` and ``inbox/`` are two independent histories with a version table each, since the inbox may live in another
-database. A script's ``upgrade(op)`` takes its Operations as an argument: Alembic's own global ``op`` would make two
-installs in two threads write through each other's connection. A script that has been released is never edited.
+``outbox/`` and ``inbox/`` hold two independent histories, each with its own version table, because the inbox may be in
+another database. These rules apply to every script:
+
+* ``upgrade(op)`` receives its ``Operations`` as an argument. With Alembic's global ``op``, two installations in
+  different threads would use each other's connection.
+* Every statement must be safe to repeat. MySQL commits each DDL statement separately, so an ``init`` that is killed
+  leaves the script half done.
+* There is no ``downgrade``, and a released script never changes. The initial scripts read the definitions in
+  :mod:`pillarbox.db.schema`, so copy a table's definition into its script before you change it there.
 """
+
+from __future__ import annotations
+
+from alembic.operations import Operations
+from sqlalchemy import MetaData
+from sqlalchemy.schema import CreateIndex, CreateTable
+
+from pillarbox.db import inspection
+
+
+def create_missing_tables(op: Operations, metadata: MetaData) -> None:
+    """Create the tables and indexes of ``metadata`` that do not exist yet."""
+    for table in metadata.tables.values():
+        op.execute(CreateTable(table, if_not_exists=True))
+        # MySQL has no CREATE INDEX IF NOT EXISTS.
+        existing = set() if op.get_context().as_sql else inspection.indexes(op.get_bind(), table.name)
+        for index in sorted(table.indexes, key=lambda index: str(index.name)):
+            if index.name not in existing:
+                op.execute(CreateIndex(index))

@@ -1,4 +1,7 @@
-"""One process at a time creates or migrates tables, and everybody else waits for it as little as can be."""
+"""The lock that lets only one process at a time create or migrate the tables.
+
+PostgreSQL and MySQL use an advisory lock, and SQLite uses the database's write lock.
+"""
 
 from __future__ import annotations
 
@@ -10,74 +13,79 @@ from typing import Final
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 
+from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, dialect_of
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import ErrorKind, classify_error
-from pillarbox.db.naming import Naming, naming_of, speaking, with_table_prefix
+from pillarbox.db.naming import Naming, naming_of, temporary_naming, with_table_prefix
 from pillarbox.db.transaction_state import driver_of, is_autocommit
 from pillarbox.errors import ConfigError, MigrationLockedError
 
-_LOCK: Final = 0x70696C6C617262  # "pillarb": the advisory lock's number, the same for every process of one outbox
-_POLL: Final = 0.05
-_PATIENCE: Final = 0.8
-"""Seconds that table locks are waited for at a time. All who use the table wait behind that; and below PostgreSQL's
-deadlock_timeout (1 s), no transaction of theirs is ended as a deadlock's victim."""
+_ADVISORY_LOCK_NUMBER: Final = 0x70696C6C617262  # "pillarb" in ASCII
+_POLL_INTERVAL: Final = 0.05
+
+_TABLE_LOCK_TIMEOUT: Final = 0.8
+"""How long one attempt to lock the tables may wait, in seconds.
+
+Every new query on the tables queues behind a waiting attempt. The value is below PostgreSQL's default
+``deadlock_timeout`` of 1 second, so that no application transaction is aborted as a deadlock victim.
+"""
 
 
-class Place:
-    """Where the tables are, or are to be: a database, a prefix, a schema.
+class MigrationTarget:
+    """The database, table prefix and schema to migrate.
 
-    ``is_ours``: the transaction is begun and ended here. Else it is the caller's, and stays open.
+    Attributes:
+        database: An engine if the migration runs its own transaction, or a connection if it joins the caller's.
     """
 
     def __init__(self, database: Engine | Connection, table_prefix: str = "", schema: str = "") -> None:
-        if isinstance(database, Connection) and _commits_ddl(database):
+        if isinstance(database, Connection) and not _can_join_transaction(database):
             database = database.engine
-        self.is_ours = isinstance(database, Engine)
         self.database = with_table_prefix(database, table_prefix) if isinstance(database, Engine) else database
         self.naming = Naming(table_prefix) if table_prefix else naming_of(self.database)
         self.schema = schema
-        if schema and self.database.dialect.name != "postgresql":
+        if schema and dialect_of(self.database) is not POSTGRES:
             raise ConfigError(
-                f"install knows schemas on PostgreSQL only, not {schema!r}.",
-                fix="On MySQL and MariaDB a schema is a database: install with its URL.",
+                f"install() supports schema={schema!r} only on PostgreSQL.",
+                fix="On MySQL and MariaDB a schema is a database, so pass its URL instead.",
             )
 
 
-def _commits_ddl(connection: Connection) -> bool:
-    """There is no transaction of the caller's for tables to be part of."""
-    return connection.dialect.name in ("mysql", "mariadb") or (
-        connection.dialect.name == "postgresql" and is_autocommit(connection)
-    )
+def _can_join_transaction(connection: Connection) -> bool:
+    dialect = dialect_of(connection)
+    return dialect.has_transactional_ddl and not (dialect is POSTGRES and is_autocommit(connection))
 
 
 @contextmanager
-def alone(place: Place, deadline: float, naming: Naming) -> Iterator[Connection]:
-    """A connection in a transaction, beside which nobody else migrates the outbox with this ``naming``.
+def migration_lock(target: MigrationTarget, timeout: float, naming: Naming) -> Iterator[Connection]:
+    """Acquire the migration lock of the outbox with this ``naming``, and yield a connection in a transaction.
 
-    Raises MigrationLockedError (PB-009) when others did so for ``deadline`` seconds.
+    Raises:
+        MigrationLockedError: Another process held the lock for ``timeout`` seconds (PB-009).
     """
-    if isinstance(place.database, Engine):
+    dialect = dialect_of(target.database)
+    if isinstance(target.database, Engine):
         with (
-            place.database.connect() as connection,
+            target.database.connect() as connection,
             _without_schema_translation(connection),
-            _OURS[connection.dialect.name](connection, deadline, naming),
-            _in_schema(connection, place.schema),
+            _LOCK_IN_NEW_TRANSACTION[dialect](connection, timeout, naming),
+            _use_schema(connection, target.schema),
         ):
             yield connection
         return
-    connection = place.database
+    connection = target.database
     with (
-        speaking(connection, place.naming),
+        temporary_naming(connection, target.naming),
         _without_schema_translation(connection),
-        _THEIRS[connection.dialect.name](connection, deadline, naming),
-        _in_schema(connection, place.schema),
+        _LOCK_IN_CALLERS_TRANSACTION[dialect](connection, timeout, naming),
+        _use_schema(connection, target.schema),
     ):
         yield connection
 
 
 @contextmanager
 def _without_schema_translation(connection: Connection) -> Iterator[None]:
-    """Create the tables where writers and relays look for them: neither follows a ``schema_translate_map``."""
+    """Disable the connection's ``schema_translate_map``. Writers and relays ignore it when they look for the tables."""
     translation = connection.get_execution_options().get("schema_translate_map")
     connection.execution_options(schema_translate_map=None)
     try:
@@ -86,152 +94,151 @@ def _without_schema_translation(connection: Connection) -> Iterator[None]:
         connection.execution_options(schema_translate_map=translation)
 
 
-def lock_tables(connection: Connection, tables: Sequence[str], deadline: float) -> None:
-    """On PostgreSQL, lock the tables for ourselves, all or none, without letting others wait long behind our own wait.
+def lock_tables(connection: Connection, tables: Sequence[str], timeout: float) -> None:
+    """Lock all the tables exclusively on PostgreSQL, in short attempts that do not block other sessions for long.
 
-    Raises MigrationLockedError (PB-009) when transactions use them for longer than ``deadline`` seconds. MySQL locks by itself.
+    The other databases take the locks that they need by themselves.
+
+    Raises:
+        MigrationLockedError: Other transactions used the tables for ``timeout`` seconds (PB-009).
     """
-    if connection.dialect.name != "postgresql" or not tables:
+    if dialect_of(connection) is not POSTGRES or not tables:
         return
-    end = time.monotonic() + deadline
+    deadline = time.monotonic() + timeout
     while True:
         try:
-            with connection.begin_nested(), _setting(connection, "lock_timeout", f"{_PATIENCE:g}s"):
+            with connection.begin_nested(), _local_setting(connection, "lock_timeout", f"{_TABLE_LOCK_TIMEOUT:g}s"):
                 connection.execute(text(f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE"))
             return
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
-            if time.monotonic() > end:
-                raise in_use(f"the tables ({', '.join(tables)})", deadline) from error
-        time.sleep(_PATIENCE / 2)
+            if time.monotonic() > deadline:
+                raise _tables_in_use_error(f"the tables ({', '.join(tables)})", timeout) from error
+        time.sleep(_TABLE_LOCK_TIMEOUT / 2)
 
 
-def in_use(what: str, seconds: float) -> MigrationLockedError:
-    """Others have had it for so long."""
+def _tables_in_use_error(tables: str, timeout: float) -> MigrationLockedError:
     return MigrationLockedError(
-        f"Transactions that use {what} have been open for more than {seconds:g} s.",
-        fix="Run it again when no long transaction is open.",
+        f"Transactions that use {tables} have been open for more than {timeout:g} s.",
+        fix="Run the command again when no long transaction is open.",
     )
 
 
-# PostgreSQL -----------------------------------------------------------------------------------------------------------
+def _lock_timeout_error(timeout: float) -> MigrationLockedError:
+    return MigrationLockedError(
+        f"Another process has been creating or migrating the tables for more than {timeout:g} s."
+    )
+
+
+# PostgreSQL
 
 
 @contextmanager
-def _on_postgresql(connection: Connection, deadline: float, naming: Naming) -> Iterator[None]:
-    # READ COMMITTED: what the one before us created must be seen after the wait, not the snapshot from before it.
+def _lock_postgres(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+    # With a snapshot from before the wait, the tables that the previous lock holder created would be invisible.
     connection.execution_options(isolation_level="READ COMMITTED")
     with connection.begin():
-        connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = 0"))  # while indexes are built beside
-        _take_turn(connection, deadline, naming)
+        _poll_advisory_lock(connection, timeout, naming)
         yield
 
 
 @contextmanager
-def _within_postgresql(connection: Connection, deadline: float, naming: Naming) -> Iterator[None]:
-    with connection.begin_nested():  # what fails here need not end the caller's transaction
-        _take_turn(connection, deadline, naming)
+def _lock_postgres_in_savepoint(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+    with connection.begin_nested():  # A failed migration must not abort the caller's transaction.
+        _poll_advisory_lock(connection, timeout, naming)
         yield
 
 
-def _take_turn(connection: Connection, deadline: float, naming: Naming) -> None:
-    """Asked for again and again: a statement that waits has a snapshot, for which an index that is built concurrently
-    waits, too."""
-    end = time.monotonic() + deadline
-    take = text(f"SELECT pg_try_advisory_xact_lock({naming.number(_LOCK)})")
-    while not connection.execute(take).scalar_one():
-        if time.monotonic() > end:
-            raise _busy(deadline)
-        time.sleep(_POLL)
+def _poll_advisory_lock(connection: Connection, timeout: float, naming: Naming) -> None:
+    """Poll instead of blocking. A blocked statement keeps its snapshot, which stalls CREATE INDEX CONCURRENTLY."""
+    deadline = time.monotonic() + timeout
+    try_acquire = text(f"SELECT pg_try_advisory_xact_lock({naming.number(_ADVISORY_LOCK_NUMBER)})")
+    while not connection.execute(try_acquire).scalar_one():
+        if time.monotonic() > deadline:
+            raise _lock_timeout_error(timeout)
+        time.sleep(_POLL_INTERVAL)
 
 
-def _in_schema(connection: Connection, schema: str) -> AbstractContextManager[None]:
+def _use_schema(connection: Connection, schema: str) -> AbstractContextManager[None]:
     if not schema:
         return nullcontext()
-    there = text("SELECT 1 FROM pg_namespace WHERE nspname = :schema")
-    if connection.execute(there, {"schema": schema}).scalar() is None:
-        raise ConfigError(f"There is no schema {schema!r}.", fix=f"CREATE SCHEMA {schema}, or correct the name.")
-    return _setting(connection, "search_path", connection.dialect.identifier_preparer.quote_identifier(schema))
+    if connection.scalar(text("SELECT 1 FROM pg_namespace WHERE nspname = :schema"), {"schema": schema}) is None:
+        raise ConfigError(f"There is no schema {schema!r}.", fix=f"Run `CREATE SCHEMA {schema}`, or correct the name.")
+    return _local_setting(connection, "search_path", connection.dialect.identifier_preparer.quote_identifier(schema))
 
 
 @contextmanager
-def _setting(connection: Connection, name: str, value: str) -> Iterator[None]:
-    """Until the end of the block: the transaction may be the caller's. After an error, the savepoint gives it back."""
-    change = text("SELECT set_config(:name, :value, true)")
-    before = connection.exec_driver_sql(f"SHOW {name}").scalar_one()
-    connection.execute(change, {"name": name, "value": value})
+def _local_setting(connection: Connection, name: str, value: str) -> Iterator[None]:
+    """Change a setting only for this block, because the caller's transaction may continue afterwards.
+
+    After an error, rolling back the savepoint restores the setting.
+    """
+    set_config = text("SELECT set_config(:name, :value, true)")
+    previous = connection.exec_driver_sql(f"SHOW {name}").scalar_one()
+    connection.execute(set_config, {"name": name, "value": value})
     yield
-    connection.execute(change, {"name": name, "value": before})
+    connection.execute(set_config, {"name": name, "value": previous})
 
 
-# MySQL and SQLite -----------------------------------------------------------------------------------------------------
+# MySQL
 
 
 @contextmanager
-def _on_mysql(connection: Connection, deadline: float, naming: Naming) -> Iterator[None]:
-    # The lock belongs to the session: DDL commits implicitly and would end any lock of the transaction.
+def _lock_mysql(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+    # This must be a session lock. DDL commits implicitly, which would release a lock held by the transaction.
     connection.execution_options(isolation_level="READ COMMITTED")
-    name = naming.mysql_lock("pillarbox.")
+    lock_name, seconds = naming.mysql_lock("pillarbox."), max(1, round(timeout))
     with connection.begin():
-        wait = text(f"SELECT GET_LOCK({name}, {max(1, round(deadline))})")
-        if connection.execute(wait).scalar() != 1:
-            raise _busy(deadline)
-        # The server's own patience with a transaction that uses a table is a year.
-        before = connection.exec_driver_sql("SELECT @@lock_wait_timeout, @@sql_safe_updates").one()
-        patience = min(before[0], max(1, round(deadline)))
-        connection.exec_driver_sql(f"SET lock_wait_timeout = {patience}, sql_safe_updates = 0")
+        if connection.scalar(text(f"SELECT GET_LOCK({lock_name}, {seconds})")) != 1:
+            raise _lock_timeout_error(timeout)
+        # By default, DDL waits up to a year for the transactions that use a table.
+        lock_wait, safe_updates = connection.exec_driver_sql("SELECT @@lock_wait_timeout, @@sql_safe_updates").one()
+        connection.exec_driver_sql(f"SET lock_wait_timeout = {min(lock_wait, seconds)}, sql_safe_updates = 0")
     try:
-        with connection.begin():  # committed before the next one gets the lock: not everything here is DDL
+        with connection.begin():  # Migrations also write rows, which must commit before the lock is released.
             yield
     except DBAPIError as error:
         if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
             raise
-        raise in_use("the tables", deadline) from error
+        raise _tables_in_use_error("the tables", timeout) from error
     finally:
         with connection.begin():
-            connection.exec_driver_sql(f"SET lock_wait_timeout = {before[0]}, sql_safe_updates = {before[1]}")
-            connection.execute(text(f"SELECT RELEASE_LOCK({name})"))
+            connection.exec_driver_sql(f"SET lock_wait_timeout = {lock_wait}, sql_safe_updates = {safe_updates}")
+            connection.execute(text(f"SELECT RELEASE_LOCK({lock_name})"))
+
+
+# SQLite
 
 
 @contextmanager
-def _on_sqlite(connection: Connection, deadline: float, naming: Naming) -> Iterator[None]:
-    # The write lock from the start. The engine's own listener may have begun, and must not wait there by its own time.
+def _lock_sqlite(connection: Connection, timeout: float, naming: Naming) -> Iterator[None]:
+    # The engine's "begin" listener would wait for the write lock with the engine's timeout. Make it begin without the
+    # lock, and replace that transaction with one that uses this function's timeout.
     connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
     with connection.begin():
         if driver_of(connection).in_transaction(connection):
             connection.exec_driver_sql("ROLLBACK")
-        with _within_sqlite(connection, deadline, naming):
+        with _begin_sqlite_if_needed(connection, timeout, naming):
             yield
 
 
 @contextmanager
-def _within_sqlite(connection: Connection, deadline: float, _naming: Naming) -> Iterator[None]:
-    """Python's driver begins before an INSERT, but not before a CREATE TABLE."""
+def _begin_sqlite_if_needed(connection: Connection, timeout: float, _naming: Naming) -> Iterator[None]:
+    """Begin explicitly, because Python's driver begins a transaction before INSERT but not before CREATE TABLE."""
     if not driver_of(connection).in_transaction(connection):
-        waited = connection.exec_driver_sql("PRAGMA busy_timeout").scalar()
-        connection.exec_driver_sql(f"PRAGMA busy_timeout = {int(deadline * 1000)}")
+        previous_timeout = connection.exec_driver_sql("PRAGMA busy_timeout").scalar()
+        connection.exec_driver_sql(f"PRAGMA busy_timeout = {int(timeout * 1000)}")
         try:
             connection.exec_driver_sql("BEGIN IMMEDIATE")
         except DBAPIError as error:
             if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
                 raise
-            raise _busy(deadline) from error
+            raise _lock_timeout_error(timeout) from error
         finally:
-            connection.exec_driver_sql(f"PRAGMA busy_timeout = {waited}")
+            connection.exec_driver_sql(f"PRAGMA busy_timeout = {previous_timeout}")
     yield
 
 
-def _busy(deadline: float) -> MigrationLockedError:
-    return MigrationLockedError(
-        f"Another process has been creating or migrating the tables for more than {deadline:g} s."
-    )
-
-
-_OURS: Final = {
-    "postgresql": _on_postgresql,
-    "mysql": _on_mysql,
-    "mariadb": _on_mysql,
-    "sqlite": _on_sqlite,
-}
-_THEIRS: Final = {"postgresql": _within_postgresql, "sqlite": _within_sqlite}
+_LOCK_IN_NEW_TRANSACTION: Final = {POSTGRES: _lock_postgres, MYSQL: _lock_mysql, SQLITE: _lock_sqlite}
+_LOCK_IN_CALLERS_TRANSACTION: Final = {POSTGRES: _lock_postgres_in_savepoint, SQLITE: _begin_sqlite_if_needed}

@@ -1,11 +1,12 @@
-"""Our tables in an application's own MetaData: its ``create_all``, ``drop_all`` and Alembic look after them.
+"""Integration with an application's own SQLAlchemy ``MetaData`` and Alembic migrations.
 
-Definitions alone would not do: an outbox has first rows, a view, settings of its storage and a history of migrations.
-So wherever SQLAlchemy or Alembic would make one of the tables, :func:`.install` does the work instead.
+Table definitions alone are not enough, because an outbox also has initial rows, a view, storage settings and a
+migration history. So whenever SQLAlchemy or Alembic would create one of the tables, :func:`.install` runs instead.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final
@@ -17,126 +18,185 @@ from alembic.operations.ops import MigrateOperation, UpgradeOps
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import BLANK_SCHEMA, Column, Connection, MetaData, Table, event
 
-from pillarbox.db.migrations.install import METADATA, OUR_TABLES, VERSION_TABLES, install, scripts
-from pillarbox.db.naming import Naming
-from pillarbox.db.schema import outbox_meta, outbox_partition
+from pillarbox.db.migrations.install import VERSION_TABLES, install, load_scripts
+from pillarbox.db.naming import NAMES, Naming
+from pillarbox.db.schema import archive_metadata, inbox_metadata, outbox_meta, outbox_metadata, outbox_partition
 from pillarbox.db.status_view import VIEW
 
-_MARK: Final = "pillarbox"
+_TABLE_NAMES: Final = frozenset(
+    {*outbox_metadata.tables, *inbox_metadata.tables, *archive_metadata.tables, *VERSION_TABLES.values()}
+)
+_PREFIXED_TABLE_NAME: Final = re.compile(rf"[a-z][a-z0-9_]*({'|'.join(sorted(_TABLE_NAMES & NAMES))})")
+
+_INFO_KEY: Final = "pillarbox"
+"""The key in ``Table.info`` under which a placeholder table stores its :class:`InstallOperation`."""
+
+
+def include_object(item: Any, name: str | None, kind: str, reflected: bool, compare_to: Any) -> bool:
+    """Exclude Pillarbox's tables from Alembic's autogenerate, whatever their prefix.
+
+    Without this filter, autogenerate drops tables that are not in your metadata. In ``env.py``, pass it as
+    ``context.configure(..., include_object=pillarbox.include_object)``, or call it from your own filter.
+
+    Args:
+        item: The table, column, index or constraint that Alembic is comparing.
+        name: The item's name.
+        kind: The item's type, such as ``"table"`` or ``"index"``.
+        reflected: True if the item comes from the database rather than from your metadata.
+        compare_to: The corresponding item on the other side of the comparison, or None.
+
+    Returns:
+        False if the item belongs to Pillarbox, otherwise True.
+
+    Example:
+        >>> include_object(None, "outbox_event", "table", True, None)
+        False
+        >>> include_object(None, "orders", "table", True, None)
+        True
+    """
+    if kind != "table":
+        return getattr(getattr(item, "table", None), "name", None) not in _TABLE_NAMES
+    # An application's table may happen to look like a prefixed name, but then it is also in the metadata.
+    only_in_database = reflected and compare_to is None
+    return name not in _TABLE_NAMES and not (only_in_database and _PREFIXED_TABLE_NAME.fullmatch(name or ""))
 
 
 def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> None:
-    """Add the tables of outbox and inbox to ``metadata``; the other arguments are those of :func:`.install`.
+    """Add the outbox and inbox tables to your SQLAlchemy metadata.
 
-    ``create_all`` installs them and ``drop_all`` removes them. ``alembic revision --autogenerate`` writes one call of
-    ``install`` whenever they are missing or older than this release, and nothing else about them. The few tables whose
-    rows must stay are left out, so that a test suite may empty all of ``metadata.sorted_tables``.
+    ``create_all()`` then installs the tables, and ``drop_all()`` removes them. ``alembic revision --autogenerate``
+    generates a single call to :func:`install` whenever the tables are missing or older than this release.
 
-    >>> from pillarbox import sqlite_engine
-    >>> metadata = MetaData()
-    >>> tables(metadata)
-    >>> metadata.create_all(sqlite_engine("sqlite://"))
+    The tables whose rows must never be deleted are not added, so a test suite can safely empty every table in
+    ``metadata.sorted_tables``.
+
+    Args:
+        metadata: Your application's metadata, such as ``Base.metadata``.
+        table_prefix: A prefix for the names of the outbox tables. Defaults to none.
+        schema: The PostgreSQL schema of the tables. Defaults to the connection's ``search_path``.
+
+    Raises:
+        InvalidTablePrefixError: The prefix is not valid (PB-033).
+        ConfigError: The schema name is not valid (PB-001).
+
+    Example:
+        >>> from pillarbox import sqlite_engine
+        >>> metadata = MetaData()
+        >>> tables(metadata)
+        >>> metadata.create_all(sqlite_engine("sqlite://"))
     """
-    step = Install(Naming(table_prefix, schema))
-    if any(one.arguments == step.arguments for one in _steps(metadata)):
+    operation = InstallOperation(Naming(table_prefix, schema))
+    if any(existing.arguments == operation.arguments for existing in _find_operations(metadata)):
         return
-    for table in (one for part in METADATA.values() for one in part.sorted_tables):
+    for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
         if table not in (outbox_meta, outbox_partition):
-            columns = (Column(one.name, one.type, nullable=one.nullable) for one in table.c)
-            where = schema or BLANK_SCHEMA
-            # Made from its columns alone, it goes again at once: also when create_all fails at a later table.
-            gone = [("after_create", lambda made, connection, **_: made.drop(connection))]
-            name, mark = step.naming.name(table.name), {_MARK: step}
-            Table(name, metadata, *columns, schema=where, info=mark, listeners=gone, keep_existing=True)
-    event.listen(metadata, "after_create", step.after_create)
-    event.listen(metadata, "before_drop", step.before_drop)
-    _extend_alembic()
+            Table(
+                operation.naming.name(table.name),
+                metadata,
+                *(Column(column.name, column.type, nullable=column.nullable) for column in table.c),
+                schema=schema or BLANK_SCHEMA,
+                info={_INFO_KEY: operation},
+                listeners=[("after_create", _drop_placeholder)],
+                keep_existing=True,
+            )
+    event.listen(metadata, "after_create", operation.after_create)
+    event.listen(metadata, "before_drop", operation.before_drop)
+    _register_with_alembic()
 
 
-class Install(MigrateOperation):
-    """The call of ``install`` for one outbox, also as a step of an autogenerated migration."""
+def _drop_placeholder(table: Table, connection: Connection, **_: Any) -> None:
+    """Drop a table without keys as soon as ``create_all`` creates it, so that a later failure cannot leave it behind."""
+    table.drop(connection)
+
+
+class InstallOperation(MigrateOperation):
+    """The call to :func:`.install` for one outbox, made by ``create_all`` or by an autogenerated migration."""
 
     def __init__(self, naming: Naming) -> None:
         self.naming = naming
-        self.names = {naming.name(one) for one in OUR_TABLES}
-        given = {"table_prefix": naming.prefix, "schema": naming.schema}
-        self.arguments: dict[str, Any] = {name: value for name, value in given.items() if value}
+        self.table_names = {naming.name(name) for name in _TABLE_NAMES}
+        arguments = {"table_prefix": naming.prefix, "schema": naming.schema}
+        self.arguments: dict[str, Any] = {name: value for name, value in arguments.items() if value}
 
     def after_create(self, _metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
-        """``tables`` are those that were missing."""
-        if self._own(tables):
+        """Install the real tables if ``create_all`` found that any were missing."""
+        if self._owns_any(tables):
             install(connection, **self.arguments)
 
     def before_drop(self, metadata: MetaData, connection: Connection, tables: Sequence[Table], **_: Any) -> None:
-        """Drop what is not in the metadata."""
-        if not self._own(tables):
+        """Drop the view and the tables that are not in the metadata."""
+        if not self._owns_any(tables):
             return
         quote = connection.dialect.identifier_preparer.quote_identifier
-        front = f"{quote(self.naming.schema)}." if self.naming.schema else ""
-        connection.exec_driver_sql(f"DROP VIEW IF EXISTS {front}{self.naming.name(VIEW)}")
-        for name in sorted(self.names - {table.name for table in metadata.tables.values()}):
-            connection.exec_driver_sql(f"DROP TABLE IF EXISTS {front}{name}")
+        qualifier = f"{quote(self.naming.schema)}." if self.naming.schema else ""
+        connection.exec_driver_sql(f"DROP VIEW IF EXISTS {qualifier}{self.naming.name(VIEW)}")
+        for name in sorted(self.table_names - {table.name for table in metadata.tables.values()}):
+            connection.exec_driver_sql(f"DROP TABLE IF EXISTS {qualifier}{name}")
 
     def is_needed(self, connection: Connection) -> bool:
-        """Whether a part is missing, or of another revision than this release's."""
+        """Return True if the outbox or the inbox is missing, or is not at this release's revision."""
         for part, name in VERSION_TABLES.items():
-            where = {"version_table": self.naming.name(name), "version_table_schema": self.naming.schema or None}
-            if (
-                MigrationContext.configure(connection, opts=where).get_current_revision()
-                != scripts(part).get_current_head()
-            ):
+            options = {"version_table": self.naming.name(name), "version_table_schema": self.naming.schema or None}
+            current = MigrationContext.configure(connection, opts=options).get_current_revision()
+            if current != load_scripts(part).get_current_head():
                 return True
         return False
 
     def reverse(self) -> MigrateOperation:
-        return _Keep()
+        return _KeepTablesOperation()
 
     def to_diff_tuple(self) -> tuple[Any, ...]:
         return ("install_pillarbox", self.arguments)
 
-    def _own(self, tables: Sequence[Table]) -> list[Table]:
-        return [table for table in tables if table.info.get(_MARK) is self]
+    def _owns_any(self, tables: Sequence[Table]) -> bool:
+        return any(table.info.get(_INFO_KEY) is self for table in tables)
 
 
-class _Keep(MigrateOperation):
-    """The way back drops nothing."""
+class _KeepTablesOperation(MigrateOperation):
+    """The downgrade of an :class:`InstallOperation`, which does nothing."""
 
 
-def _steps(metadata: MetaData) -> list[Install]:
-    return list(dict.fromkeys(table.info[_MARK] for table in metadata.tables.values() if _MARK in table.info))
+def _find_operations(metadata: MetaData | Sequence[MetaData] | None) -> list[InstallOperation]:
+    all_metadata = [metadata] if isinstance(metadata, MetaData) else metadata or ()
+    all_tables = (table for collection in all_metadata for table in collection.tables.values())
+    return list(dict.fromkeys(table.info[_INFO_KEY] for table in all_tables if _INFO_KEY in table.info))
 
 
 @cache
-def _extend_alembic() -> None:
-    # After Alembic's own comparison: by priority from 1.18 on, before that by the order of registration.
+def _register_with_alembic() -> None:
+    # _replace_table_operations must run after Alembic's own comparison. Alembic 1.18 and later order the comparators by
+    # priority, and older versions by time of registration.
     priority = getattr(alembic.util, "DispatchPriority", None)
-    comparators.dispatch_for("schema", **{"priority": priority.LAST} if priority else {})(_compare)
+    comparators.dispatch_for("schema", **{"priority": priority.LAST} if priority else {})(_replace_table_operations)
     if priority:
-        comparators.dispatch_for("schema", priority=priority.FIRST)(_hide)
-    renderers.dispatch_for(Install)(_render)
-    renderers.dispatch_for(_Keep)(lambda *_: "pass  # Pillarbox's tables stay: they may hold events that are not sent")
+        comparators.dispatch_for("schema", priority=priority.FIRST)(_exclude_tables)
+    renderers.dispatch_for(InstallOperation)(_render_install)
+    renderers.dispatch_for(_KeepTablesOperation)(
+        lambda *_: "pass  # Pillarbox's tables are kept, because they may hold unpublished events."
+    )
 
 
-def _steps_of(context: AutogenContext) -> list[Install]:
-    given = [context.metadata] if isinstance(context.metadata, MetaData) else context.metadata or ()
-    return [step for metadata in given for step in _steps(metadata)]
+def _exclude_tables(context: AutogenContext, *_: object) -> Any:
+    """Stop Alembic from logging "Detected removed table" for tables that will not be removed."""
+    excluded = {name for operation in _find_operations(context.metadata) for name in operation.table_names}
+    run_filters = context.run_object_filters
+
+    def include(item: Any, name: Any, kind: Any, *others: Any) -> bool:
+        return not (kind == "table" and name in excluded) and run_filters(item, name, kind, *others)
+
+    context.run_object_filters = include  # type: ignore[method-assign, assignment]
 
 
-def _hide(context: AutogenContext, *_: object) -> Any:
-    """Else Alembic logs "Detected removed table" of tables that stay."""
-    ours = {name for step in _steps_of(context) for name in step.names}
-    getattr(context, "_object_filters", []).append(lambda _, name, kind, *__: kind != "table" or name not in ours)
-
-
-def _compare(context: AutogenContext, found: UpgradeOps, _schemas: object) -> Any:
+def _replace_table_operations(context: AutogenContext, upgrade: UpgradeOps, _schemas: object) -> Any:
+    """Replace the operations that Alembic generated for Pillarbox's tables with one call to :func:`.install`."""
     assert context.connection is not None
-    for step in _steps_of(context):
-        found.ops[:] = [one for one in found.ops if getattr(one, "table_name", None) not in step.names]
-        if step.is_needed(context.connection):
-            found.ops.append(step)
+    for operation in _find_operations(context.metadata):
+        upgrade.ops[:] = [op for op in upgrade.ops if getattr(op, "table_name", None) not in operation.table_names]
+        if operation.is_needed(context.connection):
+            upgrade.ops.append(operation)
 
 
-def _render(_context: AutogenContext, step: Install) -> list[str]:
-    # The import stands here, since not every script.py.mako has a place for imports.
-    arguments = "".join(f", {name}={value!r}" for name, value in step.arguments.items())
+def _render_install(_context: AutogenContext, operation: InstallOperation) -> list[str]:
+    # The import is inline because not every script.py.mako template renders the list of imports.
+    arguments = "".join(f", {name}={value!r}" for name, value in operation.arguments.items())
     return ["from pillarbox import install", f"install(op.get_bind(){arguments})"]

@@ -125,7 +125,7 @@ _KEPT: Final = 4_096
 
 def render_sql(sql: str, paramstyle: str, naming: Naming) -> str:
     """The statement as the driver gets it; made once for each text."""
-    return _said(sql, paramstyle, naming.front) if len(sql) <= _KEPT else with_paramstyle(naming(sql), paramstyle)
+    return _said(sql, paramstyle, naming.qualifier) if len(sql) <= _KEPT else with_paramstyle(naming(sql), paramstyle)
 
 
 @lru_cache(maxsize=1_024)

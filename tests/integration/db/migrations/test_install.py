@@ -17,7 +17,8 @@ from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
 from sqlalchemy.event import listens_for
 
 from pillarbox.db.engines import sqlite_engine
-from pillarbox.db.migrations.install import ddl, include_object, install
+from pillarbox.db.migrations.install import ddl, install
+from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.schema import inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
 from pillarbox.outbox import Outbox

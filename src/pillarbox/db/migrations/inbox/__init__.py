@@ -1,1 +1,0 @@
-"""History of the inbox table."""

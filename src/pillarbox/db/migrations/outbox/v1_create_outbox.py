@@ -1,0 +1,73 @@
+"""Create the outbox tables and their initial rows."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from alembic.operations import Operations
+from sqlalchemy import text
+
+from pillarbox.db import inspection
+from pillarbox.db.migrations import create_missing_tables
+from pillarbox.db.schema import outbox_metadata
+
+revision = "1"
+down_revision = None
+
+_PARTITIONS: Final = 16
+_PARTITION_CHECK: Final = "outbox_ready_partition"
+_HEX_DIGITS: Final = "(" + " UNION ALL ".join(f"SELECT {digit} AS digit" for digit in range(16)) + ")"
+
+
+def upgrade(op: Operations) -> None:
+    """Run the migration."""
+    create_missing_tables(op, outbox_metadata)
+    dialect_name = op.get_context().dialect.name
+    if dialect_name == "postgresql":
+        _tune_autovacuum(op, "outbox_ready", changed_rows=5_000, fillfactor=70)
+        _tune_autovacuum(op, "outbox_partition", changed_rows=1_000, fillfactor=70)
+        # Updates of parked rows change the indexed state, so they are never HOT updates and free space would not help.
+        _tune_autovacuum(op, "outbox_parked", changed_rows=5_000)
+    if dialect_name != "sqlite":  # SQLite cannot add a constraint to a table.
+        _add_partition_check(op)
+    op.execute(
+        "INSERT INTO outbox_meta (singleton, schema_version, partitions, hash_name, mode)"
+        f" SELECT 1, 4, {_PARTITIONS}, 'sha256-60', 'polling' FROM (SELECT 1 AS singleton) AS single_row"
+        " WHERE NOT EXISTS (SELECT 1 FROM outbox_meta)"
+    )
+    op.execute(
+        "INSERT INTO outbox_partition (partition_no) SELECT n.number FROM"
+        " (SELECT 256 * a.digit + 16 * b.digit + c.digit AS number"
+        f" FROM {_HEX_DIGITS} a, {_HEX_DIGITS} b, {_HEX_DIGITS} c) n, outbox_meta m WHERE n.number < m.partitions"
+        " AND NOT EXISTS (SELECT 1 FROM outbox_partition p WHERE p.partition_no = n.number)"
+    )
+
+
+def _tune_autovacuum(op: Operations, table: str, *, changed_rows: int, fillfactor: int | None = None) -> None:
+    """Vacuum a busy table after a fixed number of changes, however large the table is.
+
+    A ``fillfactor`` leaves room in each page for HOT updates. Truncation is disabled because its exclusive lock would
+    block writers.
+    """
+    op.execute(
+        f"ALTER TABLE {table} SET ({f'fillfactor = {fillfactor}, ' if fillfactor else ''}"
+        f"autovacuum_vacuum_threshold = {changed_rows}, autovacuum_vacuum_scale_factor = 0, "
+        f"autovacuum_analyze_threshold = {changed_rows}, autovacuum_analyze_scale_factor = 0, vacuum_truncate = off)"
+    )
+
+
+def _add_partition_check(op: Operations) -> None:
+    """Make the server reject a writer that uses a different number of partitions or a different hash.
+
+    That writer's events would be published out of order, or never. MySQL 5.7 ignores CHECK constraints, so there and on
+    SQLite ``pillarbox status`` counts such rows instead.
+    """
+    partitions = _PARTITIONS
+    if not op.get_context().as_sql:
+        if _PARTITION_CHECK in inspection.check_constraints(op.get_bind(), "outbox_ready"):
+            return
+        partitions = op.get_bind().scalar(text("SELECT partitions FROM outbox_meta")) or _PARTITIONS
+    op.execute(
+        f"ALTER TABLE outbox_ready ADD CONSTRAINT {_PARTITION_CHECK}"
+        f" CHECK (key_hash >= 0 AND partition_no = MOD(key_hash, {partitions}))"
+    )
