@@ -44,16 +44,8 @@ def test_effects_in_doubt_are_listed_shown_and_resolved_for_the_record(shop: Sho
     assert (again.code, "PB-047" in again.err) == (1, True)
 
 
-def test_one_verdict_has_to_be_named_and_the_way_back_waits_for_it(shop: Shop, inline: Inline) -> None:
+def test_one_verdict_has_to_be_named(shop: Shop, inline: Inline) -> None:
     effect_id = in_doubt(shop)
     assert inline.run("effects", "resolve", effect_id, env=shop.env).code == 2
     assert inline.run("effects", "resolve", effect_id, "--not-done", "--refused", env=shop.env).code == 2
-    back = inline.run("init", "--part", "inbox", "--downgrade", "0001", env=shop.env)
-    assert (back.code, "Effects are in doubt" in back.err) == (4, True)
     assert inline.run("effects", "resolve", effect_id, "--not-done", "--reason", "never came", env=shop.env).code == 0
-    assert "Took the inbox back" in inline.run("init", "--part", "inbox", "--downgrade", "0001", env=shop.env).out
-    assert "CREATE TABLE inbox_effect" in (
-        inline.run("init", "--part", "inbox", "--sql", "--since", "0001", env=shop.env).out.replace(
-            "IF NOT EXISTS ", ""
-        )
-    )

@@ -1,12 +1,14 @@
 """`pillarbox init`: creates, migrates, prints."""
 
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from sqlalchemy import inspect
 
 from pillarbox.db.engines import relay_engine
 from tests.acceptance.processes import Cli, Inline
+from tests.integration.db.migrations.revisions import add_second_revision, create_tables_of_earlier_checkout
 
 pytestmark = pytest.mark.matrix("each_case")
 
@@ -62,21 +64,22 @@ def test_two_inits_at_once_both_succeed_and_one_of_them_created(cli: Cli, databa
     assert sum("Created the outbox" in one.out for one in done) == 1
 
 
-def test_an_outbox_is_taken_back_for_an_older_release_and_forward_again(inline: Inline, sqlite_url: str) -> None:
+def test_tables_of_an_earlier_checkout_are_refused_with_instructions(inline: Inline, sqlite_url: str) -> None:
     env = {"PILLARBOX_DATABASE": sqlite_url}
-    assert inline.run("init", env=env).code == 0
-    back = inline.run("init", "--downgrade", "0001", "--json", env=env)
-    assert (back.code, back.json["done"]) == (0, ["Took the outbox back from 0006 to 0001."])
-    assert "outbox_partition" not in tables(sqlite_url)
+    create_tables_of_earlier_checkout(sqlite_url)
+    before = tables(sqlite_url)
+    refused = inline.run("init", env=env)
+    assert (refused.code, "Drain it first" in refused.err) == (5, True)
     assert inline.run("status", env=env).code == 5
-    assert "Migrated the outbox from 0001 to 0006" in inline.run("init", env=env).out
-    assert inline.run("status", env=env).code == 0
+    assert tables(sqlite_url) == before
 
 
-def test_the_upgrade_alone_can_be_printed_and_options_that_do_not_fit_are_refused(inline: Inline) -> None:
-    printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", "0001")
+def test_a_migration_alone_can_be_printed_and_options_that_do_not_fit_are_refused(
+    inline: Inline, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    add_second_revision(monkeypatch, tmp_path)
+    printed = inline.run("init", "--sql", "--dialect", "mysql", "--since", "1")
     assert printed.code == 0
-    assert "CREATE TABLE IF NOT EXISTS outbox_hold" in printed.out
+    assert "ALTER TABLE outbox_event ADD COLUMN" in printed.out
     assert "outbox_receipt (" not in printed.out
-    assert inline.run("init", "--since", "0001").code == 2
-    assert inline.run("init", "--sql", "--downgrade", "0001").code == 2
+    assert inline.run("init", "--since", "1").code == 2

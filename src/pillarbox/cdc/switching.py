@@ -23,8 +23,6 @@ from pillarbox.cdc.sources import retained, source_of
 from pillarbox.db import clock, modes
 from pillarbox.db import incidents as notes
 from pillarbox.db.dialects import dialect_of
-from pillarbox.db.inspection import columns
-from pillarbox.db.naming import naming_of
 from pillarbox.db.ranges import delete_stale_ranges, find_untracked_events
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
@@ -33,7 +31,6 @@ from pillarbox.errors import (
     LogMisconfiguredError,
     LogPositionLostError,
     MigrationLockedError,
-    SchemaMismatchError,
     SourceMismatchError,
 )
 from pillarbox.logs import get_logger
@@ -185,7 +182,6 @@ class _Switch:
 
     def _claim(self, connection: Connection) -> tuple[str, state.State]:
         """The slot's name is written before the slot is made: none is ever left that nobody knows of."""
-        _check_log_table(connection)
         _lock_partitions(connection)
         mode = state.mode_of(connection)
         if not connection.exec_driver_sql(
@@ -288,17 +284,6 @@ class _Switch:
         ids = find_untracked_events(connection, first, last, partitions)
         state.queue_rows(connection, ids, partitions)
         return len(ids), last
-
-
-def _check_log_table(connection: Connection) -> None:
-    """Refuse tables that allowed ``--no-table``. Their slot may hold events without a row, so it must be kept."""
-    if "messages" in columns(connection, "outbox_log"):
-        table = naming_of(connection).name("outbox_log")
-        raise SchemaMismatchError(
-            f"The table {table} has the column `messages`, so an earlier version of Pillarbox created it.",
-            fix="If you used `init --no-table`, first run `pillarbox init --source polling` with that version. "
-            f"Then run `ALTER TABLE {table} DROP COLUMN messages;` and repeat this command.",
-        )
 
 
 def _first_id(connection: Connection) -> int:

@@ -10,8 +10,7 @@ from sqlalchemy import event
 from pillarbox import faultpoints
 from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db import modes
-from pillarbox.db.migrations.install import downgrade
-from pillarbox.errors import MigrationLockedError, SchemaMismatchError
+from pillarbox.errors import MigrationLockedError
 from pillarbox.ops.status import Monitor
 from tests.integration.cdc.world import World, check_loss_is_said_and_cured, findings, world_at
 from tests.waiting import wait_until
@@ -34,10 +33,6 @@ def test_a_running_application_and_relay_follow_there_and_back(database_url: str
             wait_until(lambda: world.states() == {"SENT": world.added})
         world.check_all_arrived_in_order()
         assert findings(world).keys() == {"no-relay"}
-
-        downgrade(world.engine, "0005")
-
-        assert world.count("outbox_receipt") == world.added
 
 
 def test_the_way_back_waits_for_a_transaction_that_has_events_alone(world: World) -> None:
@@ -128,18 +123,3 @@ def test_a_relay_that_refuses_the_source_leaves_all_partitions_to_the_others_unt
         for key in "abcdefghijklmnop":
             world.add(1, key)
         wait_until(lambda: only_polling.stats.sent == 16 and only_polling.stats.partitions == 16)
-
-
-@pytest.mark.parametrize("database_name", ["postgres"], indirect=True)
-def test_tables_from_a_version_with_no_table_mode_are_refused_and_keep_their_slot(world: World) -> None:
-    slot = f"SELECT 1 FROM pg_replication_slots WHERE slot_name = '{world.slot}'"
-    world.sql("ALTER TABLE outbox_log ADD messages SMALLINT DEFAULT 1", "UPDATE outbox_meta SET mode = 'message'")
-
-    for switch in (use_polling, use_log):
-        with pytest.raises(SchemaMismatchError, match="ALTER TABLE outbox_log DROP COLUMN messages"):
-            switch(world.engine)
-    assert world.sql(slot)
-
-    world.sql("ALTER TABLE outbox_log DROP COLUMN messages")
-    use_polling(world.engine)
-    assert not world.sql(slot)

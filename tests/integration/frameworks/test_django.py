@@ -19,7 +19,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.db.listen_notify import CHANNEL
-from pillarbox.db.migrations.install import PARTS, scripts
+from pillarbox.db.migrations.install import PARTS, load_scripts
 from tests.integration.frameworks.serving import count, listening, process
 from tests.paths import ROOT
 from tests.servers import PREFIX, read_settings
@@ -205,4 +205,4 @@ def test_a_database_without_transactions_is_named(mariadb_url: str, tmp_path: Pa
 def test_each_revision_of_the_tables_has_a_django_migration() -> None:
     newest = max((ROOT / "src/pillarbox/django/migrations").glob("0*.py")).stem
     revisions = import_module(f"pillarbox.django.migrations.{newest}").REVISIONS
-    assert revisions == {part: scripts(part).get_current_head() for part in PARTS}
+    assert revisions == {part: load_scripts(part).get_current_head() for part in PARTS}

@@ -74,7 +74,7 @@ def test_autogenerate_writes_one_install_and_then_nothing_until_the_next_release
     assert sends_one(engine, prefix)
     with engine.begin() as connection:
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
-        connection.exec_driver_sql("UPDATE inbox_alembic SET version_num = '0002'")
+        connection.exec_driver_sql("UPDATE inbox_alembic SET version_num = '0'")
         assert [one[0] for one in compare_metadata(MigrationContext.configure(connection), metadata)] == [
             "install_pillarbox"
         ]

@@ -17,6 +17,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from pillarbox.db.schema import SCHEMA_VERSION
 from pillarbox.errors import (
     EngineMismatchError,
     ImplicitCommitError,
@@ -213,7 +214,7 @@ def test_tables_of_another_version_or_hash_are_refused_and_the_check_runs_once(d
             known.add(connection, order_created(new_name()), to="orders")
             with pytest.raises(SchemaMismatchError, match=r"PB-007.*99"):
                 Outbox().add(connection, order_created("x"), to="orders")
-            connection.execute(text("UPDATE outbox_meta SET schema_version = 3, hash_name = 'crc'"))
+            connection.execute(text(f"UPDATE outbox_meta SET schema_version = {SCHEMA_VERSION}, hash_name = 'crc'"))
             with pytest.raises(SchemaMismatchError, match="crc"):
                 Outbox().add(connection, order_created("x"), to="orders")
 

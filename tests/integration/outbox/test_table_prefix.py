@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, inspect, text
@@ -17,8 +18,8 @@ from sqlalchemy.orm import Session
 from pillarbox import AsyncOutbox, Event, Outbox, install
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.listen_notify import listening
-from pillarbox.db.migrations.install import ddl, downgrade
-from pillarbox.db.migrations.lock import Place, alone
+from pillarbox.db.migrations.install import ddl
+from pillarbox.db.migrations.lock import MigrationTarget, migration_lock
 from pillarbox.db.migrations.metadata import include_object
 from pillarbox.db.naming import NAMES, with_table_prefix
 from pillarbox.errors import (
@@ -34,7 +35,10 @@ from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import ARCHIVE_TO_TABLE, Pruner, PruneSettings, run
 from pillarbox_lab.conformance.store_world import Owner
-from tests.integration.db.migrations.test_install import run_script
+from tests.integration.db.migrations.revisions import (
+    add_second_revision,
+    run_script,
+)
 from tests.servers import DATABASES, fresh_database
 from tests.services_fixtures import _need
 from tests.sql_outbox import TABLES
@@ -129,14 +133,14 @@ def test_the_printed_ddl_makes_the_same_tables(empty: Engine, database_url: str)
     put(empty, SHOP, "a")
 
 
-def test_taking_one_back_and_up_again_leaves_the_other_alone(engine: Engine) -> None:
+def test_migrating_one_outbox_leaves_the_other_alone(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     ours, theirs = put(engine, SHOP, "a", "b"), put(engine, BILLING, "c")
-    assert downgrade(engine, "0001", table_prefix="shop_").startswith("Took the outbox back")
-    with pytest.raises(TablesMissingError):
-        downgrade(engine, "0001", table_prefix="refunds_")
+    add_second_revision(monkeypatch, tmp_path)
+    assert install(engine, ["outbox"], table_prefix="shop_") == ["Migrated the outbox from revision 1 to 2."]
     theirs += put(engine, BILLING, "d")
-    assert "up to date" in install(engine, ["outbox"], table_prefix="billing_")[0]
-    assert install(engine, ["outbox"], table_prefix="shop_")[0].startswith("Migrated the outbox from 0001")
+    assert install(engine, ["outbox"], table_prefix="billing_") == ["Migrated the outbox from revision 1 to 2."]
     assert (stored(engine, "shop_"), stored(engine, "billing_")) == (ours, theirs)
 
 
@@ -214,8 +218,8 @@ def test_each_is_claimed_counted_archived_and_pruned_by_itself(engine: Engine) -
 
 @pytest.mark.parametrize("shared", ["postgres", "mysql"], indirect=True)
 def test_init_of_one_waits_for_no_other(engine: Engine) -> None:
-    place = Place(engine, "shop_")
-    with alone(place, 5.0, place.naming):
+    place = MigrationTarget(engine, "shop_")
+    with migration_lock(place, 5.0, place.naming):
         assert "up to date" in install(engine, ["outbox"], deadline=1.0, table_prefix="billing_")[0]
         with pytest.raises(MigrationLockedError):
             install(engine, ["outbox"], deadline=1.0, table_prefix="shop_")

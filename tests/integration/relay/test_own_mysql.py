@@ -13,12 +13,13 @@ from sqlalchemy.exc import DBAPIError
 from pillarbox import Event, Outbox
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
-from pillarbox.db.migrations.install import downgrade, install
+from pillarbox.db.migrations.install import install
 from pillarbox.inbox.sql import inbox
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from services.process import ServiceError
 from tests.crash.relay_lab import Lab
+from tests.integration.db.migrations.revisions import add_second_revision
 from tests.integration.relay.test_late_commits import prepared
 from tests.integration.relay.working import relay, wrong
 from tests.own_mysql import OwnMySQL, own_mysql
@@ -135,7 +136,7 @@ def test_a_server_that_cuts_answers_short_cuts_none_of_ours(
 
 
 def test_a_server_that_protects_people_at_a_prompt_does_not_stop_us(
-    server: OwnMySQL, own: Lab, broker: MemoryPublisher
+    server: OwnMySQL, own: Lab, broker: MemoryPublisher, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """With sql_safe_updates it refuses each UPDATE and DELETE in which it sees no key (error 1175)."""
     server.execute("SET GLOBAL sql_safe_updates = 1")
@@ -148,7 +149,8 @@ def test_a_server_that_protects_people_at_a_prompt_does_not_stop_us(
         pruner = Pruner(relay_engine(own.url), PruneSettings(RetentionPeriods(sent=0, dead=0)))
         assert run(pruner).finished
         assert pruner.removed > 50
-        assert downgrade(relay_engine(own.url), "0001").startswith("Took")
+        add_second_revision(monkeypatch, tmp_path)
+        assert install(relay_engine(own.url))[0].startswith("Migrated")
     finally:
         server.execute("SET GLOBAL sql_safe_updates = 0")
 

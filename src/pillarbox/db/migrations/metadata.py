@@ -105,7 +105,7 @@ def tables(metadata: MetaData, *, table_prefix: str = "", schema: str = "") -> N
 
 
 def _drop_placeholder(table: Table, connection: Connection, **_: Any) -> None:
-    """Drop a table without keys as soon as ``create_all`` creates it, so that a later failure cannot leave it behind."""
+    """Drop a placeholder table as soon as ``create_all`` creates it, so that a failure cannot leave it behind."""
     table.drop(connection)
 
 

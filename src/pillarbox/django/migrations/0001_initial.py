@@ -6,7 +6,7 @@ from django.db import migrations, models
 
 from pillarbox.django.apps import install_tables
 
-REVISIONS = {"outbox": "0004", "inbox": "0003"}
+REVISIONS = {"outbox": "1", "inbox": "1"}
 """A release with newer ones needs another migration that calls ``install_tables``; a test sees to it."""
 
 
@@ -30,4 +30,18 @@ class Migration(migrations.Migration):
         unmanaged("OutboxEvent", "outbox_event", verbose_name="event"),
         unmanaged("DeadLetter", "outbox_parked", permissions=(("replay_deadletter", "Can replay dead letters"),)),
         unmanaged("HeldKey", "outbox_hold"),
+        migrations.CreateModel(
+            name="Overview",
+            fields=[],
+            bases=("pillarbox.outboxevent",),
+            managers=[("dumped", models.Manager())],
+            options={
+                "proxy": True,
+                "verbose_name_plural": "overview",
+                "default_permissions": ("view",),
+                "permissions": (("operate_outbox", "Can replay, discard, release and resolve on the page"),),
+                "indexes": [],
+                "constraints": [],
+            },
+        ),
     ]

@@ -5,23 +5,23 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from typing import Any
 
-import psycopg
-import pymysql
 import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
-from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
+from sqlalchemy import Engine, MetaData, create_engine, inspect, text
 from sqlalchemy.event import listens_for
 
 from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.migrations.install import ddl, install
 from pillarbox.db.migrations.metadata import include_object
-from pillarbox.db.schema import inbox_metadata, outbox_metadata
+from pillarbox.db.schema import SCHEMA_VERSION, inbox_metadata, outbox_metadata
 from pillarbox.errors import ConfigError, InvalidUrlError, MigrationLockedError, SchemaMismatchError
 from pillarbox.outbox import Outbox
+from tests.integration.db.migrations.revisions import (
+    run_script,
+)
 from tests.integration.shop import Base, event, events, new_name, open_engine
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -106,7 +106,7 @@ def test_the_next_install_gets_the_lock_when_all_is_committed(engine: Engine, da
 
     install(engine)
     other.dispose()
-    assert seen == ["0003"]
+    assert seen == ["1"]
 
 
 @on("sqlite", "postgres", "mysql")
@@ -219,35 +219,6 @@ def test_hot_tables_on_postgresql_have_room_and_are_never_truncated(
     assert expected <= set(options)
 
 
-def run_script(url: str, script: str) -> None:
-    """As ``psql``, ``mysql`` and ``sqlite3`` do with a file."""
-    parsed = make_url(url)
-    if parsed.get_backend_name() == "sqlite":
-        engine = create_engine(url)
-        with closing(engine.raw_connection()) as connection:
-            connection.driver_connection.executescript(script)  # type: ignore[union-attr]
-        engine.dispose()
-    elif parsed.get_backend_name() == "postgresql":
-        plain = parsed.set(drivername="postgresql").render_as_string(hide_password=False)
-        with psycopg.connect(plain, autocommit=True) as server:
-            server.execute(script)  # type: ignore[call-overload]
-    else:
-        with (
-            pymysql.connect(
-                host=parsed.host,
-                port=parsed.port or 3306,
-                user=parsed.username,
-                password=parsed.password or "",
-                database=parsed.database,
-                client_flag=pymysql.constants.CLIENT.MULTI_STATEMENTS,
-            ) as client,
-            client.cursor() as cursor,
-        ):
-            cursor.execute(script)
-            while cursor.nextset():
-                pass
-
-
 def test_what_a_test_suite_emptied_is_put_back_and_no_event_is_lost(engine: Engine) -> None:
     """Each table alone, and the version tables, without which `init` took all others for new."""
     install(engine)
@@ -261,8 +232,8 @@ def test_what_a_test_suite_emptied_is_put_back_and_no_event_is_lost(engine: Engi
         assert (table in said) is (table in ("outbox_meta", "outbox_partition")), said
         assert events(engine, name) == 1
         with engine.connect() as connection:
-            facts = connection.execute(text("SELECT schema_version, partitions, lease FROM outbox_meta")).one()
-            assert tuple(facts) == (3, 16, "partition")
+            facts = connection.execute(text("SELECT schema_version, partitions FROM outbox_meta")).one()
+            assert tuple(facts) == (SCHEMA_VERSION, 16)
             assert connection.execute(text("SELECT count(*) FROM outbox_partition")).scalar() == 16
         assert install(engine) == [
             "The outbox is up to date (revision 1).",
