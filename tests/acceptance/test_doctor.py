@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from pillarbox.doctor.checks import CHECKS
-from pillarbox.doctor.prometheus import DEAD, LATE
+from pillarbox.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_ALERT
+from pillarbox.doctor.runner import CHECKS
 from pillarbox.telemetry.metrics import names
 from pillarbox_lab.results import save_run
 from tests.acceptance.events import Shop
@@ -22,28 +22,34 @@ def verdicts(report: dict) -> dict[str, str]:
     return {one["name"]: one["verdict"] for one in report["results"]}
 
 
-def test_each_point_has_one_check_and_each_check_its_file_and_its_section() -> None:
-    root = ROOT
-    points = [f"{name}-{n + 1}" for name, count in (("S0", 22), ("S4", 8), ("X", 6)) for n in range(count)]
-    assert sorted(point for one in CHECKS for point in one.points) == sorted(points)
-    files = (root / "src/pillarbox/doctor/checks").glob("[a-z]*.py")
-    assert {one.stem.replace("_", "-") for one in files} == {one.name for one in CHECKS}
-    sections = re.findall(r"^### (.+)\n\n\*\*(.+?):", (root / "docs/doctor.md").read_text(encoding="utf-8"), re.M)
-    assert sections == [(one.name, ", ".join(one.points)) for one in CHECKS]
+def test_each_check_has_a_section_in_the_docs_and_each_checklist_point_has_one_check() -> None:
+    docs = (ROOT / "docs/doctor.md").read_text(encoding="utf-8")
+    sections = re.findall(r"^### (.+)\n\n\*\*(.+?)\*\* \((.+?)\)", docs, re.MULTILINE)
+    assert [(name, title) for name, title, _ in sections] == [(check.name, check.title) for check in CHECKS]
+    expected = [f"{name}-{n + 1}" for name, count in (("S0", 22), ("S4", 8), ("X", 6)) for n in range(count)]
+    assert sorted(point for _, _, points in sections for point in points.split(", ")) == sorted(expected)
+
+
+def test_every_declared_check_is_run() -> None:
+    sources = "".join(path.read_text() for path in (ROOT / "src/pillarbox/doctor/checks").glob("*.py"))
+    assert len(re.findall(r"^@check\(", sources, re.MULTILINE)) == len(set(CHECKS))
 
 
 def test_the_worst_is_printed_last_with_evidence_fix_and_reason(inline: Inline, shop: Shop) -> None:
     done = inline.run("doctor", env=shop.env)
     assert done.code == 1
     assert all(f" {one.name}: " in done.out for one in CHECKS)
-    assert re.search(r"FAIL .*\n +found  no relay is alive\n +fix  pillarbox relay\n +why  \w", done.out)
-    assert done.out.rindex("not visible  ") < done.out.index("FAIL")
+    assert re.search(r"FAIL .*\n +found  no relay is running\n +fix  pillarbox relay\n +why  \w", done.out)
+    assert done.out.rindex("unknown  ") < done.out.index("FAIL")
 
 
 @pytest.mark.parametrize(("name", "value"), [("JITTER", "false"), ("BASE", "60"), ("MAX_ATTEMPTS", "30000")])
 def test_a_warning_has_its_own_exit_code(inline: Inline, shop: Shop, name: str, value: str) -> None:
-    assert inline.run("doctor", "--only", "retry", env=shop.env).code == 0
-    assert inline.run("doctor", "--only", "s4-6", env=shop.env | {f"PILLARBOX_RELAY__RETRY__{name}": value}).code == 7
+    assert inline.run("doctor", "--only", "retry-policy", env=shop.env).code == 0
+    assert (
+        inline.run("doctor", "--only", "retry-policy", env=shop.env | {f"PILLARBOX_RELAY__RETRY__{name}": value}).code
+        == 7
+    )
 
 
 def test_a_lab_run_counts_unless_it_is_old_or_surprised(inline: Inline, shop: Shop, tmp_path: Path) -> None:
@@ -52,13 +58,13 @@ def test_a_lab_run_counts_unless_it_is_old_or_surprised(inline: Inline, shop: Sh
         save_run(
             tmp_path / "lab", replace(run, facts=replace(run.facts, started=started), cells=(cell,), complete=True)
         )
-        assert inline.run("doctor", "--only", "S0-4", "--lab-report", "lab", env=shop.env).code == code
+        assert inline.run("doctor", "--only", "fault-tests", "--lab-report", "lab", env=shop.env).code == code
 
 
 @pytest.mark.parametrize(
     ("option", "value", "code"),
     [
-        ("--only", "S0-23", 3),
+        ("--only", "no-such-check", 3),
         ("--role", "king=me", 3),
         ("--role", "writer", 2),
         ("--binlog-from", "binlog.1", 3),
@@ -90,14 +96,14 @@ def test_servers_that_listen_and_never_answer_are_waited_for_once(inline: Inline
         there = f"127.0.0.1:{silent.getsockname()[1]}"
         urls = ("--database", f"{database}://a@{there}/b", "--broker", broker.format(there))
         done = inline.run("doctor", *urls, "--destination", "orders", "--json")
-    assert [one["code"] for one in done.json["unanswered"]] == ["PB-004", "PB-005"]  # and no PB-075
+    assert [one["code"] for one in done.json["errors"]] == ["PB-004", "PB-005"]  # and no PB-075
 
 
 def test_an_older_schema_leaves_what_needs_none_of_its_tables(inline: Inline, shop: Shop) -> None:
     shop.execute("UPDATE outbox_meta SET schema_version = 2")
     done = inline.run("doctor", "--json", env=shop.env)
-    assert (done.code, [one["code"] for one in done.json["unanswered"]]) == (5, ["PB-007"])
-    assert (verdicts(done.json)["relays"], verdicts(done.json)["unique-mark"]) == ("not visible", "pass")
+    assert (done.code, [one["code"] for one in done.json["errors"]]) == (5, ["PB-007"])
+    assert (verdicts(done.json)["relays"], verdicts(done.json)["inbox-unique-key"]) == ("unknown", "pass")
 
 
 def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
@@ -110,9 +116,11 @@ def test_a_mistyped_file_is_not_made(inline: Inline, tmp_path: Path) -> None:
 )
 def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, option: str, code: str) -> None:
     done = inline.run("doctor", "--only", "backlog", option, "--json", env=shop.env)
-    assert (done.code, done.json["unanswered"][0]["code"], verdicts(done.json)) == (4, code, {"backlog": "not visible"})
+    assert (done.code, done.json["errors"][0]["code"], verdicts(done.json)) == (4, code, {"backlog": "unknown"})
 
 
 def test_the_shipped_alerts_are_what_the_doctor_looks_for() -> None:
     shipped = (ROOT / "deploy" / "alerts.yaml").read_text()
-    assert all(re.search(one.query, shipped) and one.metric in names() for one in (LATE, DEAD))
+    assert all(
+        re.search(one.query_pattern, shipped) and one.metric in names() for one in (BACKLOG_ALERT, DEAD_LETTER_ALERT)
+    )

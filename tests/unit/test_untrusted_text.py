@@ -23,7 +23,7 @@ from pillarbox.db import multi_engine
 from pillarbox.db.errors import classify_error
 from pillarbox.db.schema import MAX_ERROR, sanitize_error
 from pillarbox.db.transaction_state import ends_transaction
-from pillarbox.doctor.sql.grants import _like
+from pillarbox.doctor.sql.server import _matches_like_pattern
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
 from pillarbox.events.message import RESERVED_HEADERS, from_wire
@@ -66,7 +66,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "lab report": (said_in_chinese, (" (relay 1)",)),
     "driver error": (lambda text: classify_error(OperationalError(text[: SIZE // 2])), ("role database ",)),
     "SQL comments": (lambda text: (multi_engine._READS.match(text), ends_transaction(text, "mysql")), ("/*a*/",)),
-    "grant pattern": (lambda text: _like("%a" * 30 + "b", text[:64]), ("a",)),
+    "grant pattern": (lambda text: _matches_like_pattern("%a" * 30 + "b", text[:64]), ("a",)),
 }
 
 

@@ -90,7 +90,21 @@ def save_run(folder: Path, run: Run) -> None:
         save_cell(folder, cell)
     order = [str(cell.key) for cell in run.cells]
     about = {"format": FORMAT, "complete": run.complete, "facts": to_json(run.facts), "cells": order}
-    write_whole(folder / _RUN, as_text(about))
+    write_whole(folder / _RUN, as_text(about | {"summary": _summarize(run)}))
+
+
+def _summarize(run: Run) -> dict[str, object]:
+    """Build the summary that `pillarbox doctor --lab-report` reads without importing the lab."""
+    return {
+        "started_at": run.facts.started,
+        "complete": run.complete,
+        "scenarios_run": sum(cell.ran for cell in run.cells),
+        "problems": [
+            {"scenario": str(cell.key), "error": cell.trouble, "command": cell.command}
+            for cell in run.cells
+            if cell.surprises or cell.trouble
+        ],
+    }
 
 
 def load_run(folder: Path) -> Run:

@@ -78,7 +78,7 @@ class Sources:
         }
 
     def doctor(self) -> Question[doctor.Report]:
-        options = doctor.Options(inbox=next(iter(self._options.inboxes), None), deadline=20.0)
+        options = doctor.Options(inbox=next(iter(self._options.inboxes), None), timeout=20.0)
         return self._panels.ask("doctor", partial(doctor.examine, self.config, options), _DOCTOR_EVERY)
 
     def ghosts(self, noticed: datetime | None, since: timedelta) -> Question[Report]:

@@ -1,10 +1,11 @@
-"""The doctor: goes through the checklist of an outbox in production, with evidence from the servers.
+"""Check that an outbox and its servers are ready for production. This is the Python API of `pillarbox doctor`.
 
-``checks/`` has a file for each check and the list of them all; ``docs/doctor.md`` says what each can and cannot know.
+`docs/doctor.md` describes each check and its limits.
 """
 
-from pillarbox.doctor.examination import examine
-from pillarbox.doctor.options import Options
+from pillarbox.config import Config
+from pillarbox.doctor.context import Options
 from pillarbox.doctor.report import Evidence, Report, Result, Skipped, Verdict
+from pillarbox.doctor.runner import examine
 
-__all__ = ["Evidence", "Options", "Report", "Result", "Skipped", "Verdict", "examine"]
+__all__ = ["Config", "Evidence", "Options", "Report", "Result", "Skipped", "Verdict", "examine"]

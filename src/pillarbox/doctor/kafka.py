@@ -1,4 +1,4 @@
-"""What the doctor reads of Kafka. It joins no group and commits nothing."""
+"""Reading topic settings and recent records from Kafka. The doctor joins no consumer group and commits no offsets."""
 
 from __future__ import annotations
 
@@ -15,111 +15,112 @@ from pillarbox.brokers.kafka.client import FetchSettings, KafkaClients, create_c
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.kafka.topics import MIN_IN_SYNC, TopicReplication, build_replication
 from pillarbox.brokers.kafka.url import parse_kafka_url
-from pillarbox.doctor.check import NotVisible
-from pillarbox.doctor.patience import ANSWER_SECONDS
+from pillarbox.doctor.context import REQUEST_TIMEOUT, CannotCheckError
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import ID
 
-_RECORDS: Final = 1_000
-_GROUP: Final = "pillarbox-doctor"  # the client wants a name
-_REFUSED: Final = KafkaError.TOPIC_AUTHORIZATION_FAILED
+_RECORDS_PER_TOPIC: Final = 1_000
+_GROUP_ID: Final = "pillarbox-doctor"  # The client requires a group ID even though it does not join the group.
 
 
-class Topic(NamedTuple):
-    """``config`` is None where the user may not ask."""
+class TopicDescription(NamedTuple):
+    """A topic's replicas and settings. `config` is None if the user lacks the DescribeConfigs permission."""
 
     replication: TopicReplication
     config: Mapping[str, str] | None
 
 
 @dataclass(slots=True)
-class Tail:
-    """The newest records of a topic. ``foreign`` have no event id, and ``example`` is where one of them is."""
+class TopicSample:
+    """Counts of a topic's newest records. `example` is the position of a record that has no event ID."""
 
     records: int = 0
-    foreign: int = 0
+    without_event_id: int = 0
     example: str = ""
 
 
-def allow(operation: str, topic: str) -> str:
-    """The command that gives a right."""
+def acl_command(operation: str, topic: str) -> str:
+    """Return the command that allows an operation on a topic."""
     command = "kafka-acls.sh --bootstrap-server BROKER --add --allow-principal User:NAME"
     return f"{command} --operation {operation} --topic {topic}"
 
 
-def topics(url: str, destinations: Sequence[Destination]) -> dict[str, Topic | None]:
-    """By name; None for one that is not there, or hidden from this user."""
-    found: dict[str, Topic | None] = dict.fromkeys(one.name for one in destinations)
-    with _cluster(url, destinations) as (admin, there):
-        asked = [ConfigResource(ResourceType.TOPIC, name) for name in there]
-        answers = admin.describe_configs(asked, request_timeout=ANSWER_SECONDS) if asked else {}
-        for topic, answer in answers.items():
-            config = _config(answer)
-            needed = int(config[MIN_IN_SYNC]) if config and MIN_IN_SYNC in config else None
-            found[topic.name] = Topic(build_replication(topic.name, there[topic.name], needed), config)
-    return found
+def describe_topics(url: str, destinations: Sequence[Destination]) -> dict[str, TopicDescription | None]:
+    """Describe each topic. The value is None if the topic does not exist or the user is not allowed to see it."""
+    descriptions: dict[str, TopicDescription | None] = dict.fromkeys(destination.name for destination in destinations)
+    with _connect(url, destinations) as (admin, metadata):
+        resources = [ConfigResource(ResourceType.TOPIC, name) for name in metadata]
+        futures = admin.describe_configs(resources, request_timeout=REQUEST_TIMEOUT) if resources else {}
+        for topic, future in futures.items():
+            config = _wait_for_config(future)
+            min_in_sync = int(config[MIN_IN_SYNC]) if config and MIN_IN_SYNC in config else None
+            replication = build_replication(topic.name, metadata[topic.name], min_in_sync)
+            descriptions[topic.name] = TopicDescription(replication, config)
+    return descriptions
 
 
-def tails(url: str, destinations: Sequence[Destination]) -> dict[str, Tail]:
-    """About a thousand records of each topic, or as many as come in a few seconds."""
-    with _cluster(url, destinations) as (admin, there):
-        places = [TopicPartition(name, number) for name, topic in there.items() for number in topic.partitions]
-        if not places:
+def sample_topics(url: str, destinations: Sequence[Destination]) -> dict[str, TopicSample]:
+    """Read about 1,000 of the newest records of each topic, or as many as arrive within a few seconds."""
+    with _connect(url, destinations) as (admin, metadata):
+        partitions = [TopicPartition(name, number) for name, topic in metadata.items() for number in topic.partitions]
+        if not partitions:
             return {}
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
-        ends = admin.list_offsets(dict.fromkeys(places, latest), request_timeout=ANSWER_SECONDS)
+        end_offsets = admin.list_offsets(dict.fromkeys(partitions, latest), request_timeout=REQUEST_TIMEOUT)
         starts = []
-        for place, end in ends.items():
-            share = max(1, _RECORDS // len(there[place.topic].partitions))
-            offset = max(0, end.result(ANSWER_SECONDS + 1).offset - share)
-            starts.append(TopicPartition(place.topic, place.partition, offset))
-        more = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
-        with closing(
-            create_consumer(parse_kafka_url(url, deadline=ANSWER_SECONDS), _GROUP, FetchSettings(), more)
-        ) as reader:
-            return _read(reader, starts)
+        for partition, future in end_offsets.items():
+            count = max(1, _RECORDS_PER_TOPIC // len(metadata[partition.topic].partitions))
+            offset = max(0, future.result(REQUEST_TIMEOUT + 1).offset - count)
+            starts.append(TopicPartition(partition.topic, partition.partition, offset))
+        overrides = {"enable.partition.eof": True, "auto.offset.reset": "earliest", "fetch.wait.max.ms": 50}
+        parsed_url = parse_kafka_url(url, deadline=REQUEST_TIMEOUT)
+        with closing(create_consumer(parsed_url, _GROUP_ID, FetchSettings(), overrides)) as consumer:
+            return _read_to_end(consumer, starts)
 
 
-def _read(reader: Consumer, starts: list[TopicPartition]) -> dict[str, Tail]:
-    reader.assign(starts)
-    found = {one.topic: Tail() for one in starts}
-    unread, until = {(one.topic, one.partition) for one in starts}, time.monotonic() + 2 * ANSWER_SECONDS
-    while unread and time.monotonic() < until:
-        record: Any = reader.poll(0.1)
+def _read_to_end(consumer: Consumer, starts: list[TopicPartition]) -> dict[str, TopicSample]:
+    consumer.assign(starts)
+    samples = {start.topic: TopicSample() for start in starts}
+    unfinished = {(start.topic, start.partition) for start in starts}
+    deadline = time.monotonic() + 2 * REQUEST_TIMEOUT
+    while unfinished and time.monotonic() < deadline:
+        record: Any = consumer.poll(0.1)
         if record is None:
             continue
         if record.error() is None:
-            tail = found[record.topic()]
-            tail.records += 1
+            sample = samples[record.topic()]
+            sample.records += 1
             if not any(name in (ID, "ce_id") for name, _ in readable_headers(record)):
-                tail.foreign += 1
-                tail.example = f"partition {record.partition()}, offset {record.offset()}"
+                sample.without_event_id += 1
+                sample.example = f"partition {record.partition()}, offset {record.offset()}"
         elif record.error().code() == KafkaError._PARTITION_EOF:
-            unread.discard((record.topic(), record.partition()))
-        elif record.error().code() == _REFUSED:
-            raise NotVisible(f"this user may not read {record.topic()}", allow("Read", record.topic()))
-        elif record.error().code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # reading needs no group
+            unfinished.discard((record.topic(), record.partition()))
+        elif record.error().code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+            raise CannotCheckError(f"this user may not read {record.topic()}", acl_command("Read", record.topic()))
+        elif record.error().code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # Reading works without the group.
             raise KafkaException(record.error())
-    return found
+    return samples
 
 
 @contextmanager
-def _cluster(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[AdminClient, dict[str, Any]]]:
-    parsed = parse_kafka_url(url, deadline=ANSWER_SECONDS)
-    with closing(KafkaClients(parsed)) as client:
-        client.connect(ANSWER_SECONDS)
+def _connect(url: str, destinations: Sequence[Destination]) -> Iterator[tuple[AdminClient, dict[str, Any]]]:
+    """Yield an admin client, and the metadata of each destination that exists."""
+    parsed_url = parse_kafka_url(url, deadline=REQUEST_TIMEOUT)
+    with closing(KafkaClients(parsed_url)) as client:
+        client.connect(REQUEST_TIMEOUT)
         try:
-            there = client.admin().list_topics(timeout=ANSWER_SECONDS).topics  # all: to ask for one may create it
-            yield client.admin(), {name: there[name] for name, _ in destinations if name in there}
+            # List all topics, because requesting one by name could create it.
+            metadata = client.admin().list_topics(timeout=REQUEST_TIMEOUT).topics
+            yield client.admin(), {name: metadata[name] for name, _ in destinations if name in metadata}
         except (KafkaException, TimeoutError) as error:
-            raise BrokerUnavailableError(f"Kafka at {parsed.redacted} does not answer: {error}.") from error
+            raise BrokerUnavailableError(f"Kafka at {parsed_url.redacted} did not respond: {error}.") from error
 
 
-def _config(answer: Any) -> dict[str, str] | None:
+def _wait_for_config(future: Any) -> dict[str, str] | None:
     try:
-        return {name: entry.value for name, entry in answer.result(ANSWER_SECONDS + 1).items()}
+        return {name: entry.value for name, entry in future.result(REQUEST_TIMEOUT + 1).items()}
     except KafkaException as error:
-        if error.args[0].code() != _REFUSED:
+        if error.args[0].code() != KafkaError.TOPIC_AUTHORIZATION_FAILED:
             raise
         return None

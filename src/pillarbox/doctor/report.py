@@ -1,4 +1,4 @@
-"""What the doctor found, as plain values."""
+"""The results of the doctor's checks."""
 
 from __future__ import annotations
 
@@ -9,18 +9,34 @@ from pillarbox.errors import PillarboxError
 
 
 class Verdict(StrEnum):
-    """The worst first."""
+    """The outcome of a check, ordered from worst to best.
+
+    Example:
+        >>> Verdict.FAIL == "fail"
+        True
+    """
 
     FAIL = "fail"
+    """Events can be lost, stuck, reordered or processed twice."""
     WARN = "warn"
-    NOT_VISIBLE = "not visible"
+    """The setup has a risk, which may be intentional."""
+    UNKNOWN = "unknown"
+    """The doctor could not read what it needed, for example because a privilege or an option is missing."""
     PASS = "pass"
-    BUILT_IN = "built in"
+    """The doctor checked the server and found no problem."""
+    BUILT_IN = "built_in"
+    """Pillarbox guarantees this by design, so there is nothing to check."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """One thing that was read, and what it means. ``fix`` cures it, or makes it visible; it may have several lines."""
+    """One observation that a check made.
+
+    Attributes:
+        verdict: How the check rates this observation.
+        text: A description of the observation.
+        fix: Commands or SQL statements, one per line, that fix the problem or allow the check to run. May be empty.
+    """
 
     verdict: Verdict
     text: str
@@ -29,10 +45,17 @@ class Evidence:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One check. ``name`` is its anchor in docs/doctor.md, too; ``verdict`` is the worst of its evidence."""
+    """The result of one check.
+
+    Attributes:
+        name: The name of the check, as used by `Options.only` and in `docs/doctor.md`.
+        title: The property that the check verifies.
+        why: A sentence that explains why the property matters.
+        verdict: The worst verdict among the evidence.
+        evidence: The observations, worst first.
+    """
 
     name: str
-    points: tuple[str, ...]
     title: str
     why: str
     verdict: Verdict
@@ -41,27 +64,53 @@ class Result:
 
 @dataclass(frozen=True, slots=True)
 class Skipped:
-    """A check for another kind of server, or another way of sending."""
+    """A check that does not apply to this setup, such as a Kafka check when the broker is RabbitMQ.
+
+    Attributes:
+        name: The name of the check.
+        reason: Why the check does not apply.
+    """
 
     name: str
-    points: tuple[str, ...]
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """``results`` are in the order of the checklist, and URLs are masked.
+    """The results of all checks, as returned by `examine`.
 
-    ``unanswered``: servers and tables that were away, locked or too slow. With any, the report is partial.
+    Attributes:
+        database: The database URL, with secrets masked.
+        broker: The broker URL, with secrets masked, or None if no broker is configured.
+        results: The result of each check that applies.
+        skipped: The checks that do not apply.
+        errors: Errors that prevented checks from finishing, such as an unavailable server, a locked table or a
+            timeout. If there are any, the report is incomplete.
+        seconds: How long the checks took.
     """
 
     database: str
     broker: str | None
     results: tuple[Result, ...]
     skipped: tuple[Skipped, ...]
-    unanswered: tuple[PillarboxError, ...]
+    errors: tuple[PillarboxError, ...]
     seconds: float
 
-    def having(self, verdict: Verdict) -> tuple[Result, ...]:
-        """The results with this verdict."""
-        return tuple(one for one in self.results if one.verdict is verdict)
+    def with_verdict(self, verdict: Verdict) -> tuple[Result, ...]:
+        """Return the results that have a given verdict.
+
+        Args:
+            verdict: The verdict to filter by.
+
+        Returns:
+            The matching results, in the order in which the checks ran.
+
+        Example:
+            >>> from pillarbox import install
+            >>> from pillarbox.doctor import Config, examine
+            >>> _ = install("sqlite:///shop.db")
+            >>> report = examine(Config(database="sqlite:///shop.db"))
+            >>> [result.name for result in report.with_verdict(Verdict.FAIL)]  # No relay is running yet.
+            ['relays', 'leases']
+        """
+        return tuple(result for result in self.results if result.verdict is verdict)

@@ -93,8 +93,8 @@ def test_an_error_in_one_check_does_not_stop_the_doctor(mysql_url: str, rewrite_
     rewrite_sql["EXPLAIN"] = "SELECT 'TABLE RANGE SCAN' AS `Query Plan`"  # OceanBase's format
     report = examine(Config(database=mysql_url), Options(only=["indexes", "auto-increment"]))
     verdicts = {result.name: result.verdict for result in report.results}
-    assert verdicts == {"indexes": Verdict.NOT_VISIBLE, "auto-increment": Verdict.PASS}
-    assert [error.code for error in report.unanswered] == ["PB-158"]
+    assert verdicts == {"indexes": Verdict.UNKNOWN, "auto-increment": Verdict.PASS}
+    assert [error.code for error in report.errors] == ["PB-158"]
 
 
 def test_a_cached_sequence_is_refused_by_init_writers_and_relays(postgres_url: str) -> None:
@@ -132,7 +132,7 @@ def test_a_server_that_identifies_as_tidb_needs_auto_id_cache_1(mysql_url: str, 
         for action in (world.add, world.drain):
             with pytest.raises(DatabaseUnavailableError, match=r"PB-156.*AUTO_ID_CACHE=1.*not been tested on TiDB"):
                 action()
-        assert examine(Config(database=mysql_url), Options(only=["auto-increment"])).having(Verdict.FAIL)
+        assert examine(Config(database=mysql_url), Options(only=["auto-increment"])).with_verdict(Verdict.FAIL)
         world.sql("ALTER TABLE outbox_event COMMENT '/*T![auto_id_cache] AUTO_ID_CACHE=1 */'")
         world.add()
         assert len(world.drain()) == 1

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, create_engine, text
 from pillarbox import Event, Outbox, install
 from pillarbox.config import Config
 from pillarbox.doctor import Options, Result, examine
-from pillarbox.doctor.sql import binlog
+from pillarbox.doctor.sql import commits
 from tests.servers import unique
 
 OTHERS = [pytest.param(name, marks=pytest.mark.long) for name in ("mysql57", "mariadb", "mariadb102")]
@@ -62,7 +62,7 @@ class Patient:
     def from_now(self) -> dict[str, str]:
         """The option that leaves out what other tests have logged before."""
         with self.engine.connect() as connection:
-            return {} if self.postgres else {"binlog_from": str(binlog.end(connection))}
+            return {} if self.postgres else {"binlog_from": str(commits.binlog_end(connection))}
 
     def look(self, check: str, **options: Any) -> Result:
         (result,) = examine(Config(**self.settings), Options(only=[check], **options)).results

@@ -16,7 +16,7 @@ pytestmark = on("sqlite")
 
 def test_each_dangerous_setting_of_a_topic_is_named(patient: Patient, kafka_url: str, make_topic: MakeTopic) -> None:
     patient.settings["broker"] = kafka_url
-    patient.has("kafka-topics", "not visible", "no event")
+    patient.has("kafka-topics", "unknown", "no event")
     patient.order(1, to=make_topic(1, min_insync_replicas="2"))
     patient.has("kafka-topics", "pass", "replication factor 3", within=60)
     bad = make_topic(
@@ -41,7 +41,7 @@ def test_a_record_sent_past_the_outbox_is_found(patient: Patient, kafka_url: str
     producer = Producer({"bootstrap.servers": bootstrap_of(kafka_url)})
     producer.produce(topic, b"{}", partition=1)
     assert producer.flush(30) == 0
-    patient.has("direct-sends", "warn", "one at partition 1", within=60)
+    patient.has("direct-sends", "warn", "example at partition 1", within=60)
 
 
 @pytest.mark.long
@@ -50,7 +50,7 @@ def test_what_kafka_refuses_to_show_comes_with_its_acl(patient: Patient, lone_ka
     patient.settings["broker"] = f"kafka://alice:{PASSWORD}@{lone_kafka.sasl_address}?security.protocol=SASL_PLAINTEXT"
     found = patient.has("kafka-topics", "fail", "replication factor 1", destinations=[topic], within=20)
     assert "DescribeConfigs" in found.evidence[-1].fix
-    patient.has("direct-sends", "not visible", "may not read", destinations=[topic])
+    patient.has("direct-sends", "unknown", "may not read", destinations=[topic])
 
 
 def test_exchanges_and_queues_that_lose_events_are_named(patient: Patient, rabbitmq_url: str) -> None:
@@ -67,7 +67,7 @@ def test_exchanges_and_queues_that_lose_events_are_named(patient: Patient, rabbi
             patient.has("quorum-queues", verdict, words, within=30)
     with Management.of(rabbitmq_url).user(may_write_topic=("orders", ".*")) as (name, password):
         patient.settings["broker"] = f"amqp://{name}:{password}@{with_api(rabbitmq_url).partition('@')[2]}"
-        assert "set_user_tags" in patient.has("quorum-queues", "not visible").evidence[0].fix
+        assert "set_user_tags" in patient.has("quorum-queues", "unknown").evidence[0].fix
 
 
 @pytest.mark.long
@@ -80,6 +80,6 @@ def test_an_exchange_that_took_more_than_was_sent_is_found(patient: Patient, eac
         channel.queue_bind("stock", "orders", "#")
         patient.order(1, 2, 3)
         with relay_for(patient.url, each_rabbitmq_url).started():
-            patient.has("direct-sends", "pass", "took 3", within=40)
+            patient.has("direct-sends", "pass", "received 3", within=40)
             channel.basic_publish("orders", "placed", b"{}")
-            patient.has("direct-sends", "warn", "took 4", within=40)
+            patient.has("direct-sends", "warn", "received 4", within=40)

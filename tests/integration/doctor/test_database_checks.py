@@ -20,24 +20,24 @@ LONG_AGO = "'2020-01-01 00:00:00'"
 def test_of_60_orders_the_3_with_two_commits_are_found(patient: Patient) -> None:
     since = patient.from_now()
     patient.order(*range(57))
-    patient.has("S0-1", "pass", "57 ", **since)
+    patient.has("atomic-writes", "pass", "57 ", **since)
     patient.order(57, 58, 59, apart=True)
-    found = patient.has("S4-2", "warn", "57 ", **since)
-    assert (": 57, 58, 59" if patient.postgres else "3 wrote it alone") in said(found)
+    found = patient.has("atomic-writes", "warn", "57 ", **since)
+    assert (": 57, 58, 59" if patient.postgres else "3 wrote no other table") in said(found)
 
     # Pruning, and a later change of the row, are no faults.
     since = patient.from_now()
     patient.execute("DELETE FROM outbox_event WHERE id = 1", "UPDATE orders SET state = 1")
-    patient.has("S0-1", "not visible", **since)
+    patient.has("atomic-writes", "unknown", **since)
 
 
 @on("postgres")
 def test_a_table_that_cannot_be_guessed_is_named(patient: Patient) -> None:
     patient.order(1)
     patient.execute('ALTER TABLE orders RENAME TO "Sales"', "CREATE TABLE shop_order (id uuid PRIMARY KEY)")
-    assert "--table order=" in patient.has("S0-1", "not visible").evidence[0].fix
-    patient.has("S0-1", "not visible", tables={"order": 'x"; DROP TABLE "Sales'})
-    patient.has("S0-1", "pass", tables={"order": "public.Sales"})
+    assert "--table order=" in patient.has("atomic-writes", "unknown").evidence[0].fix
+    patient.has("atomic-writes", "unknown", tables={"order": 'x"; DROP TABLE "Sales'})
+    patient.has("atomic-writes", "pass", tables={"order": "public.Sales"})
 
 
 @on_servers
@@ -50,7 +50,7 @@ def test_a_mark_that_commits_without_the_handlers_row_is_found(patient: Patient)
                 connection.commit()
             connection.execute(text(f"INSERT INTO orders VALUES ({number}, 0)"))
             connection.commit()
-        patient.has("mark-and-effect", verdict, **since)
+        patient.has("inbox-transaction", verdict, **since)
 
 
 # MySQL's list of transactions stays stale while the relays of other tests keep reading it.
@@ -58,25 +58,25 @@ def test_a_mark_that_commits_without_the_handlers_row_is_found(patient: Patient)
 def test_a_forgotten_transaction_is_named_and_its_fix_ends_it(patient: Patient) -> None:
     with patient.engine.connect() as connection:
         patient.add(connection, 1)
-        patient.has("small-transactions", "warn", slow=0.1, within=60)
-        patient.has("small-transactions", "pass", slow=600)
-        patient.has("idle-locks", "pass", slow=600)
-        patient.cure(patient.has("idle-locks", "warn", slow=0.1, within=60))
-        patient.has("idle-locks", "pass", slow=0.1, within=60)
+        patient.has("small-transactions", "warn", slow_threshold=0.1, within=60)
+        patient.has("small-transactions", "pass", slow_threshold=600)
+        patient.has("idle-locks", "pass", slow_threshold=600)
+        patient.cure(patient.has("idle-locks", "warn", slow_threshold=0.1, within=60))
+        patient.has("idle-locks", "pass", slow_threshold=0.1, within=60)
         connection.invalidate()
 
 
 def test_changes_to_postgres_tables_are_found_and_cured_under_a_prefix(postgres_url: str) -> None:
     patient = Patient(postgres_url, "a_")
-    patient.turns("stable-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id")
+    patient.turns("unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP CONSTRAINT a_outbox_event_event_id")
     patient.turns("indexes", "fail", "ALTER TABLE a_outbox_ready DROP CONSTRAINT a_outbox_ready_pkey")
     patient.turns("indexes", "fail", "DROP INDEX a_outbox_parked_due")
     patient.turns("indexes", "warn", "ALTER TABLE a_outbox_ready SET (autovacuum_enabled = off)")
-    patient.turns("unique-mark", "fail", "ALTER TABLE inbox_event DROP CONSTRAINT inbox_event_pkey")
-    patient.turns("unique-mark", "warn", "ALTER TABLE inbox_event ALTER event_id TYPE varchar(100)")
+    patient.turns("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP CONSTRAINT inbox_event_pkey")
+    patient.turns("inbox-unique-key", "warn", "ALTER TABLE inbox_event ALTER event_id TYPE varchar(100)")
     patient.turns("sequence-cache", "fail", "ALTER SEQUENCE a_outbox_event_id_seq CACHE 20")
     trigger = "BEFORE UPDATE ON a_outbox_partition FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()"
-    patient.turns("fence", "warn", f"CREATE TRIGGER quiet {trigger}")
+    patient.turns("fencing", "warn", f"CREATE TRIGGER quiet {trigger}")
     patient.execute("CREATE PUBLICATION other FOR TABLE a_outbox_event")
     patient.has("relays", "fail", "the publication other")
     with patient.engine.begin() as connection:
@@ -88,18 +88,18 @@ def test_changes_to_postgres_tables_are_found_and_cured_under_a_prefix(postgres_
 @on("mysql", *OTHERS)
 def test_changes_to_mysql_tables_are_found_and_cured_under_a_prefix(database_url: str) -> None:
     patient = Patient(database_url, "a_")
-    patient.turns("stable-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id")
+    patient.turns("unique-event-id", "fail", "ALTER TABLE a_outbox_event DROP INDEX a_outbox_event_event_id")
     patient.turns("indexes", "fail", "ALTER TABLE a_outbox_ready DROP PRIMARY KEY")
-    patient.turns("unique-mark", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
-    patient.turns("unique-mark", "warn", "ALTER TABLE inbox_event CONVERT TO CHARACTER SET utf8mb4")
+    patient.turns("inbox-unique-key", "fail", "ALTER TABLE inbox_event DROP PRIMARY KEY")
+    patient.turns("inbox-unique-key", "warn", "ALTER TABLE inbox_event CONVERT TO CHARACTER SET utf8mb4")
     patient.turns(
-        "fence", "warn", "CREATE TRIGGER t BEFORE UPDATE ON a_outbox_partition FOR EACH ROW SET NEW.token = 0"
+        "fencing", "warn", "CREATE TRIGGER t BEFORE UPDATE ON a_outbox_partition FOR EACH ROW SET NEW.token = 0"
     )
     since = patient.from_now()
     patient.order(1)
     patient.execute("ALTER TABLE orders ENGINE = MyISAM")
-    patient.cure(patient.has("one-transaction", "fail", "orders is MyISAM", **since))
-    patient.has("one-transaction", "pass", **since)
+    patient.cure(patient.has("atomic-writes", "fail", "orders is MyISAM", **since))
+    patient.has("atomic-writes", "pass", **since)
     patient.settings["database"] += "?init_command=SET timestamp = 1600000000"
     patient.has("clocks", "warn", "behind this machine")
     patient.engine.dispose()
@@ -108,10 +108,10 @@ def test_changes_to_mysql_tables_are_found_and_cured_under_a_prefix(database_url
 @on("sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.long), *OTHERS)
 def test_neglect_is_found(patient: Patient) -> None:
     shop = Shop(patient.url, "")
-    patient.has("inbox-in-use", "not visible")
+    patient.has("inbox-in-use", "unknown")
     patient.order(1, 2)
-    patient.has("backlog", "not visible", slow=600)
-    patient.has("backlog", "warn", "has waited", slow=0.001)
+    patient.has("backlog", "unknown", slow_threshold=600)
+    patient.has("backlog", "warn", "has waited", slow_threshold=0.001)
     patient.has("relays", "fail")
     patient.has("leases", "fail", "0 of 16")
     shop.send_all()
@@ -124,15 +124,15 @@ def test_neglect_is_found(patient: Patient) -> None:
     for check, sabotage in {
         "inbox-in-use": f"UPDATE inbox_event SET applied_at = {LONG_AGO}",
         "pruning": f"UPDATE outbox_receipt SET sent_at = {LONG_AGO}",
-        "outside-effects": effect,
+        "external-effects": effect,
     }.items():
         patient.has(check, "pass")
         patient.execute(sabotage)
         patient.has(check, "warn")
     patient.has("clocks", "pass")
     patient.order(3, occurred_at=datetime.now(UTC) + timedelta(hours=1))
-    patient.has("clocks", "warn", "a writer is ahead")
-    patient.has("dead-letters", "not visible", "no dead letter")
+    patient.has("clocks", "warn", "a writer's clock is ahead")
+    patient.has("dead-letters", "unknown", "no dead letter")
     shop.kill_all()
     patient.has("dead-letters", "warn", "1 dead letter")
     patient.execute("UPDATE outbox_partition SET crashes = 3 WHERE partition_no = 7")
@@ -144,8 +144,8 @@ def test_a_missing_right_is_not_visible_and_its_grant_makes_it_visible(patient: 
     since = patient.from_now()
     patient.order(1)
     with patient.user() as (_, patient.settings["database"]):
-        for check in ("stable-id", "idle-locks", *(() if patient.postgres else ("one-transaction", "fence"))):
-            patient.cure(patient.has(check, "not visible", **since))
+        for check in ("unique-event-id", "idle-locks", *(() if patient.postgres else ("atomic-writes", "fencing"))):
+            patient.cure(patient.has(check, "unknown", **since))
             patient.has(check, "pass", **since)
 
 
@@ -154,10 +154,10 @@ def test_a_missing_right_is_not_visible_and_its_grant_makes_it_visible(patient: 
 def test_who_may_only_read_gets_a_whole_report(patient: Patient) -> None:
     patient.order(1)
     with patient.user() as (_, patient.settings["database"]):
-        patient.cure(patient.look("stable-id"))
+        patient.cure(patient.look("unique-event-id"))
         report = examine(Config(**patient.settings))
-    assert not report.unanswered
-    assert {"replicas", "idle-locks"} <= {one.name for one in report.having(Verdict.NOT_VISIBLE)}
+    assert not report.errors
+    assert {"replicas", "idle-locks"} <= {one.name for one in report.with_verdict(Verdict.UNKNOWN)}
 
 
 @on_servers
@@ -165,10 +165,10 @@ def test_the_printed_grants_carry_an_event_from_writer_to_handler(patient: Patie
     broker = patient.settings["broker"] = f"embedded:///{tmp_path / 'log.db'}"
     with patient.user() as writer, patient.user() as relay, patient.user() as reader:
         roles = {"writer": writer[0], "relay": relay[0], "consumer": reader[0]}
-        patient.cure(patient.has("least-rights", "fail", roles=roles))
+        patient.cure(patient.has("privileges", "fail", roles=roles))
         patient.execute(f"GRANT DELETE ON outbox_event TO {writer[0]}")
-        patient.cure(patient.has("least-rights", "warn", "more rights", roles=roles))
-        patient.has("least-rights", "pass", roles=roles)
+        patient.cure(patient.has("privileges", "warn", "more privileges", roles=roles))
+        patient.has("privileges", "pass", roles=roles)
 
         engine = create_engine(writer[1])
         with engine.begin() as connection:
@@ -182,12 +182,12 @@ def test_the_printed_grants_carry_an_event_from_writer_to_handler(patient: Patie
         sending = relay_for(relay[1], broker)
         with sending.started(), consumer.start(timeout=0) as running:
             running.wait_until(lambda: running.stats.applied and sending.stats.sent, timeout=60)
-            for check in ("relays", "leases", "acknowledged"):
+            for check in ("relays", "leases", "broker-confirms"):
                 patient.has(check, "pass", within=30)
     patient.execute("UPDATE outbox_receipt SET broker_offset = NULL")
-    patient.has("acknowledged", "warn", "0 of the newest 1")
+    patient.has("broker-confirms", "warn", "0 of the newest 1")
     with patient.engine.connect() as connection:
-        patient.has("least-rights", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
+        patient.has("privileges", "warn", roles={"relay": connection.scalar(text("SELECT CURRENT_USER"))})
 
 
 @on_servers
@@ -196,5 +196,5 @@ def test_a_locked_table_hides_only_the_checks_that_read_it(patient: Patient) -> 
         connection.execute(text(f"LOCK TABLE outbox_relay {'' if patient.postgres else 'WRITE'}"))
         report = examine(Config(**patient.settings), Options(only=["relays", "pruning"]))
         connection.invalidate()
-    assert [one.verdict for one in report.results] == ["not visible", "pass"]
-    assert [one.code for one in report.unanswered] == ["PB-031"]
+    assert [one.verdict for one in report.results] == ["unknown", "pass"]
+    assert [one.code for one in report.errors] == ["PB-031"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pymysql.constants import COMMAND
 
-from pillarbox.doctor.sql import binlog
+from pillarbox.doctor.sql import commits
 from pillarbox_lab.ports import port_is_free
 from services.apt import unpack
 from services.place import Place
@@ -60,14 +60,14 @@ def test_a_mysql_that_is_set_wrongly_is_found_and_cured(monkeypatch: pytest.Monk
         since = patient.from_now()
         patient.order(0, apart=True)
         patient.order(*range(1, 100))
-        patient.has("one-transaction", "warn", "99 transactions")
-        monkeypatch.setattr(binlog, "_TAIL", 20_000)
-        monkeypatch.setattr(binlog, "_STEP", 50)
-        patient.has("one-transaction", "pass")  # of a long file, only the end
+        patient.has("atomic-writes", "warn", "99 transactions")
+        monkeypatch.setattr(commits, "_TAIL_BYTES", 20_000)
+        monkeypatch.setattr(commits, "_SEEK_STEP", 50)
+        patient.has("atomic-writes", "pass")  # of a long file, only the end
         patient.execute("FLUSH BINARY LOGS")
         patient.order(100)
-        patient.has("one-transaction", "warn", "100 transactions", **since)
-        patient.has("one-transaction", "not visible", binlog_from="nothing.000001:4")
+        patient.has("atomic-writes", "warn", "100 transactions", **since)
+        patient.has("atomic-writes", "unknown", binlog_from="nothing.000001:4")
 
         patient.cure(patient.has("durable-commits", "fail", "innodb_flush_log_at_trx_commit = 2"))
         patient.turns("durable-commits", "fail", "SET GLOBAL sync_binlog = 0")
@@ -76,7 +76,7 @@ def test_a_mysql_that_is_set_wrongly_is_found_and_cured(monkeypatch: pytest.Monk
         patient.turns("connections", "warn", "SET GLOBAL max_connections = 15", within=30)
 
         patient.has("replicas", "pass", "no replica")
-        end = binlog.end(reader)
+        end = commits.binlog_end(reader)
         reader.exec_driver_sql("SET @source_binlog_checksum = @@binlog_checksum")
         request = struct.pack("<IHI", end.offset, 0, 99) + end.file.encode()
         reader.connection.driver_connection._execute_command(COMMAND.COM_BINLOG_DUMP, request)
@@ -98,7 +98,7 @@ def test_prometheus_needs_the_alerts_and_their_samples(patient: Patient, tmp_pat
         patient.has("backlog", "warn", "no alert", **there)
     file.write_text(f"{file.read_text()}\nrule_files: [{ROOT / 'deploy' / 'alerts.yaml'}]")
     with running(*command):
-        patient.has("backlog", "warn", "no fresh sample", **there)
+        patient.has("backlog", "warn", "no recent sample", **there)
         with running(
             *PILLARBOX, "relay", "--database", patient.url, "--broker", f"embedded:///{tmp_path}/log", "--http", relay
         ):

@@ -1,10 +1,11 @@
-"""`pillarbox doctor`: the checklist of an outbox in production, with evidence from the servers."""
+"""`pillarbox doctor`: run the production readiness checks and print their report."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -12,80 +13,151 @@ from pillarbox.cli.command import OUTBOX_OPTIONS, CommandContext, Result, comman
 from pillarbox.cli.exit_codes import ExitCode, exit_code
 from pillarbox.cli.options import option, positive_seconds
 from pillarbox.cli.output import console
+from pillarbox.masking import printable
 
 if TYPE_CHECKING:
-    from pillarbox.doctor import Report
+    from rich.text import Text
 
-Several = list[str] | None
+    from pillarbox.doctor import Evidence, Report
+    from pillarbox.doctor import Result as CheckResult
+
+Values = list[str] | None
+
+# The keys are the values of `Verdict`, from worst to best.
+_STYLES: Final = {"fail": "bold red", "warn": "bold yellow", "unknown": "cyan", "pass": "green", "built_in": "green"}
+_PROBLEMS: Final = ("fail", "warn")
+_SUCCESSES: Final = ("pass", "built_in")
 
 
 @command(*OUTBOX_OPTIONS, "broker")
 def doctor(
     context: CommandContext,
-    only: Annotated[Several, option("--only CHECK", "Only this check, by name or number; may be given again.")] = None,
-    inbox: Annotated[str | None, option("--inbox URL", "The consumers' database, if not the outbox's.")] = None,
+    only: Annotated[Values, option("--only CHECK", "Run only this check. Repeatable.")] = None,
+    inbox: Annotated[str | None, option("--inbox URL", "The consumers' database (default: the outbox's).")] = None,
     inbox_days: Annotated[
-        int, option("--inbox-days N", "How long you keep the inbox's marks.", min=1, max=36_600)
+        int, option("--inbox-days N", "How many days you keep inbox records.", min=1, max=36_600)
     ] = 30,
-    destination: Annotated[Several, option("--destination NAME", "Instead of those of the newest events.")] = None,
-    table: Annotated[Several, option("--table TYPE=TABLE", "PostgreSQL: the table of an aggregate type.")] = None,
-    binlog_from: Annotated[str | None, option("--binlog-from FILE:POSITION", "MySQL: read its log from here.")] = None,
-    role: Annotated[Several, option("--role ROLE=USER", "The user who is writer, relay, consumer or reader.")] = None,
-    prometheus: Annotated[str | None, option("--prometheus URL", "Where to look for metrics and alerts.")] = None,
-    lab_report: Annotated[Path | None, option("--lab-report DIR", "The folder of your last `lab run`.")] = None,
-    slow: Annotated[
-        float, option("--slow SECONDS", "Too long for a transaction, or a wait.", callback=positive_seconds)
+    destination: Annotated[
+        Values, option("--destination NAME", "A topic or exchange to check (default: those of the newest events).")
+    ] = None,
+    table: Annotated[Values, option("--table TYPE=TABLE", "PostgreSQL: the table of an aggregate type.")] = None,
+    binlog_from: Annotated[
+        str | None, option("--binlog-from FILE:POSITION", "MySQL: read the binary log from this position.")
+    ] = None,
+    role: Annotated[
+        Values, option("--role ROLE=USER", "The database user of a role: writer, relay, consumer or reader.")
+    ] = None,
+    prometheus: Annotated[str | None, option("--prometheus URL", "Check this server for metrics and alerts.")] = None,
+    lab_report: Annotated[Path | None, option("--lab-report DIR", "The directory of your last `lab run`.")] = None,
+    slow_threshold: Annotated[
+        float,
+        option("--slow-threshold SECONDS", "Warn about older transactions and events.", callback=positive_seconds),
     ] = 5.0,
-    deadline: Annotated[
-        float, option("--timeout SECONDS", "Ask no server after this time.", callback=positive_seconds)
+    timeout: Annotated[
+        float, option("--timeout SECONDS", "Send no more requests after this time.", callback=positive_seconds)
     ] = 60.0,
 ) -> Result:
     """Check that the setup is ready for production.
 
-    Exit 1 when a check fails; else 4, 5 or 6 when a server did not answer; else 7 when a check warns.
+    The checks only read from the servers, and each problem is shown with its fix. The exit code is 1 if a check fails;
+    otherwise 4, 5 or 6 if a server could not be read; otherwise 7 if there is a warning.
     """
-    from pillarbox.cli.doctor_view import for_people
     from pillarbox.doctor import Options, examine
 
     options = Options(
         only=only or (),
         inbox=inbox,
-        inbox_keep=inbox_days * 86_400,
+        inbox_retention=inbox_days * 86_400,
         destinations=destination or (),
-        tables=_pairs(table, "--table"),
+        tables=_parse_pairs(table, "--table"),
         binlog_from=binlog_from,
-        roles=_pairs(role, "--role"),
+        roles=_parse_pairs(role, "--role"),
         prometheus=prometheus,
         lab_report=lab_report,
-        slow=slow,
-        deadline=deadline,
+        slow_threshold=slow_threshold,
+        timeout=timeout,
     )
     report = examine(context.settings(), options)
     if not context.json:
-        console().print(for_people(report), soft_wrap=True)  # a command that Rich has wrapped cannot be pasted
-    return Result(_plain(report), None, _exit_code(report))
+        # Disable wrapping, so that the suggested commands can be copied.
+        console().print(*_render_report(report), sep="\n", soft_wrap=True)
+    errors = [{"code": error.code, "message": error.message, "fix": error.how_to_fix} for error in report.errors]
+    return Result(asdict(report) | {"errors": errors}, None, _exit_code(report))
 
 
-def _pairs(given: Several, name: str) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for one in given or ():
-        key, _, value = one.partition("=")
-        if not key or not value or key in found:
-            raise typer.BadParameter(f"{one!r}: write NAME=VALUE, and each name once", param_hint=name)
-        found[key] = value
-    return found
+def _parse_pairs(values: Values, option_name: str) -> dict[str, str]:
+    pairs: dict[str, str] = {}
+    for pair in values or ():
+        name, _, value = pair.partition("=")
+        if not name or not value or name in pairs:
+            raise typer.BadParameter(f"{pair!r}: expected NAME=VALUE, with each name only once", param_hint=option_name)
+        pairs[name] = value
+    return pairs
 
 
 def _exit_code(report: Report) -> ExitCode:
+    verdicts = {result.verdict for result in report.results}
+    if "fail" in verdicts:
+        return ExitCode.FAILED
+    if report.errors:
+        return exit_code(report.errors[0])
+    return ExitCode.WARNED if "warn" in verdicts else ExitCode.OK
+
+
+def _render_report(report: Report) -> Iterator[Text]:
+    """Render the worst results last, so that they are still on the screen when the command ends."""
+    from rich.text import Text
+
     from pillarbox.doctor import Verdict
 
-    if report.having(Verdict.FAIL):
-        return ExitCode.FAILED
-    if report.unanswered:
-        return exit_code(report.unanswered[0])
-    return ExitCode.WARNED if report.having(Verdict.WARN) else ExitCode.OK
+    yield _line("database", report.database)
+    yield _line("broker", report.broker or "-")
+    for skipped in report.skipped:
+        yield _line("skipped", f"{skipped.name}: {skipped.reason}")
+    yield Text()
+    # An error that affects several checks is printed only once, after all results.
+    errors = {f"[{error.code}] {error.message}": error for error in report.errors}
+    for verdict in reversed(Verdict):
+        for result in report.with_verdict(verdict):
+            evidence = [item for item in result.evidence if item.text not in errors]
+            if evidence and evidence[0].verdict is verdict:
+                yield from [] if verdict in _SUCCESSES else [Text()]
+                yield from _render_result(result, evidence)
+    for text, error in errors.items():
+        affected = [result.name for result in report.results if any(item.text == text for item in result.evidence)]
+        yield Text()
+        yield _line("ERROR", text, "bold red")
+        yield _line("not checked", ", ".join(affected))
+        yield _line("fix", error.how_to_fix)
+    yield Text()
+    counts = {verdict: len(report.with_verdict(verdict)) for verdict in Verdict}
+    totals = [
+        Text(f"{count} {_label(verdict)}", _STYLES[verdict] if count else "") for verdict, count in counts.items()
+    ]
+    yield Text(", ").join(totals).append(f" ({report.seconds:.1f} s).{' The report is partial.' if errors else ''}")
 
 
-def _plain(report: Report) -> dict[str, object]:
-    errors = [{"code": one.code, "message": one.message, "fix": one.how_to_fix} for one in report.unanswered]
-    return asdict(report) | {"unanswered": errors}
+def _render_result(result: CheckResult, evidence: list[Evidence]) -> Iterator[Text]:
+    verdict = result.verdict
+    heading = _line(verdict.upper() if verdict in _PROBLEMS else _label(verdict), "", _STYLES[verdict])
+    yield heading.append(f"{result.name}: ", "dim").append(result.title, "bold")
+    for item in evidence:
+        is_problem = item.verdict in _PROBLEMS
+        if verdict in _SUCCESSES:
+            yield _line("", f"  {item.text}")
+        else:
+            yield _line("found" if is_problem else "ok" if item.verdict in _SUCCESSES else "not checked", item.text)
+        for index, fix in enumerate(item.fix.splitlines()):
+            yield _line("" if index else "fix" if is_problem else "to check", fix)
+    if verdict in _PROBLEMS:
+        yield _line("why", result.why)
+
+
+def _label(verdict: str) -> str:
+    return verdict.replace("_", " ")
+
+
+def _line(label: str, text: str, style: str = "dim") -> Text:
+    from rich.text import Text
+
+    return Text.assemble((f"{label:>11}", style), "  ", printable(text))

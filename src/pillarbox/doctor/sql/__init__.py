@@ -1,1 +1,1 @@
-"""What the doctor reads of a database. Nothing here writes, and no statement costs more as the history grows."""
+"""The doctor's database queries. They only read, and their cost does not grow with the size of the outbox."""

@@ -1,0 +1,174 @@
+"""Checks of the broker: Kafka's topics, RabbitMQ's queues, and messages that bypass the outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from pillarbox.db import modes
+from pillarbox.doctor.checks import check, failed, passed, unknown, warned
+from pillarbox.doctor.context import CannotCheckError, CheckContext, NotApplicableError
+from pillarbox.doctor.report import Evidence
+from pillarbox.doctor.sql import tables
+from pillarbox.events.limits import DEFAULT_MAX_PAYLOAD_BYTES
+from pillarbox.i18n import gettext
+from pillarbox.wording import age, counted
+
+if TYPE_CHECKING:
+    from pillarbox.brokers.kafka.topics import TopicReplication
+    from pillarbox.brokers.rabbitmq.inspection import QueueFacts
+
+_BOOTSTRAP_OPTION: Final = "--bootstrap-server BROKER"
+_USE_OUTBOX_FIX: Final = "outbox.add(session, event, to=...)  # instead of publishing with the broker's client"
+
+_COMPARISON_SECONDS: Final = 300
+_STATISTICS_LAG_SECONDS: Final = 30  # RabbitMQ updates its statistics with a delay.
+_MAX_RECEIPTS: Final = 100_000
+
+
+@check(
+    title=gettext("Kafka topics are durable"),
+    why=gettext("acks=all waits only for in-sync replicas. Topic settings can also drop events or outlast the inbox."),
+)
+def kafka_topics(context: CheckContext) -> Iterator[Evidence]:
+    if context.broker_scheme != "kafka":
+        raise NotApplicableError("applies only to Kafka")
+    from pillarbox.doctor import kafka
+
+    for name, topic in context.query_broker(kafka.describe_topics).items():
+        if topic is None:
+            create = f"kafka-topics.sh {_BOOTSTRAP_OPTION} --create --topic {name} --replication-factor 3"
+            yield failed(f"no topic {name!r} is visible to this user", f"{create} --config min.insync.replicas=2")
+            continue
+        yield _check_replication(topic.replication)
+        if topic.config is None:
+            text = f"this user may not read the settings of {name!r}"
+            yield unknown(text, kafka.acl_command("DescribeConfigs", name))
+        else:
+            yield from _check_topic_config(name, topic.config, context.options.inbox_retention)
+    yield from context.report_unchecked_destinations()
+
+
+def _check_replication(replication: TopicReplication) -> Evidence:
+    text = str(replication)
+    if replication.replication_factor == 1:
+        options = f"{_BOOTSTRAP_OPTION} --execute --reassignment-json-file THREE_REPLICAS.json"
+        return failed(text, f"kafka-reassign-partitions.sh {options}")
+    if replication.acknowledged_by == 1:
+        return failed(text, _alter_topic_command(replication.topic, "min.insync.replicas=2"))
+    if replication.fewest_in_sync < replication.replication_factor:
+        fix = f"kafka-topics.sh {_BOOTSTRAP_OPTION} --describe --under-replicated-partitions"
+        rejects_writes = replication.fewest_in_sync < (replication.acknowledged_by or 1)
+        return failed(text, fix) if rejects_writes else warned(text, fix)
+    return passed(text)
+
+
+def _check_topic_config(name: str, config: Mapping[str, str], inbox_retention: float) -> Iterator[Evidence]:
+    if config.get(unclean := "unclean.leader.election.enable") == "true":
+        text = f"{name}: {unclean} = true, so a replica that lacks events can become the leader"
+        yield failed(text, _alter_topic_command(name, f"{unclean}=false"))
+    if "compact" in config.get("cleanup.policy", ""):
+        text = f"{name} is compacted, so only the last event of each key is kept"
+        yield warned(text, _alter_topic_command(name, "cleanup.policy=delete"))
+    if not 0 <= (retention := int(config.get("retention.ms", 0))) < inbox_retention * 1000:
+        text = f"{name}: retention.ms = {retention}, so events outlast their inbox records ({age(inbox_retention)})"
+        halve = _alter_topic_command(name, f"retention.ms={inbox_retention * 1000 / 2:.0f}")
+        yield warned(text, f"{halve}  # or keep inbox records longer")
+    if (max_bytes := int(config.get("max.message.bytes", DEFAULT_MAX_PAYLOAD_BYTES))) < DEFAULT_MAX_PAYLOAD_BYTES:
+        text = f"{name}: max.message.bytes = {max_bytes}, but add() accepts {DEFAULT_MAX_PAYLOAD_BYTES} by default"
+        yield warned(text, _alter_topic_command(name, "max.message.bytes=1048588"))
+
+
+def _alter_topic_command(topic: str, setting: str) -> str:
+    return f"kafka-configs.sh {_BOOTSTRAP_OPTION} --alter --topic {topic} --add-config {setting}"
+
+
+@check(
+    title=gettext("RabbitMQ queues are durable"),
+    why=gettext("A queue that is on a single node, or that drops messages, can lose events after confirming them."),
+)
+def quorum_queues(context: CheckContext) -> Iterator[Evidence]:
+    if context.broker_scheme != "amqp":
+        raise NotApplicableError("applies only to RabbitMQ")
+    from pillarbox.brokers.rabbitmq.inspection import inspect
+
+    routes = context.query_broker(inspect)
+    for (exchange, routing_key), exists, queues, warnings in routes:
+        if not exchange:
+            fix = _declare_queue_command(routing_key or "")
+        elif exists and not queues:
+            fix = (
+                f"rabbitmqadmin declare binding source={exchange} destination=QUEUE routing_key='{routing_key or '#'}'"
+            )
+        else:
+            fix = f"rabbitmqadmin declare exchange name={exchange} type=topic durable=true"
+            fix += "  # delete the existing exchange first" if exists else ""
+        if warnings:
+            yield (warned if queues else failed)(f"{exchange or routing_key}: {'; '.join(warnings)}", fix)
+    for queue in dict.fromkeys(queue for route in routes for queue in route.queues):
+        if queue.warnings:
+            text = f"queue {queue.name}: {'; '.join(queue.warnings)}"
+            yield (warned if queue.durable else failed)(text, _queue_fix(queue))
+        else:
+            yield passed(f"queue {queue.name}: {queue.type}, durable, {counted(queue.members, 'member')}")
+    yield from context.report_unchecked_destinations()
+
+
+def _queue_fix(queue: QueueFacts) -> str:
+    if queue.type == "classic":
+        return f"{_declare_queue_command(f'{queue.name}.quorum')}  # then move the bindings and consumers"
+    if queue.members == 1:
+        return f"rabbitmq-queues add_member {queue.name} NODE"
+    return "rabbitmqctl list_queues name arguments policy  # find where the limit is set, and remove it"
+
+
+def _declare_queue_command(queue: str) -> str:
+    return f"rabbitmqadmin declare queue name={queue} durable=true queue_type=quorum"
+
+
+@check(
+    title=gettext("No message bypasses the outbox"),
+    why=gettext("A message sent directly is published even if its transaction rolls back, and can be lost on commit."),
+)
+def direct_sends(context: CheckContext) -> Iterator[Evidence]:
+    if context.broker_scheme == "kafka":
+        yield from _find_direct_sends_on_kafka(context)
+    elif context.broker_scheme == "amqp":
+        yield _find_direct_sends_on_rabbitmq(context)
+    else:
+        raise CannotCheckError("this check supports only Kafka and RabbitMQ")
+    yield from context.report_unchecked_destinations()
+
+
+def _find_direct_sends_on_kafka(context: CheckContext) -> Iterator[Evidence]:
+    from pillarbox.doctor import kafka
+
+    for name, sample in context.query_broker(kafka.sample_topics).items():
+        text = f"{name}: {sample.without_event_id:,} of the newest {counted(sample.records, 'record')} have no event ID"
+        if sample.without_event_id:
+            yield warned(f"{text}, for example at {sample.example}", _USE_OUTBOX_FIX)
+        else:
+            yield passed(text) if sample.records else unknown(f"no records were read from {name}")
+
+
+def _find_direct_sends_on_rabbitmq(context: CheckContext) -> Evidence:
+    """Compare the exchanges' counters with the outbox's receipts, because reading a queue would consume it."""
+    from pillarbox.brokers.rabbitmq.inspection import published_within
+
+    receipt_seconds = _COMPARISON_SECONDS + _STATISTICS_LAG_SECONDS
+    if (
+        context.config.retention.keep < receipt_seconds
+        or context.outbox.query_tables(tables.outbox_mode) != modes.POLLING
+    ):
+        raise CannotCheckError("the outbox keeps no receipts to compare with RabbitMQ's counters")
+    received = context.query_broker(lambda url, destinations: published_within(url, destinations, _COMPARISON_SECONDS))
+    sent = context.outbox.query_tables(tables.count_recent_receipts, receipt_seconds, _MAX_RECEIPTS)
+    text = (
+        f"in about {age(_COMPARISON_SECONDS)}, the exchanges received {counted(received, 'message')}"
+        f" and this outbox sent {sent:,}"
+    )
+    if sent == _MAX_RECEIPTS:
+        return unknown(f"{text} or more, which is too many to count")
+    if not received:
+        return unknown(text, "Run the doctor while events are being published.")
+    return passed(text) if received <= sent else warned(text, _USE_OUTBOX_FIX)

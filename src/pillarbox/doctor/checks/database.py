@@ -1,0 +1,239 @@
+"""Checks of the database server: capacity, durability, replication, ID allocation, clocks and privileges."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from sqlalchemy import Connection
+
+from pillarbox.db import modes
+from pillarbox.db.inspection import check_id_allocation, read_sequence
+from pillarbox.db.schema import inbox_metadata, outbox_metadata
+from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
+from pillarbox.doctor.context import CannotCheckError, CheckContext, Database, NotApplicableError
+from pillarbox.doctor.report import Evidence
+from pillarbox.doctor.sql import server, tables
+from pillarbox.errors import UnorderedIdsError
+from pillarbox.i18n import gettext
+from pillarbox.wording import age, counted
+
+_MAX_CONNECTION_USAGE: Final = 0.8
+_MAX_CLOCK_SKEW: Final = 1.0  # seconds
+
+
+@check(
+    title=gettext("The server has spare connections"),
+    why=gettext("When the server runs out of connections, requests fail and no new relay can take over."),
+)
+def connections(context: CheckContext) -> Iterator[Evidence]:
+    outbox = context.outbox
+    yield built_in("a relay has its own threads and its own small connection pool")
+    if outbox.dialect == "sqlite":
+        return
+    used, limit = outbox.query(server.count_connections)
+    text = f"{used:,} of {limit:,} connections are in use"
+    if used < limit * _MAX_CONNECTION_USAGE:
+        yield passed(text)
+    else:
+        restart = " -- and restart the server" if outbox.dialect == "postgresql" else ""
+        yield warned(text, outbox.set_statement("max_connections", 2 * limit) + restart)
+
+
+@check(
+    title=gettext("Commits survive a power failure"),
+    why=gettext("If a crash loses a commit whose event was already published, that event is a ghost message."),
+)
+def durable_commits(context: CheckContext) -> Iterator[Evidence]:
+    outbox = context.outbox
+    outbox.skip_on_sqlite()  # SQLite's durability is set per connection, so the doctor cannot see the application's.
+    yield from _check_postgres_durability(outbox) if outbox.dialect == "postgresql" else _check_mysql_durability(outbox)
+
+
+def _check_postgres_durability(database: Database) -> Iterator[Evidence]:
+    overrides = database.query(server.synchronous_commit_overrides)
+    disabled_for = [scope for scope, value in overrides if value in ("off", "false", "no", "0")]
+    for scope in disabled_for:
+        yield failed(f"synchronous_commit = off for {scope}", f"ALTER {scope} RESET synchronous_commit;")
+    for name, value in database.query(server.read_variables, "fsync", "full_page_writes", "synchronous_commit").items():
+        if value != "off":
+            yield passed(f"{name} = {value}")
+        elif not (disabled_for and name == "synchronous_commit"):
+            yield failed(f"{name} = off", database.set_statement(name, "on"))
+    for table in database.query(tables.unlogged_tables, [*outbox_metadata.tables, *inbox_metadata.tables]):
+        yield failed(f"{table} is unlogged, so a crash empties it", f"ALTER TABLE {table} SET LOGGED;")
+
+
+def _check_mysql_durability(database: Database) -> Iterator[Evidence]:
+    variables = database.query(server.read_variables, "innodb_flush_log_at_trx_commit", "log_bin", "sync_binlog")
+    safe_values = {"innodb_flush_log_at_trx_commit": ["1", "3"]}  # Only MariaDB has the value 3.
+    if variables["log_bin"] == "ON":
+        safe_values["sync_binlog"] = ["1"]
+    for name, values in safe_values.items():
+        text = f"{name} = {variables[name]}"
+        yield passed(text) if variables[name] in values else failed(text, database.set_statement(name, 1))
+
+
+@check(
+    title=gettext("Commits survive a failover"),
+    why=gettext("If a replica is promoted without the latest commits, their events become ghost messages."),
+)
+def replicas(context: CheckContext) -> Iterator[Evidence]:
+    outbox = context.outbox
+    outbox.skip_on_sqlite()
+    names, is_synchronous, standby_names, has_wildcard = outbox.query_sessions(server.replication_status)
+    if has_wildcard:
+        yield warned(
+            "synchronous_standby_names contains *, so a logical replication client such as Debezium can acknowledge"
+            " commits in place of a standby",
+            _standby_names_fix(outbox, standby_names),
+        )
+    elif not names:
+        yield passed("no replica is connected, so none can be promoted with commits missing")
+    elif is_synchronous:
+        yield passed(f"commits wait for a replica: {', '.join(names[:5])}")
+    elif outbox.dialect == "mysql" and len(names) == 1 and outbox.query_tables(tables.outbox_mode) != modes.POLLING:
+        yield unknown(f"the binary log has one reader, {names[0]}, which is probably a relay or a connector")
+    else:
+        text = f"commits do not wait for any replica: {', '.join(names[:5])}"
+        yield warned(text, _synchronous_replication_fix(outbox, standby_names))
+
+
+def _standby_names_fix(database: Database, standby_names: tuple[str, ...]) -> str:
+    """List the standbys by name. `*` would also match logical replication clients, which cannot be promoted."""
+    quoted = ['"' + name.replace('"', '""').replace("'", "''") + '"' for name in standby_names if name.strip("*")]
+    if not quoted:
+        return "-- Set application_name in each standby's primary_conninfo; list them in synchronous_standby_names."
+    return database.set_statement("synchronous_standby_names", f"'ANY 1 ({', '.join(quoted)})'")
+
+
+def _synchronous_replication_fix(database: Database, standby_names: tuple[str, ...]) -> str:
+    if database.dialect == "postgresql":
+        fix = _standby_names_fix(database, standby_names)
+        return f"{fix} -- needs synchronous_commit = on; commits then block while no replica is connected"
+    is_recent_mysql = database.capabilities.server == "MySQL" and database.capabilities.version >= (8, 0, 26)
+    variable = f"rpl_semi_sync_{'source' if is_recent_mysql else 'master'}_enabled"
+    return f"{database.set_statement(variable, 'ON')} -- needs the semisync plugin on both servers"
+
+
+@check(
+    title=gettext("Row IDs increase over time"),
+    why=gettext("If sessions cache IDs, a later event can get a lower ID and be published before an earlier event."),
+)
+def sequence_cache(context: CheckContext) -> Iterator[Evidence]:
+    if context.outbox.dialect != "postgresql":
+        raise NotApplicableError("applies only to PostgreSQL")
+    sequence = context.outbox.query_tables(read_sequence)
+    if sequence is None:
+        column = f"{context.outbox.table_name('outbox_event')}.id"
+        raise CannotCheckError(f"no sequence is owned by {column}", f"ALTER SEQUENCE NAME OWNED BY {column};")
+    name, cache = sequence
+    text = f"{name} has CACHE {cache}"
+    yield passed(text) if cache == 1 else failed(text, f"ALTER SEQUENCE {name} CACHE 1;")
+
+
+@check(
+    title=gettext("Row IDs come from one server"),
+    why=gettext("An increment above 1 suggests several primaries, whose IDs do not reflect the order of events."),
+)
+def auto_increment(context: CheckContext) -> Iterator[Evidence]:
+    outbox, variable = context.outbox, "auto_increment_increment"
+    if outbox.dialect != "mysql":
+        raise NotApplicableError("applies only to MySQL and MariaDB")
+    increment = outbox.query(server.read_variables, variable)[variable]
+    text = f"{variable} = {increment}"
+    fix = f"{outbox.set_statement(variable, 1)} -- only after all writers use the same primary"
+    yield passed(text) if increment == "1" else warned(text, fix)
+    if error := outbox.query_tables(_find_id_allocation_error):
+        yield failed(error.message, error.how_to_fix)
+
+
+def _find_id_allocation_error(connection: Connection) -> UnorderedIdsError | None:
+    try:
+        check_id_allocation(connection)
+    except UnorderedIdsError as error:
+        return error
+    return None
+
+
+@check(
+    title=gettext("Clocks are synchronized"),
+    why=gettext("Scheduled events follow the database's clock, and Kafka rejects records with future timestamps."),
+)
+def clocks(context: CheckContext) -> Iterator[Evidence]:
+    fix = "timedatectl set-ntp true  # on each machine"
+    skew, uncertainty = context.outbox.query(_measure_clock_skew)
+    direction = "ahead of" if skew > 0 else "behind"
+    text = f"the database is {abs(skew):.3f} s {direction} this machine (+/- {uncertainty:.3f} s)"
+    yield passed(text) if abs(skew) - uncertainty < _MAX_CLOCK_SKEW else warned(text, fix)
+    if (writer_skew := context.outbox.query_tables(tables.max_writer_clock_skew)) > _MAX_CLOCK_SKEW:
+        yield warned(
+            f"a writer's clock is ahead: a recent event occurred {age(writer_skew)} after it was recorded", fix
+        )
+
+
+def _measure_clock_skew(connection: Connection) -> tuple[float, float]:
+    """Return how far the database's clock is ahead of the local clock, and the uncertainty. Both are in seconds."""
+    before, database_time, after = time.time(), server.current_time(connection).timestamp(), time.time()
+    return database_time - (before + after) / 2, (after - before) / 2
+
+
+@check(
+    title=gettext("Each role has exactly the privileges that it needs"),
+    why=gettext(
+        "A missing privilege blocks events. An extra privilege lets a bug or an attacker forge or delete them."
+    ),
+)
+def privileges(context: CheckContext) -> Iterator[Evidence]:
+    outbox, inbox, user_by_role = context.outbox, context.inbox, context.options.roles
+    outbox.skip_on_sqlite()
+    if not user_by_role:
+        fix = "pillarbox doctor --role writer=USER --role relay=USER --role consumer=USER"
+        raise CannotCheckError("the database user of each role was not specified", fix)
+    context.skip_without_relays()
+    for user in dict.fromkeys(user_by_role.values()):
+        roles = [role for role, name in user_by_role.items() if name == user]
+        if outbox_roles := [role for role in roles if role != "consumer"]:
+            yield from _check_table_privileges(outbox, user, outbox_roles, [*outbox_metadata.tables])
+        if "consumer" in roles and inbox.dialect != "sqlite":
+            inbox.query_tables(tables.newest_inbox_record_ages)  # Ends the check if this database has no inbox.
+            yield from _check_table_privileges(inbox, user, ["consumer"], [*inbox_metadata.tables])
+        if "writer" in roles and outbox.dialect == "postgresql":
+            yield from _check_sequence_privilege(outbox, user)
+
+
+def _check_table_privileges(database: Database, user: str, roles: list[str], names: list[str]) -> Iterator[Evidence]:
+    actual = database.query(server.read_privileges, user, names, privilege="SELECT ON mysql.*")
+    account, label = actual.account, f"{actual.account} ({', '.join(roles)})"
+    if not actual.complete:
+        yield unknown(
+            f"{label} has MySQL roles or partial revokes, which are not checked", f"SHOW GRANTS FOR {account};"
+        )
+        return
+    grants, revokes = [], []
+    for table, granted in sorted(actual.by_table.items()):
+        required = {privilege for role in roles for privilege in server.REQUIRED_PRIVILEGES[role].get(table, ())}
+        if missing := required - granted:
+            grants.append(f"GRANT {', '.join(sorted(missing))} ON {database.table_name(table)} TO {account};")
+        if excess := granted - required - server.READ:
+            revokes.append(f"REVOKE {', '.join(sorted(excess))} ON {database.table_name(table)} FROM {account};")
+    if grants:
+        yield failed(f"{label} lacks privileges on {counted(len(grants), 'table')}", "\n".join(grants))
+    if actual.broad_access:
+        fix = f"pillarbox doctor --role {roles[0]}=NEW_USER  # prints the GRANT statements for a new user"
+        yield warned(f"{label} {actual.broad_access}", fix)
+    elif revokes:
+        yield warned(
+            f"{label} has more privileges than it needs on {counted(len(revokes), 'table')}", "\n".join(revokes)
+        )
+    elif not grants:
+        yield passed(f"{label} has only the write privileges that it needs on the {database.part}")
+
+
+def _check_sequence_privilege(database: Database, user: str) -> Iterator[Evidence]:
+    sequence = database.query_tables(read_sequence)
+    if sequence and not database.query(server.can_use_sequence, user, sequence[0]):
+        account = database.query(server.account_name, user)
+        grant = f"GRANT USAGE ON SEQUENCE {sequence[0]} TO {account};"
+        yield failed(f"{account} (writer) cannot use the sequence that generates row IDs", grant)

@@ -1,0 +1,198 @@
+"""Checks of day-to-day operations: the backlog, dead letters, their Prometheus alerts, pruning and fault tests."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Iterator
+from http.client import HTTPException
+from pathlib import Path
+from typing import Final, Generic, NamedTuple, TypeVar
+from urllib.parse import urlencode
+
+import msgspec
+
+from pillarbox.brokers.url import open_url
+from pillarbox.db import modes
+from pillarbox.doctor.checks import check, passed, unknown, warned
+from pillarbox.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
+from pillarbox.doctor.report import Evidence
+from pillarbox.doctor.sql import tables
+from pillarbox.errors import ConfigError, PrometheusUnavailableError
+from pillarbox.i18n import gettext
+from pillarbox.ops.sql.backlog import oldest_age
+from pillarbox.wording import age, counted
+
+T = TypeVar("T")
+
+_PRUNING_GRACE_SECONDS: Final = 2 * 86_400  # A pruner may run only once a day.
+_MAX_LAB_RUN_AGE_SECONDS: Final = 90 * 86_400
+_MAX_RESPONSE_BYTES: Final = 32 * 1024 * 1024
+
+
+class ExpectedAlert(NamedTuple):
+    """An alert that Prometheus should have.
+
+    Attributes:
+        subject: A description for messages.
+        query_pattern: A regular expression that matches the query of the alert's rule.
+        metric: A metric that exists whenever Prometheus scrapes an outbox.
+    """
+
+    subject: str
+    query_pattern: str
+    metric: str
+
+
+BACKLOG_ALERT: Final = ExpectedAlert(
+    "the age of events", "pillarbox_outbox_oldest_seconds", "pillarbox_outbox_oldest_seconds"
+)
+DEAD_LETTER_ALERT: Final = ExpectedAlert(
+    "dead letters", r'pillarbox_outbox_\w{1,60}\{[^}]{0,500}["|](DEAD|dead-letters)', "pillarbox_outbox_deliveries"
+)
+
+
+@check(
+    title=gettext("The backlog is short and monitored"),
+    why=gettext("A stalled outbox causes no error in the application. Only the age of its events reveals the problem."),
+)
+def backlog(context: CheckContext) -> Iterator[Evidence]:
+    outbox = context.outbox
+    if outbox.query_tables(tables.outbox_mode) not in (modes.POLLING, modes.LOG, modes.LEAVING):
+        yield unknown("the backlog is in the transaction log and cannot be read from a table", "pillarbox status")
+    elif (oldest := outbox.query_tables(oldest_age, len(outbox.query_tables(tables.partitions)))) is None:
+        yield passed("no events are waiting")
+    else:
+        text = f"the oldest event has waited for {age(oldest)}"
+        yield passed(text) if oldest < context.options.slow_threshold else warned(text, "pillarbox status")
+    yield _check_alert(context, BACKLOG_ALERT)
+
+
+@check(
+    title=gettext("Dead letters trigger an alert"),
+    why=gettext("A dead letter stays unpublished, and blocks its key, until an operator replays or discards it."),
+)
+def dead_letters(context: CheckContext) -> Iterator[Evidence]:
+    if count := context.outbox.query_tables(tables.count_dead_letters):
+        text = f"{'at least ' if count == tables.SAMPLE_SIZE else ''}{counted(count, 'dead letter')}"
+        yield warned(text, "pillarbox dead-letters list")
+    else:
+        yield passed("there are no dead letters")
+    yield _check_alert(context, DEAD_LETTER_ALERT)
+
+
+@check(
+    title=gettext("Published events are pruned"),
+    why=gettext("Without pruning, the outbox grows until the disk is full."),
+)
+def pruning(context: CheckContext) -> Iterator[Evidence]:
+    context.skip_without_relays()
+    oldest, keep = context.outbox.query_tables(tables.oldest_prunable_age), context.config.retention.keep
+    if oldest is None:
+        yield passed("there are no published events to prune")
+        return
+    text = f"the oldest published event is {age(oldest)} old, and retention.keep is {age(keep)}"
+    fix = "pillarbox prune  # or set retention.by_relay = true"
+    yield passed(text) if oldest <= keep + _PRUNING_GRACE_SECONDS else warned(text, fix)
+
+
+@check(
+    title=gettext("Faults have been tested around a real COMMIT"),
+    why=gettext("A test that injects a fault only after the INSERT misses the moment at which events are lost."),
+)
+def fault_tests(context: CheckContext) -> Iterator[Evidence]:
+    fix = "pillarbox lab run --database URL --broker URL --out DIR && pillarbox doctor --lab-report DIR"
+    if context.options.lab_report is None:
+        raise CannotCheckError("no lab report was specified", fix)
+    run = _read_lab_summary(context.options.lab_report)
+    for problem in run.problems[:5]:
+        yield warned(f"{problem.scenario}: {problem.error or 'the outcome was unexpected'}", problem.command or fix)
+    seconds_ago = max(0.0, time.time() - run.started_at)
+    text = f"the lab ran {counted(run.scenarios_run, 'scenario')} {age(seconds_ago)} ago"
+    if not run.complete:
+        yield warned(f"{text} and was interrupted", fix)
+    else:
+        yield passed(text) if run.scenarios_run and seconds_ago < _MAX_LAB_RUN_AGE_SECONDS else warned(text, fix)
+
+
+# The `summary` object that pillarbox-lab writes to `run.json`. Pillarbox must not import the lab.
+
+
+class _LabProblem(msgspec.Struct):
+    scenario: str
+    error: str | None
+    command: str
+
+
+class _LabSummary(msgspec.Struct):
+    started_at: float
+    complete: bool
+    scenarios_run: int
+    problems: list[_LabProblem]
+
+
+class _LabRun(msgspec.Struct):
+    summary: _LabSummary
+
+
+def _read_lab_summary(directory: Path) -> _LabSummary:
+    path = directory / "run.json"
+    try:
+        # msgspec's own decoder rejects the unpaired surrogates that error messages in this file may contain.
+        return msgspec.convert(json.loads(path.read_bytes()), _LabRun).summary
+    except (OSError, ValueError, RecursionError, msgspec.ValidationError) as error:
+        raise ConfigError(
+            f"The lab report {path} cannot be read: {error}.",
+            fix="Pass the --out directory of a `pillarbox lab run` of this release.",
+        ) from error
+
+
+# The parts of Prometheus's HTTP API responses that the alert check reads.
+
+
+class _Rule(msgspec.Struct):
+    name: str
+    query: str
+
+
+class _RuleGroup(msgspec.Struct):
+    rules: list[_Rule]
+
+
+class _Rules(msgspec.Struct):
+    groups: list[_RuleGroup]
+
+
+class _QueryResult(msgspec.Struct):
+    result: list[object]
+
+
+class _Response(msgspec.Struct, Generic[T]):
+    data: T
+
+
+def _check_alert(context: CheckContext, expected: ExpectedAlert) -> Evidence:
+    """Check that Prometheus has a matching alert rule and a recent sample of the metric."""
+    groups = _query_prometheus(context, "rules?type=alert", _Response[_Rules]).groups
+    alerts = [rule.name for group in groups for rule in group.rules if re.search(expected.query_pattern, rule.query)]
+    if not alerts:
+        return warned(f"Prometheus has no alert on {expected.subject}", "Add deploy/alerts.yaml to its rule_files.")
+    query = urlencode({"query": f"count({expected.metric})"})
+    if not _query_prometheus(context, f"query?{query}", _Response[_QueryResult]).result:
+        fix = "pillarbox relay --http HOST:PORT  # and scrape that address"
+        return warned(f"Prometheus has no recent sample of {expected.metric}", fix)
+    return passed(f"Prometheus scrapes {expected.metric} and has the alert {alerts[0]}")
+
+
+def _query_prometheus(context: CheckContext, path: str, response_type: type[_Response[T]]) -> T:
+    url = context.options.prometheus
+    if url is None:
+        raise CannotCheckError("alerts were not checked", "pillarbox doctor --prometheus http://HOST:9090")
+    context.failures.before_request(url)
+    try:
+        with open_url(f"{url.rstrip('/')}/api/v1/{path}", timeout=REQUEST_TIMEOUT) as response:
+            return msgspec.json.decode(response.read(_MAX_RESPONSE_BYTES), type=response_type).data
+    except (OSError, ValueError, HTTPException, msgspec.DecodeError) as error:
+        unavailable = PrometheusUnavailableError(f"The request to Prometheus at {url} failed: {error}.")
+        raise context.failures.record_unavailable(url, unavailable) from error

@@ -1,0 +1,170 @@
+"""Checks of the relays and of the tables that they publish from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from pillarbox.db import inspection
+from pillarbox.db.schema import outbox_parked, outbox_ready
+from pillarbox.doctor.checks import built_in, check, failed, passed, warned
+from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
+from pillarbox.doctor.report import Evidence
+from pillarbox.doctor.sql import server, tables
+from pillarbox.i18n import gettext
+from pillarbox.wording import age, counted
+
+_FENCED_TABLES: Final = ("outbox_partition", "outbox_ready", "outbox_parked", "outbox_hold", "outbox_receipt")
+_MAX_RETRY_SECONDS: Final = 86_400
+
+
+@check(
+    title=gettext("Events count as sent only after the broker confirms them"),
+    why=gettext("An unconfirmed message may still be in the client's buffer, and is lost if the process crashes."),
+)
+def broker_confirms(context: CheckContext) -> Iterator[Evidence]:
+    has_offsets = context.broker_scheme in ("kafka", "nats", "embedded")
+    receipts, with_offset = context.outbox.query_tables(tables.count_receipts_with_offset) if has_offsets else (0, 0)
+    text = f"{with_offset:,} of the newest {counted(receipts, 'receipt')} have a broker offset"
+    if not receipts:
+        yield built_in("a relay writes a receipt only after the broker has confirmed the event")
+    else:
+        yield passed(text) if with_offset == receipts else warned(text, "pillarbox reconcile --since 1h")
+
+
+@check(
+    title=gettext("Event IDs are unique"),
+    why=gettext("Consumers deduplicate by event ID. If two events share an ID, the second is never processed."),
+)
+def unique_event_id(context: CheckContext) -> Iterator[Evidence]:
+    table = context.outbox.table_name("outbox_event")
+    keys = context.outbox.query_tables(tables.unique_keys, "outbox_event")
+    if ("event_id",) in keys:
+        yield passed(f"{table} has a unique key on event_id")
+    elif ("event_id", "id") in keys:
+        text = f"{table} is unique only on (event_id, id), as table partitioning requires"
+        yield warned(text, "Do not pass Event(id=...); let Pillarbox generate the IDs.")
+    else:
+        fix = f"CREATE UNIQUE INDEX {table}_event_id ON {table} (event_id);"
+        yield failed(f"{table} has no unique key on event_id", fix)
+
+
+@check(
+    title=gettext("The relay's query uses an index"),
+    why=gettext("Without the index, every read scans and sorts the backlog, so relays slow down as the backlog grows."),
+)
+def indexes(context: CheckContext) -> Iterator[Evidence]:
+    context.skip_without_relays()
+    outbox = context.outbox
+    ready, expected_key = outbox.table_name("outbox_ready"), ", ".join(outbox_ready.primary_key.columns.keys())
+    actual_key = ", ".join(outbox.query_tables(tables.primary_key, "outbox_ready"))
+    if actual_key == expected_key:
+        plan = outbox.query_tables(tables.explain_relay_query)
+        analyze = f"ANALYZE {'TABLE ' if outbox.dialect == 'mysql' else ''}{ready};"
+        yield passed(f"EXPLAIN: {plan.step}") if plan.uses_index else warned(f"EXPLAIN: {plan.step}", analyze)
+    else:
+        fix = f"ALTER TABLE {ready} ADD PRIMARY KEY ({expected_key});"
+        fix += " -- drop the existing key first" if actual_key else ""
+        yield failed(f"the primary key of {ready} is {actual_key or 'missing'}", fix)
+    yield from _check_parked_indexes(outbox)
+    if outbox.dialect == "postgresql":
+        enabled_for_table, dead_rows = outbox.query_tables(tables.autovacuum_status)
+        text = f"autovacuum is off, and {ready} has about {counted(dead_rows, 'dead row')}"
+        if not enabled_for_table:
+            yield warned(text, f"ALTER TABLE {ready} RESET (autovacuum_enabled);")
+        elif outbox.query(server.read_variables, "autovacuum")["autovacuum"] == "off":
+            yield warned(text, outbox.set_statement("autovacuum", "on"))
+
+
+def _check_parked_indexes(outbox: Database) -> Iterator[Evidence]:
+    table, existing = outbox.table_name("outbox_parked"), outbox.query_tables(inspection.indexes, "outbox_parked")
+    for name, columns in sorted((str(index.name), index.columns.keys()) for index in outbox_parked.indexes):
+        if name not in existing:
+            index = outbox.table_name(name)
+            yield failed(f"the index {index} is missing", f"CREATE INDEX {index} ON {table} ({', '.join(columns)});")
+
+
+@check(
+    title=gettext("Relays claim partitions in a way that the server supports"),
+    why=gettext("MySQL before 8.0 and MariaDB before 10.6 do not support SKIP LOCKED."),
+)
+def partition_claims(context: CheckContext) -> Iterator[Evidence]:
+    capabilities = context.outbox.capabilities
+    method = "FOR UPDATE SKIP LOCKED" if capabilities.skip_locked else "a conditional UPDATE"
+    yield built_in(f"on {capabilities}, relays claim partitions with {method}")
+
+
+@check(
+    title=gettext("Each event has exactly one publisher"),
+    why=gettext(
+        "Without a relay, nothing is published. A second publisher that ignores leases duplicates every event."
+    ),
+)
+def relays(context: CheckContext) -> Iterator[Evidence]:
+    context.skip_without_relays()
+    outbox = context.outbox
+    if running := outbox.query_tables(tables.running_relays):
+        yield passed(f"{counted(len(running), 'relay')} running: {', '.join(sorted(running)[:5])}")
+    else:
+        yield failed("no relay is running", "pillarbox relay")
+    if outbox.dialect == "postgresql":
+        for name in outbox.query_tables(server.other_publications):
+            drop = f"ALTER PUBLICATION {name} DROP TABLE {outbox.table_name('outbox_event')};"
+            yield warned(f"the publication {name} also includes the events", f"{drop} -- if its reader publishes them")
+
+
+@check(
+    title=gettext("Every partition has a relay"),
+    why=gettext("If no relay owns a partition, its events are not published, and no error is raised."),
+)
+def leases(context: CheckContext) -> Iterator[Evidence]:
+    context.skip_without_relays()
+    partitions = context.outbox.query_tables(tables.partitions)
+    leased = sum(partition.leased for partition in partitions)
+    text = f"{leased} of {counted(len(partitions), 'partition')} have a valid lease"
+    if not leased:
+        yield failed(text, "pillarbox relay" if partitions else "pillarbox init")
+    elif leased < len(partitions):
+        yield warned(text, "pillarbox status  # rebalancing takes a second or two")
+    else:
+        yield passed(text)
+    if crashing := [str(partition.number) for partition in partitions if partition.crashes > 1]:
+        text = f"relays have crashed several times in a row in partition {', '.join(crashing)}"
+        yield warned(text, "pillarbox status")
+
+
+@check(
+    title=gettext("A relay that has lost its lease cannot write"),
+    why=gettext("A relay that resumes after its lease has expired must not overwrite the results of the new owner."),
+)
+def fencing(context: CheckContext) -> Iterator[Evidence]:
+    """Look for triggers, which are the only way to bypass the fencing token."""
+    outbox = context.outbox
+    yield built_in("a relay's owner name, fencing token and nonce are verified whenever it settles a batch")
+    triggers = outbox.query_tables(tables.triggers, _FENCED_TABLES)
+    for name, table in triggers:
+        drop = f"DROP TRIGGER {outbox.quote(name)}{f' ON {table}' if outbox.dialect == 'postgresql' else ''};"
+        yield warned(f"the trigger {name} on {table} can change the rows that relays write", drop)
+    if outbox.dialect == "mysql":
+        privileges = outbox.query(server.read_privileges, None, _FENCED_TABLES).by_table
+        if not all("TRIGGER" in granted for granted in privileges.values()):
+            grant = outbox.grant_statement(f"TRIGGER ON {outbox.quote(outbox.url.database or '')}.*")
+            raise CannotCheckError("this user cannot see triggers", grant)
+    if not triggers:
+        yield passed("the relays' tables have no triggers")
+
+
+@check(
+    title=gettext("Retries use backoff, jitter and a limit"),
+    why=gettext("Simultaneous retries overload a recovering broker, and endless retries block a key forever."),
+)
+def retry_policy(context: CheckContext) -> Iterator[Evidence]:
+    policy = context.config.relay.retry
+    yield built_in(f"configured backoff: {policy.base:g} to {policy.cap:g} s, with {policy.max_attempts:,} attempts")
+    if not policy.jitter:
+        yield warned("relay.retry.jitter is off", "export PILLARBOX_RELAY__RETRY__JITTER=true")
+    if policy.base == policy.cap:
+        fix = "export PILLARBOX_RELAY__RETRY__BASE=1 PILLARBOX_RELAY__RETRY__CAP=60"
+        yield warned("the retry delay does not increase", fix)
+    if (total := policy.max_attempts * policy.cap) > _MAX_RETRY_SECONDS:
+        yield warned(f"an event may be retried for {age(total)}", "export PILLARBOX_RELAY__RETRY__MAX_ATTEMPTS=10")

@@ -1,0 +1,156 @@
+"""Checks of the application's transactions: what commits together, and how long transactions stay open."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from pillarbox.db.naming import NAMES
+from pillarbox.doctor.checks import built_in, check, failed, passed, unknown, warned
+from pillarbox.doctor.context import CannotCheckError, CheckContext, Database
+from pillarbox.doctor.report import Evidence
+from pillarbox.doctor.sql import commits, server, tables
+from pillarbox.i18n import gettext
+from pillarbox.outbox.outbox import MAX_EVENTS
+from pillarbox.wording import age, counted
+
+_NOT_ON_SQLITE: Final = "SQLite does not record which transaction wrote a row"
+
+# Writes to these tables do not count as business data. outbox_event does count, because a handler may do nothing
+# except add an event.
+_INTERNAL_TABLES: Final = (*(NAMES - {"outbox_event"}), "inbox_effect")
+
+
+@check(
+    title=gettext("Business data and its event commit together"),
+    why=gettext("A crash between two commits leaves a row without its event, or an event without its row."),
+)
+def atomic_writes(context: CheckContext) -> Iterator[Evidence]:
+    outbox, fix = context.outbox, "with session.begin(): session.add(row); outbox.add(session, event)"
+    if outbox.dialect == "sqlite":
+        raise CannotCheckError(_NOT_ON_SQLITE)
+    if outbox.dialect == "mysql":
+        yield from _check_binlog(outbox, "outbox_event", context.options.binlog_from, fix)
+        return
+    comparisons = outbox.query_tables(commits.compare_events_with_rows, context.options.tables)
+    if not comparisons:
+        yield unknown("none of the newest events has an aggregate", 'Event(..., aggregate=("order", order.id))')
+    for aggregate_type, table, together, separate_ids, changed in comparisons:
+        text = f"xmin: {counted(together, 'row')} of {table} committed together with their newest event"
+        text += f", {changed:,} changed or deleted since" if changed else ""
+        if table is None:
+            text = f"no table was found for the aggregate type {aggregate_type!r}"
+            yield unknown(text, f"pillarbox doctor --table {aggregate_type}=TABLE")
+        elif separate_ids:
+            examples = ", ".join(separate_ids[:5])
+            yield warned(f"{text}, {len(separate_ids):,} before the event or outside its savepoint: {examples}", fix)
+        else:
+            yield passed(text) if together else unknown(text)
+
+
+@check(
+    title=gettext("The inbox record and the handler's writes commit together"),
+    why=gettext("A crash between two commits processes an event twice, or records an unprocessed event as processed."),
+)
+def inbox_transaction(context: CheckContext) -> Iterator[Evidence]:
+    outbox, inbox = context.outbox, context.inbox
+    fix = "def handler(event: Received, session: Session): ...  # write only through this session"
+    if inbox.dialect == "sqlite":
+        raise CannotCheckError(_NOT_ON_SQLITE)
+    consumers = context.require_consumers()
+    if inbox.dialect == "mysql":
+        # If the outbox is on another MySQL server, --binlog-from refers to that server's log.
+        other_server = outbox.dialect == "mysql" and (inbox.url.host, inbox.url.port) != (
+            outbox.url.host,
+            outbox.url.port,
+        )
+        yield from _check_binlog(inbox, "inbox_event", None if other_server else context.options.binlog_from, fix)
+        return
+    for name in consumers:
+        records, together, complete = inbox.query_tables(commits.compare_inbox_with_rows, name)
+        text = f"xmin: {together} of the newest {counted(records, 'inbox record')} of {name} committed with other rows"
+        if together:
+            yield passed(text)
+        else:
+            yield warned(text, fix) if complete else unknown(f"{text}; some tables are too large or are not readable")
+
+
+def _check_binlog(database: Database, table: str, start: str | None, fix: str) -> Iterator[Evidence]:
+    """Check that each MySQL transaction that inserted into `table` also wrote business data."""
+    for name, engine in database.query_tables(tables.non_transactional_tables):
+        alter = f"ALTER TABLE {database.quote(name)} ENGINE = InnoDB;"
+        yield failed(f"the table {name} is {engine}, which does not support transactions", alter)
+    full_name = f"{database.url.database}.{database.table_name(table)}"
+    inserts = [commit for commit in _read_binlog(database, start) if full_name in commit.inserted]
+    if not inserts:
+        raise CannotCheckError(
+            f"the part of the binary log that was read has no insert into {full_name}",
+            "pillarbox doctor --binlog-from FILE:POSITION  # or run the doctor while the application writes",
+        )
+    separate = [
+        commit for commit in inserts if all(name.endswith(_INTERNAL_TABLES) for name in commit.written - {full_name})
+    ]
+    text = f"binary log: {counted(len(inserts) - len(separate), 'transaction')} wrote {full_name} and another table"
+    if separate:
+        yield warned(f"{text}, {len(separate):,} wrote no other table, most recently at {separate[-1].position}", fix)
+    else:
+        yield passed(f"{text}, none wrote only this table")
+
+
+def _read_binlog(database: Database, start: str | None) -> list[commits.BinlogTransaction]:
+    """Read the transactions from `start` (`FILE:POSITION`), or the newest transactions if it is None."""
+    variables = database.query(server.read_variables, "log_bin", "binlog_format")
+    if variables["log_bin"] != "ON":
+        raise CannotCheckError("log_bin = OFF", "Start the server with --log-bin.")
+    if (binlog_format := variables["binlog_format"]) != "ROW":
+        raise CannotCheckError(f"binlog_format = {binlog_format}", database.set_statement("binlog_format", "'ROW'"))
+    has_binlog_monitor = database.capabilities.server == "MariaDB" and database.capabilities.version >= (10, 5, 2)
+    privilege = "BINLOG MONITOR" if has_binlog_monitor else "REPLICATION CLIENT, REPLICATION SLAVE"
+    file, _, offset = (start or "").rpartition(":")
+    position = commits.BinlogPosition(file, int(offset)) if start else None
+    return database.query(commits.read_binlog, position, privilege=f"{privilege} ON *.*")
+
+
+@check(
+    title=gettext("Transactions are small"),
+    why=gettext("A long transaction keeps its locks, and its events cannot be published until it commits."),
+)
+def small_transactions(context: CheckContext) -> Iterator[Evidence]:
+    outbox, threshold = context.outbox, context.options.slow_threshold
+    if outbox.dialect == "postgresql" and (events := outbox.query_tables(commits.largest_transaction)):
+        text = f"the largest recent transaction added {counted(events, 'event')}"
+        fix = f"Outbox(max_events={MAX_EVENTS})  # and split the transaction"
+        yield passed(text) if events <= MAX_EVENTS else warned(text, fix)
+    else:
+        yield built_in(f"add() rejects more than max_events ({MAX_EVENTS:,} by default) in one transaction (PB-025)")
+    if outbox.dialect == "sqlite":
+        return
+    slow = [transaction for transaction in context.open_transactions if transaction.open_seconds >= threshold]
+    for session, user, open_seconds, _, kill_statement in slow[:5]:
+        text = f"session {session} ({user}) has had a transaction open for {age(open_seconds)}"
+        yield warned(text, f"{kill_statement} -- rolls it back; in future, commit in smaller batches")
+    if not slow:
+        yield passed(f"no write transaction has been open for {age(threshold)}")
+
+
+@check(
+    title=gettext("Implicit commits are detected"),
+    why=gettext("On MySQL, DDL and LOCK TABLES commit the open transaction, even if it would later be rolled back."),
+)
+def no_implicit_commit(_context: CheckContext) -> Iterator[Evidence]:
+    yield built_in("a transaction with events fails with PB-023 if a statement commits it early")
+
+
+@check(
+    title=gettext("No idle session holds locks"),
+    why=gettext("A session that holds row locks while it waits for a broker or a user blocks writers and relays."),
+)
+def idle_locks(context: CheckContext) -> Iterator[Evidence]:
+    context.outbox.skip_on_sqlite()
+    transactions, threshold = context.open_transactions, context.options.slow_threshold
+    idle = [transaction for transaction in transactions if transaction.idle_seconds >= threshold]
+    for session, user, _, idle_seconds, kill_statement in idle[:5]:
+        text = f"session {session} ({user}) holds locks and has been idle for {age(idle_seconds)}"
+        yield warned(text, f"{kill_statement} -- rolls it back")
+    if not idle:
+        yield passed(f"{counted(len(transactions), 'transaction')} with locks, none idle for {age(threshold)}")

@@ -1,0 +1,272 @@
+"""Queries about the database server: its settings, sessions, replicas and users' privileges."""
+
+from __future__ import annotations
+
+import fnmatch
+import glob
+import re
+from collections.abc import Collection, Mapping
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, DateTime, bindparam, column, text
+
+from pillarbox.db import clock
+from pillarbox.db.naming import naming_of
+from pillarbox.db.schema import outbox_metadata
+
+# Settings
+
+
+def read_variables(connection: Connection, *names: str) -> dict[str, str]:
+    """Return the values of server settings, as a new session sees them. Unknown names are omitted."""
+    if connection.dialect.name == "postgresql":
+        return _select_by_name(connection, "SELECT name, setting FROM pg_settings WHERE name IN :names", names)
+    return _select_by_name(connection, "SHOW VARIABLES WHERE variable_name IN :names", names)
+
+
+def _read_mysql_status(connection: Connection, *names: str) -> dict[str, str]:
+    return _select_by_name(connection, "SHOW GLOBAL STATUS WHERE variable_name IN :names", names)
+
+
+def _select_by_name(connection: Connection, sql: str, names: tuple[str, ...]) -> dict[str, str]:
+    rows = connection.execute(text(sql).bindparams(bindparam("names", names, expanding=True)))
+    return {name: str(value) for name, value in rows}
+
+
+def synchronous_commit_overrides(connection: Connection) -> list[tuple[str, str]]:
+    """Return PostgreSQL's overrides of `synchronous_commit` for this database, such as `("ROLE shop", "off")`."""
+    sql = (
+        "SELECT coalesce('ROLE ' || quote_ident(r.rolname) || coalesce(' IN DATABASE ' || quote_ident(d.datname), ''),"
+        " 'DATABASE ' || quote_ident(d.datname), 'ROLE ALL'), lower(split_part(entry, '=', 2))"
+        " FROM pg_db_role_setting s CROSS JOIN unnest(s.setconfig) entry"
+        " LEFT JOIN pg_roles r ON r.oid = s.setrole LEFT JOIN pg_database d ON d.oid = s.setdatabase"
+        " WHERE starts_with(entry, 'synchronous_commit=') AND (d.oid IS NULL OR d.datname = current_database())"
+        " LIMIT 20"
+    )
+    return [(scope, value) for scope, value in connection.execute(text(sql))]
+
+
+def current_time(connection: Connection) -> datetime:
+    """Return the time on the database's clock."""
+    query = text(f"SELECT {clock.now(connection)} AS now").columns(column("now", DateTime))
+    return clock.aware(connection.execute(query).scalar_one())
+
+
+# Sessions
+
+_POSTGRES_TRANSACTIONS: Final = (
+    "SELECT a.pid, a.usename, extract(epoch FROM clock_timestamp() - a.xact_start),"
+    " CASE WHEN a.state LIKE 'idle in%' THEN extract(epoch FROM clock_timestamp() - a.state_change) ELSE 0 END"
+    " FROM pg_stat_activity a WHERE a.datname = current_database() AND a.backend_type = 'client backend'"
+    " AND a.xact_start IS NOT NULL AND a.pid IN (SELECT pid FROM pg_locks WHERE granted AND mode <> 'AccessShareLock'"
+    " AND relation IN (to_regclass('outbox_event'), to_regclass('outbox_ready'), to_regclass('outbox_parked'),"
+    " to_regclass('outbox_partition'), to_regclass('outbox_receipt'))) ORDER BY a.xact_start LIMIT 100"
+)
+# trx_started is in the system time zone, regardless of the session's time zone.
+_MYSQL_TRANSACTIONS: Final = (
+    "SELECT p.id, p.user, TIMESTAMPDIFF(SECOND, t.trx_started, CONVERT_TZ(NOW(), @@time_zone, 'SYSTEM')),"
+    " IF(p.command = 'Sleep', p.time, 0) FROM information_schema.innodb_trx t"
+    " JOIN information_schema.processlist p ON p.id = t.trx_mysql_thread_id"
+    " WHERE p.db = DATABASE() AND t.trx_rows_locked + t.trx_rows_modified > 0 ORDER BY t.trx_started LIMIT 100"
+)
+
+
+class Transaction(NamedTuple):
+    """An open transaction in another session."""
+
+    session: int
+    user: str
+    open_seconds: float
+    idle_seconds: float
+    kill_statement: str
+
+
+def can_see_other_sessions(connection: Connection) -> bool:
+    """Return whether this user can see other users' sessions. MySQL raises an error instead of returning False."""
+    if connection.dialect.name == "postgresql":
+        return bool(connection.scalar(text("SELECT pg_has_role('pg_read_all_stats', 'USAGE')")))
+    connection.execute(text("SHOW ENGINE INNODB MUTEX")).close()  # Fails without the PROCESS privilege.
+    return True
+
+
+def transactions_with_locks(connection: Connection) -> list[Transaction]:
+    """Return the 100 oldest transactions that hold locks on the outbox.
+
+    MySQL does not report which tables are locked, so any lock in the outbox's database counts there.
+    """
+    if connection.dialect.name == "postgresql":
+        sql, kill = _POSTGRES_TRANSACTIONS, "SELECT pg_terminate_backend({});"
+    else:
+        sql, kill = _MYSQL_TRANSACTIONS, "KILL {};"
+    return [
+        Transaction(session, user, float(open_seconds), float(idle_seconds), kill.format(session))
+        for session, user, open_seconds, idle_seconds in connection.execute(text(sql))
+    ]
+
+
+def count_connections(connection: Connection) -> tuple[int, int]:
+    """Return the number of open connections and the server's limit."""
+    limit = int(read_variables(connection, "max_connections")["max_connections"])
+    if connection.dialect.name == "postgresql":
+        return int(connection.scalar(text("SELECT sum(numbackends) FROM pg_stat_database"))), limit
+    return int(_read_mysql_status(connection, "Threads_connected")["Threads_connected"]), limit
+
+
+# Replication
+
+
+class ReplicationStatus(NamedTuple):
+    """The replicas that are connected to the server.
+
+    Attributes:
+        replicas: A description of each replica. On MySQL, every reader of the binary log looks like a replica.
+        is_synchronous: Whether a commit waits for a replica.
+        standby_names: PostgreSQL only. The `application_name` of each replica.
+        has_wildcard: PostgreSQL only. Whether `synchronous_standby_names` contains `*` on a server that allows logical
+            replication.
+    """
+
+    replicas: list[str]
+    is_synchronous: bool
+    standby_names: tuple[str, ...] = ()
+    has_wildcard: bool = False
+
+
+def replication_status(connection: Connection) -> ReplicationStatus:
+    """Describe the connected replicas. The result is correct only if the user can see other users' sessions."""
+    if connection.dialect.name == "postgresql":
+        sql = (
+            "SELECT application_name, sync_state FROM pg_stat_replication r WHERE state <> 'backup' AND NOT EXISTS"
+            " (SELECT 1 FROM pg_replication_slots s WHERE s.active_pid = r.pid AND s.slot_type = 'logical')"
+        )
+        rows = connection.execute(text(sql)).all()
+        commits_wait = connection.scalar(text("SHOW synchronous_commit")) not in ("off", "local")
+        variables = read_variables(connection, "synchronous_standby_names", "wal_level")
+        return ReplicationStatus(
+            replicas=[f"{name} ({state})" for name, state in rows],
+            is_synchronous=commits_wait and any(state in ("sync", "quorum") for _, state in rows),
+            standby_names=tuple(sorted({name for name, _ in rows})),
+            has_wildcard="*" in variables["synchronous_standby_names"] and variables["wal_level"] == "logical",
+        )
+    sql = "SELECT CONCAT(user, '@', host) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'"
+    semisync = _read_mysql_status(connection, "Rpl_semi_sync_source_status", "Rpl_semi_sync_master_status")
+    return ReplicationStatus([*connection.scalars(text(sql))], "ON" in semisync.values())
+
+
+def other_publications(connection: Connection) -> list[str]:
+    """Return the PostgreSQL publications that include `outbox_event` and were not created by Pillarbox."""
+    sql = (
+        "SELECT quote_ident(pubname) FROM pg_publication_tables"
+        " WHERE NOT starts_with(pubname, 'pillarbox_')"
+        " AND tablename = 'outbox_event' AND schemaname = ANY(current_schemas(false)) LIMIT 10"
+    )
+    return [*connection.scalars(text(sql))]
+
+
+# Privileges
+
+READ: Final = frozenset({"SELECT"})
+_APPEND: Final = READ | {"INSERT"}
+_WRITE: Final = _APPEND | {"UPDATE", "DELETE"}
+
+REQUIRED_PRIVILEGES: Final[Mapping[str, Mapping[str, frozenset[str]]]] = {
+    "writer": {"outbox_meta": READ, "outbox_event": _APPEND, "outbox_ready": _APPEND, "outbox_parked": _APPEND},
+    # A relay may also prune, which locks and deletes events.
+    "relay": dict.fromkeys(outbox_metadata.tables, _WRITE) | {"outbox_meta": READ, "outbox_event": _WRITE - {"INSERT"}},
+    "consumer": {"inbox_event": _APPEND, "inbox_effect": _WRITE},
+    "reader": dict.fromkeys(outbox_metadata.tables, READ),
+}
+"""The privileges that each role needs on each table."""
+
+_POSTGRES_PRIVILEGES: Final = _WRITE | {"TRUNCATE", "TRIGGER"}
+_MYSQL_PRIVILEGES: Final = _WRITE | {"DROP", "ALTER", "TRIGGER"}
+_MYSQL_GRANT: Final = re.compile(r'GRANT (.+) ON ([`"].{1,200}?[`"]|\*)\.([`"].{1,200}?[`"]|\*) TO ')
+
+
+class Privileges(NamedTuple):
+    """A user's privileges on Pillarbox's tables.
+
+    Attributes:
+        account: The user, quoted for a GRANT statement.
+        by_table: The privileges on each table. The keys do not have the table prefix.
+        broad_access: If the user owns the tables or can write to the whole database, a phrase that states this.
+        complete: False if the user has MySQL roles or partial revokes, which are not evaluated.
+    """
+
+    account: str
+    by_table: Mapping[str, frozenset[str]]
+    broad_access: str = ""
+    complete: bool = True
+
+
+def account_name(connection: Connection, user: str | None = None) -> str:
+    """Quote a user, by default the current one, for a GRANT statement. A MySQL user is `name` or `name@host`."""
+    user = user or str(connection.scalar(text("SELECT CURRENT_USER")))
+    if connection.dialect.name == "postgresql":
+        return str(connection.scalar(text("SELECT quote_ident(:user)"), {"user": user}))
+    parts = user.rsplit("@", 1) if "@" in user else (user, "%")
+    return "@".join("`" + part.replace("`", "``") + "`" for part in parts)
+
+
+def read_privileges(connection: Connection, user: str | None, tables: Collection[str]) -> Privileges:
+    """Return the privileges of a user, or of the current user if `user` is None.
+
+    The query fails if the user does not exist. On MySQL, reading another user's privileges needs SELECT on `mysql.*`.
+    """
+    if connection.dialect.name == "postgresql":
+        return _read_postgres_privileges(connection, user, tables)
+    return _read_mysql_privileges(connection, user, tables)
+
+
+def can_use_sequence(connection: Connection, user: str, sequence: str) -> bool:
+    """Return whether a PostgreSQL user can call `nextval` on a sequence."""
+    sql = "SELECT has_sequence_privilege(CAST(:user AS name), CAST(:sequence AS text), 'USAGE')"
+    return bool(connection.scalar(text(sql), {"user": user, "sequence": sequence}))
+
+
+def _read_postgres_privileges(connection: Connection, user: str | None, tables: Collection[str]) -> Privileges:
+    role = "coalesce(CAST(:user AS name), current_user)"
+    sql = (
+        "SELECT relname, ARRAY(SELECT privilege FROM unnest(CAST(:privileges AS text[])) privilege"
+        f" WHERE has_table_privilege({role}, oid, privilege)), pg_has_role({role}, relowner, 'USAGE')"
+        " FROM pg_class WHERE relname = ANY(:names) AND pg_table_is_visible(oid)"
+    )
+    unprefixed = {naming_of(connection).name(table): table for table in tables}
+    parameters = {"user": user, "privileges": [*_POSTGRES_PRIVILEGES], "names": [*unprefixed]}
+    rows = connection.execute(text(sql), parameters).all()
+    by_table = {unprefixed[name]: frozenset(granted) for name, granted, _ in rows}
+    broad_access = "has the privileges of the tables' owner" if any(is_owner for _, _, is_owner in rows) else ""
+    return Privileges(account_name(connection, user), by_table, broad_access)
+
+
+def _read_mysql_privileges(connection: Connection, user: str | None, tables: Collection[str]) -> Privileges:
+    account, database = account_name(connection, user), connection.scalar(text("SELECT DATABASE()"))
+    sql = f"SHOW GRANTS FOR {account}".replace(":", r"\:") if user else "SHOW GRANTS"
+    lines = [
+        line for line in connection.scalars(text(sql)) if " ON " not in line or line.startswith(("GRANT", "REVOKE"))
+    ]
+    by_table = dict.fromkeys(tables, frozenset[str]())
+    broad_access = ""
+    for match in filter(None, map(_MYSQL_GRANT.match, lines)):
+        granted = _MYSQL_PRIVILEGES if match[1] == "ALL PRIVILEGES" else _MYSQL_PRIVILEGES & {*match[1].split(", ")}
+        schema, granted_table = match[2].strip('`"'), match[3].strip('`"')
+        if schema != "*" and not _matches_like_pattern(schema, database):
+            continue
+        for table in tables:
+            if granted_table in ("*", naming_of(connection).name(table)):
+                by_table[table] |= granted
+        if granted_table == "*" and granted - READ:
+            broad_access = f"has {', '.join(sorted(granted))} on all of {schema}.*"
+    complete = all(" ON " in line and line.startswith("GRANT") for line in lines)
+    return Privileges(account, by_table, broad_access, complete)
+
+
+def _matches_like_pattern(pattern: str, name: str) -> bool:
+    r"""Match a name against a LIKE pattern, which is how a MySQL grant specifies its database.
+
+    >>> _matches_like_pattern(r"shop\_%", "shop_eu"), _matches_like_pattern(r"shop\_%", "shopping")
+    (True, False)
+    """
+    parts = ({"%": "*", "_": "?"}.get(token) or glob.escape(token[-1]) for token in re.findall(r"\\?.", pattern))
+    return fnmatch.fnmatchcase(name, "".join(parts))  # A regex with `.*` for each `%` could take exponential time.

@@ -1,0 +1,216 @@
+"""Queries about Pillarbox's own tables: their definitions, and samples of their rows."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from sqlalchemy import BindParameter, Connection, bindparam, inspect, text
+
+from pillarbox.db import clock
+from pillarbox.db.naming import naming_of
+from pillarbox.events.destination import Destination
+from pillarbox.relay.polling.mysql import MysqlStatements
+from pillarbox.relay.polling.postgres import PostgresStatements
+from pillarbox.relay.polling.sqlite import SqliteStatements
+from pillarbox.relay.store import Span
+
+SAMPLE_SIZE: Final = 1_000
+"""The maximum number of rows that a query reads."""
+
+_MAX_CONSUMERS: Final = 20
+
+# Table definitions
+
+
+def primary_key(connection: Connection, table: str) -> tuple[str, ...]:
+    """Return the columns of a table's primary key, in order."""
+    return tuple(inspect(connection).get_pk_constraint(naming_of(connection).name(table))["constrained_columns"])
+
+
+def unique_keys(connection: Connection, table: str) -> set[tuple[str | None, ...]]:
+    """Return the columns of each unique constraint and unique index."""
+    inspector, name = inspect(connection), naming_of(connection).name(table)
+    indexes = {tuple(index["column_names"]) for index in inspector.get_indexes(name) if index["unique"]}
+    return indexes | {tuple(constraint["column_names"]) for constraint in inspector.get_unique_constraints(name)}
+
+
+def collations(connection: Connection, table: str) -> dict[str, str]:
+    """Return the collation of each column. SQLite is not supported."""
+    schema = "ANY(current_schemas(false))" if connection.dialect.name == "postgresql" else "DATABASE()"
+    sql = f"SELECT column_name, collation_name FROM information_schema.columns WHERE table_schema = {schema}"
+    rows = connection.execute(text(f"{sql} AND table_name = :table"), {"table": table})
+    return {name: collation or "default" for name, collation in rows}
+
+
+def triggers(connection: Connection, tables: Collection[str]) -> list[tuple[str, str]]:
+    """Return `(trigger, table)` pairs. MySQL lists triggers only for a user with the TRIGGER privilege."""
+    sql = {
+        "postgresql": "SELECT t.tgname, c.relname FROM pg_trigger t JOIN pg_class c ON c.oid = t.tgrelid"
+        " WHERE NOT t.tgisinternal AND pg_table_is_visible(c.oid) AND c.relname",
+        "sqlite": "SELECT name, tbl_name FROM sqlite_master WHERE type = 'trigger' AND tbl_name",
+    }.get(
+        connection.dialect.name,
+        "SELECT trigger_name, event_object_table FROM information_schema.triggers"
+        " WHERE event_object_schema = DATABASE() AND event_object_table",
+    )
+    names: BindParameter[str] = bindparam("names", [*map(naming_of(connection).name, tables)], expanding=True)
+    return [(name, table) for name, table in connection.execute(text(f"{sql} IN :names LIMIT 10").bindparams(names))]
+
+
+def non_transactional_tables(connection: Connection) -> list[tuple[str, str]]:
+    """Return `(table, engine)` for the tables in this MySQL database that do not support transactions."""
+    sql = (
+        "SELECT t.table_name, t.engine FROM information_schema.tables t JOIN information_schema.engines e"
+        " ON e.engine = t.engine WHERE t.table_schema = DATABASE() AND e.transactions = 'NO' LIMIT 10"
+    )
+    return [(name, engine) for name, engine in connection.execute(text(sql))]
+
+
+def unlogged_tables(connection: Connection, tables: Collection[str]) -> list[str]:
+    """Return those of the given PostgreSQL tables that are UNLOGGED."""
+    sql = "SELECT relname FROM pg_class WHERE relpersistence = 'u' AND pg_table_is_visible(oid)"
+    names = [*map(naming_of(connection).name, tables)]
+    return [*connection.scalars(text(f"{sql} AND relname = ANY(:names)"), {"names": names})]
+
+
+def autovacuum_status(connection: Connection) -> tuple[bool, int]:
+    """Return whether autovacuum is enabled for `outbox_ready`, and PostgreSQL's estimate of its dead rows."""
+    sql = (
+        "SELECT coalesce((SELECT option_value::bool FROM pg_options_to_table(reloptions)"
+        " WHERE option_name = 'autovacuum_enabled'), true), pg_stat_get_dead_tuples(oid)"
+        " FROM pg_class WHERE oid = 'outbox_ready'::regclass"
+    )
+    enabled, dead_rows = connection.execute(text(sql)).one()
+    return enabled, dead_rows
+
+
+class QueryPlan(NamedTuple):
+    """The plan step that reads `outbox_ready`, and whether it uses an index without sorting."""
+
+    step: str
+    uses_index: bool
+
+
+def explain_relay_query(connection: Connection) -> QueryPlan:
+    """Run EXPLAIN on the statement with which a relay reads a partition."""
+    arguments = [Span(0, 0, 2**62)], 2_000, ""
+    if connection.dialect.name == "postgresql":
+        source, values = PostgresStatements().source(*arguments)
+        lines = connection.exec_driver_sql(f"EXPLAIN (COSTS OFF) SELECT * FROM {source}", values).scalars().all()
+        step = next(line.strip(" ->") for line in lines if "outbox_ready" in line)
+        return QueryPlan(step, step.startswith("Index") and not any("Sort" in line for line in lines))
+    if connection.dialect.name == "sqlite":
+        source, values = SqliteStatements().source(*arguments)
+        steps = connection.exec_driver_sql(f"EXPLAIN QUERY PLAN SELECT * FROM {source}", values)
+        step = next(row.detail for row in steps if "r" in row.detail.split())  # `r` is the alias of outbox_ready.
+        return QueryPlan(step, "PRIMARY KEY" in step)
+    source, values = MysqlStatements().source([Span(0, 0, 2**62), Span(1, 0, 2**62)], 2_000, "")
+    row = connection.exec_driver_sql(f"EXPLAIN FORMAT=TRADITIONAL SELECT * FROM {source}", values).all()[0]
+    return QueryPlan(f"type {row.type}, key {row.key}", row.key == "PRIMARY" and "filesort" not in (row.Extra or ""))
+
+
+# Rows
+
+
+def outbox_mode(connection: Connection) -> str:
+    """Return how the outbox is published, as one of the constants in `pillarbox.db.modes`."""
+    return str(connection.scalar(text("SELECT mode FROM outbox_meta WHERE singleton = 1")))
+
+
+def recent_destinations(connection: Connection) -> list[Destination]:
+    """Return the destinations of the newest events, busiest first."""
+    sql = f"SELECT destination, routing_key, more_destinations FROM outbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
+    counts = Counter(
+        Destination(*fields)
+        for name, routing_key, more_destinations in connection.execute(text(sql))
+        for fields in [(name, routing_key), *json.loads(more_destinations or "[]")]
+    )
+    return [destination for destination, _ in counts.most_common()]
+
+
+def count_receipts_with_offset(connection: Connection) -> tuple[int, int]:
+    """Sample the newest receipts. Return the size of the sample, and how many of them have a broker offset."""
+    newest = f"SELECT broker_offset FROM outbox_receipt ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
+    receipts, with_offset = connection.execute(text(f"SELECT COUNT(*), COUNT(broker_offset) FROM ({newest}) r")).one()
+    return receipts, with_offset
+
+
+def count_recent_receipts(connection: Connection, seconds: int, limit: int) -> int:
+    """Count the receipts of the last `seconds`, up to `limit`."""
+    newest = f"SELECT sent_at FROM outbox_receipt ORDER BY id DESC LIMIT {limit:d}"
+    since = clock.after(connection, str(-seconds))
+    return int(connection.scalar(text(f"SELECT COUNT(*) FROM ({newest}) r WHERE sent_at > {since}")))
+
+
+def oldest_prunable_age(connection: Connection) -> float | None:
+    """Return the age, in seconds, of the oldest published event that a pruner could delete.
+
+    A pruner always keeps the newest event, and events that still have a parked delivery.
+    """
+    oldest_receipt = (
+        f"SELECT MAX({clock.age(connection, 'sent_at')})"
+        f" FROM (SELECT id, sent_at FROM outbox_receipt ORDER BY id LIMIT {SAMPLE_SIZE}) r"
+        " WHERE r.id < (SELECT MAX(id) FROM outbox_event) AND (SELECT COUNT(*) FROM outbox_parked p"
+        " WHERE p.state IN ('DEAD', 'DISCARDED', 'HELD', 'RETRY') AND p.id = r.id) = 0"
+    )
+    oldest_range = (
+        f"SELECT {clock.age(connection, 'sent_at')} FROM (SELECT * FROM outbox_range ORDER BY last_id LIMIT 1) r"
+        " WHERE (SELECT MIN(id) FROM outbox_event WHERE id BETWEEN r.first_id AND r.last_id)"
+        " < (SELECT MAX(id) FROM outbox_event)"
+    )
+    ages = [connection.scalar(text(sql)) for sql in (oldest_receipt, oldest_range)]
+    return max((max(0.0, float(age)) for age in ages if age is not None), default=None)
+
+
+def count_dead_letters(connection: Connection) -> int:
+    """Count the dead letters, up to `SAMPLE_SIZE`."""
+    sample = f"SELECT id FROM outbox_parked WHERE state = 'DEAD' LIMIT {SAMPLE_SIZE}"
+    return int(connection.scalar(text(f"SELECT COUNT(*) FROM ({sample}) d")))
+
+
+def max_writer_clock_skew(connection: Connection) -> float:
+    """Return the largest `occurred_at - recorded_at` among the newest events, in seconds."""
+    newest = f"SELECT occurred_at, recorded_at FROM outbox_event ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
+    skew = f"{clock.age(connection, 'recorded_at')} - {clock.age(connection, 'occurred_at')}"
+    return float(connection.scalar(text(f"SELECT MAX({skew}) FROM ({newest}) e")) or 0.0)
+
+
+def running_relays(connection: Connection) -> list[str]:
+    """Return the IDs of the relays whose registration has not expired."""
+    sql = f"SELECT relay_id FROM outbox_relay WHERE alive_until > {clock.now(connection)} LIMIT {SAMPLE_SIZE}"
+    return [*connection.scalars(text(sql))]
+
+
+class Partition(NamedTuple):
+    """A partition, whether a relay holds a valid lease on it, and its count of consecutive crashes."""
+
+    number: int
+    leased: bool
+    crashes: int
+
+
+def partitions(connection: Connection) -> list[Partition]:
+    """Return all partitions, ordered by number."""
+    sql = f"SELECT partition_no, owner <> '' AND leased_until > {clock.now(connection)}, crashes FROM outbox_partition"
+    return sorted(Partition(number, bool(leased), crashes) for number, leased, crashes in connection.execute(text(sql)))
+
+
+def newest_inbox_record_ages(connection: Connection) -> dict[str, float]:
+    """Return the age, in seconds, of the newest inbox record of each of the first 20 consumers.
+
+    Event IDs start with a timestamp, so the newest record is found with a primary key lookup.
+    """
+    ages: dict[str, float] = {}
+    next_consumer = text("SELECT MIN(consumer) FROM inbox_event WHERE consumer > :name")
+    newest = text(
+        f"SELECT {clock.age(connection, 'applied_at')} FROM inbox_event WHERE consumer = :name"
+        " ORDER BY event_id DESC LIMIT 1"
+    )
+    name = ""
+    while len(ages) < _MAX_CONSUMERS and (name := connection.scalar(next_consumer, {"name": name})) is not None:
+        if (seconds := connection.scalar(newest, {"name": name})) is not None:  # None if it was just pruned.
+            ages[name] = max(0.0, float(seconds))
+    return ages
