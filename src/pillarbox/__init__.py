@@ -1,8 +1,9 @@
 """Pillarbox: a transactional outbox.
 
-Your row and its event commit together; a relay publishes the event; a consumer applies it once. What is public is what
-:data:`__all__` names, what ``pillarbox.testing`` names, and what the documentation names. Names are loaded when first
-used, so that ``import pillarbox`` is cheap and loads no database or broker client.
+Your data and its event commit together, a relay publishes the event, and a consumer applies it once. Start with
+:class:`Pillarbox`. ``docs/api.md`` lists the public modules and names; everything else is internal.
+
+Names are imported on first use, so ``import pillarbox`` is fast and loads no database or broker client.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-_WHERE = {
+_MODULE_BY_NAME = {
     "AsyncInbox": "pillarbox.inbox.inbox",
     "AsyncOutbox": "pillarbox.outbox",
     "Consumer": "pillarbox.consumer",
@@ -93,13 +94,13 @@ __all__ = [
 ]
 
 
-if not TYPE_CHECKING:  # a type checker that sees __getattr__ accepts every misspelled name
+if not TYPE_CHECKING:  # A type checker that sees __getattr__ would accept every misspelled name.
 
     def __getattr__(name: str) -> object:
-        where = _WHERE.get(name)
-        if where is None:
+        module = _MODULE_BY_NAME.get(name)
+        if module is None:
             raise AttributeError(f"module 'pillarbox' has no attribute {name!r}")
-        return getattr(import_module(where), name)
+        return getattr(import_module(module), name)
 
 
 def __dir__() -> list[str]:

@@ -1,10 +1,9 @@
-"""One object for an application: its outbox, its relay, its consumers and its tables, told once where things are."""
+"""The Pillarbox class, which sets up an application's outbox, relay, consumers and tables in one place."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
@@ -15,6 +14,7 @@ from typing import Any, Final, overload
 from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 
+from pillarbox import test_mode
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
 from pillarbox.consumer.engine import is_async_url
@@ -32,29 +32,44 @@ from pillarbox.relay_factory import publisher_for, relay_for
 
 log = get_logger("pillarbox.application")
 
-RUN_RELAY: Final = "PILLARBOX_RUN_RELAY"
-_ASYNC: Final = (AsyncSession, async_scoped_session, AsyncConnection)
+RUN_RELAY_VARIABLE: Final = "PILLARBOX_RUN_RELAY"
+_ASYNC_SESSIONS: Final = (AsyncSession, async_scoped_session, AsyncConnection)
 
 
 class Pillarbox:
-    """What an application needs, in one place. It connects to nothing when it is made, so make it at import.
+    """The outbox, relay and consumers of one application. This is the recommended way to use Pillarbox.
 
-    ``database`` is an Engine, an AsyncEngine, a URL, or a function that returns one when it is needed. ``broker`` is a
-    URL or a publisher of your own, ``options`` are its options as in :func:`.relay_for`. ``routes``, ``table_prefix``
-    and all further arguments are those of :class:`.Outbox`, except ``schema``.
+    Creating the object opens no connections, so you can create it at import time.
 
-    ``run_relay``: whether :meth:`lifespan` runs a relay in this process. By default it does, except under pytest and
-    unittest; the variable ``PILLARBOX_RUN_RELAY`` (1 or 0) changes that default.
+    In test mode (see :func:`pillarbox.testing.enable_test_mode`), the relay and the consumers use the engine through
+    which events are added. A test can therefore replace the database, for example with ``dependency_overrides``.
 
-    Under tests, relay and consumers follow the sessions: they work on the engine through which events are added, by
-    ``dependency_overrides`` or otherwise. Raises ConfigError (PB-001).
+    Args:
+        database: An Engine, an AsyncEngine, a URL, or a function that returns one of these when it is needed.
+        broker: The broker's URL, or your own publisher.
+        routes: Maps an event type (its name or its class) to the destinations to use when ``to`` is omitted.
+        run_relay: Whether :meth:`lifespan` runs a relay in this process. Defaults to the environment variable
+            ``PILLARBOX_RUN_RELAY`` (1 or 0). If that is not set, a relay runs except in test mode.
+        relay_settings: The relay's settings. Defaults to ``RelaySettings()``.
+        options: Options for the broker's publisher, as in :func:`pillarbox.relay_for`.
+        table_prefix: A prefix for the table names. Defaults to no prefix.
+        **outbox_options: Other arguments for :class:`pillarbox.Outbox`, except ``schema``.
 
-    >>> from pillarbox import sqlite_engine
-    >>> engine = sqlite_engine("sqlite:///shop.db")
-    >>> pillarbox = Pillarbox(engine, broker="embedded:log.db", routes={"item.created": "items"})
-    >>> done = pillarbox.install()
-    >>> with engine.begin() as connection:
-    ...     queued = pillarbox.add(connection, Event({"id": 1}, type="item.created"))
+    Attributes:
+        outbox: The underlying :class:`pillarbox.Outbox`.
+        consumers: The consumers created with :meth:`consumer`, by name.
+        relay: The relay that is running in this process, or None. Use it to read the relay's health and statistics.
+
+    Raises:
+        ConfigError: The broker is missing, ``database`` has the wrong type, or ``schema`` was passed (PB-001).
+
+    Example:
+        >>> from pillarbox import sqlite_engine
+        >>> engine = sqlite_engine("sqlite:///shop.db")
+        >>> pillarbox = Pillarbox(engine, broker="embedded:log.db", routes={"item.created": "items"})
+        >>> applied = pillarbox.install()
+        >>> with engine.begin() as connection:
+        ...     queued = pillarbox.add(connection, Event({"id": 1}, type="item.created"))
     """
 
     def __init__(
@@ -67,42 +82,42 @@ class Pillarbox:
         relay_settings: RelaySettings | None = None,
         options: Mapping[str, Any] | None = None,
         table_prefix: str = "",
-        **outbox: Any,
+        **outbox_options: Any,
     ) -> None:
         if broker is None or broker == "":
             raise ConfigError(
-                "No broker is given.", fix='Pass broker="kafka://…" or "amqp://…"; "embedded:log.db" needs no server.'
+                "No broker is configured.",
+                fix='Pass broker="kafka://…" or "amqp://…"; "embedded:log.db" needs no server.',
             )
-        if "schema" in outbox:
+        if "schema" in outbox_options:
             raise ConfigError(
-                "Pillarbox takes no schema: relay and consumers find the tables by the engine's search_path.",
-                fix="Put the schema into that: ?options=-csearch_path%3Devents,public.",
+                "Pillarbox does not accept `schema`, because the relay and consumers use the engine's search_path.",
+                fix="Set the search_path in the database URL: ?options=-csearch_path%3Devents,public.",
             )
         self.broker = broker
         self.run_relay = run_relay
         self.consumers: dict[str, Consumer] = {}
-        self._database = database if callable(database) else _checked(database)
+        self._database = database if callable(database) else _validate_database(database)
         self._relay_settings = relay_settings
         self._options = options
-        self._prefix = table_prefix
-        self._async = AsyncOutbox(routes=routes, table_prefix=table_prefix, **outbox)
-        self.outbox = self._async.sync
-        self.outbox._on_engine = self._note_engine
-        self._used: Engine | None = None
+        self._table_prefix = table_prefix
+        self._async_outbox = AsyncOutbox(routes=routes, table_prefix=table_prefix, **outbox_options)
+        self.outbox = self._async_outbox.sync
+        self.outbox._on_engine = self._on_engine_used
+        self._last_engine: Engine | None = None
         self._warned = False
         self._lock = threading.RLock()
-        self._hosts: list[Any] = []
-        self._relays = ExitStack()
-        self._served: URL | str | None = None
+        self._running_apps: list[Any] = []
+        self._relay_stack = ExitStack()
+        self._relay_url: URL | str | None = None
         self.relay: Relay | None = None
-        """The relay of this process while it runs, for its ``health()`` and ``stats``."""
 
     @property
     def database(self) -> Database:
-        """The one that was given; under tests, the one that the last event was added to."""
-        if self._used is not None and under_tests():
-            return AsyncEngine(self._used) if self._used.dialect.is_async else self._used
-        return self._given()
+        """The configured database or, in test mode, the engine through which the last event was added."""
+        if self._last_engine is not None and test_mode.enabled:
+            return AsyncEngine(self._last_engine) if self._last_engine.dialect.is_async else self._last_engine
+        return self._configured_database()
 
     # Events ------------------------------------------------------------------------------------------------------
 
@@ -119,7 +134,22 @@ class Pillarbox:
     def add(
         self, session: Any, event: Event[Any], to: To | None = None, *, available_at: datetime | None = None
     ) -> Any:
-        """Write an event in the session's transaction, as :meth:`.Outbox.add`; with an async session, await it."""
+        """Store an event in the caller's transaction. With an async session, await the result.
+
+        A relay publishes the event after the transaction commits. If the transaction rolls back, so does the event.
+
+        Args:
+            session: The SQLAlchemy session or connection, synchronous or async, that writes your business data.
+            event: The event to store.
+            to: A topic name, a destination, or a list of them. Defaults to the route for the event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            The stored event's ID.
+
+        Raises:
+            PillarboxError: For the same reasons as :meth:`pillarbox.Outbox.add`.
+        """
         return self._outbox_for(session).add(session, event, to, available_at=available_at)
 
     @overload
@@ -145,7 +175,20 @@ class Pillarbox:
     def add_all(
         self, session: Any, events: Iterable[Event[Any]], to: To | None = None, *, available_at: datetime | None = None
     ) -> Any:
-        """The same for several, as :meth:`.Outbox.add_all`."""
+        """Store several events in the given order, either all or none. With an async session, await the result.
+
+        Args:
+            session: The SQLAlchemy session or connection, synchronous or async, that writes your business data.
+            events: The events to store.
+            to: The destinations of every event. Defaults to the route for each event's type.
+            available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+        Returns:
+            The IDs of the stored events, in the same order.
+
+        Raises:
+            PillarboxError: For the same reasons as :meth:`pillarbox.Outbox.add`.
+        """
         return self._outbox_for(session).add_all(session, events, to, available_at=available_at)
 
     def consumer(
@@ -158,10 +201,26 @@ class Pillarbox:
         failures: FailurePolicy | None = None,
         broker_options: Mapping[str, Any] | None = None,
     ) -> Consumer:
-        """A :class:`.Consumer` on this database and broker. InvalidConsumerError (PB-041) for a name that is taken."""
+        """Create a :class:`pillarbox.Consumer` that uses this application's database and broker.
+
+        Args:
+            name: The consumer's name, which identifies its inbox records.
+            sources: The topics or queues to read.
+            broker: The broker to read from. Defaults to the application's broker.
+            settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
+            failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
+            broker_options: Options for the broker's client. Defaults to the Kafka ``config`` in ``options``, if any.
+
+        Returns:
+            The new consumer, on which you register handlers.
+
+        Raises:
+            InvalidConsumerError: The name is already used, or the application's broker is a publisher object (PB-041).
+        """
         if name in self.consumers:
             raise InvalidConsumerError(
-                f"There is a consumer {name!r} already.", fix="Give each its own name, or add the handler to the first."
+                f"A consumer named {name!r} already exists.",
+                fix="Use another name, or add the handler to the existing consumer.",
             )
         if broker is None:
             if not isinstance(self.broker, str):
@@ -173,7 +232,7 @@ class Pillarbox:
                 broker_options = {"config": self._options["config"]}  # the Kafka client's credentials
         self.consumers[name] = Consumer(
             name,
-            database=self._consumers_database,
+            database=self._consumer_database,
             broker=broker,
             sources=sources,
             settings=settings,
@@ -185,24 +244,38 @@ class Pillarbox:
     # Tables ------------------------------------------------------------------------------------------------------
 
     def install(self) -> list[str]:
-        """Create or migrate the tables, as :func:`.install`."""
+        """Create or migrate Pillarbox's tables, like :func:`pillarbox.install`.
+
+        Returns:
+            The migrations that were applied. The list is empty if the tables were up to date.
+        """
         from pillarbox.db.migrations.install import install
 
-        return install(self._given(), table_prefix=self._prefix)
+        return install(self._configured_database(), table_prefix=self._table_prefix)
 
     def tables(self, metadata: MetaData) -> None:
-        """Put the tables into your metadata, for your Alembic and ``create_all``, as :func:`.tables`."""
+        """Add Pillarbox's tables to your metadata, like :func:`pillarbox.tables`.
+
+        Args:
+            metadata: The metadata that your Alembic migrations or ``create_all`` use.
+        """
         from pillarbox.db.migrations.metadata import tables
 
-        tables(metadata, table_prefix=self._prefix)
+        tables(metadata, table_prefix=self._table_prefix)
 
     # The relay ---------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
-        """``FastAPI(lifespan=pillarbox.lifespan)``: each worker runs a relay while it serves.
+        """Run a relay in each web worker while it serves requests: ``FastAPI(lifespan=pillarbox.lifespan)``.
 
-        Nothing that is away delays the start, or the end by more than half a second.
+        An unavailable database or broker does not delay startup, and delays shutdown by at most half a second.
+
+        Args:
+            app: The ASGI application, which the framework passes.
+
+        Yields:
+            Nothing. The relay runs until the block ends.
         """
         stack = ExitStack()
         stack.enter_context(self.running(app))
@@ -212,120 +285,133 @@ class Pillarbox:
             await asyncio.to_thread(stack.close)
 
     def mount(self, app: Any) -> None:
-        """The same for a FastAPI or Starlette application with a lifespan of its own: ours runs inside that one."""
-        theirs = app.router.lifespan_context
+        """Run :meth:`lifespan` inside an application's existing lifespan.
+
+        Args:
+            app: A FastAPI or Starlette application.
+        """
+        app_lifespan = app.router.lifespan_context
 
         @asynccontextmanager
-        async def both(app: Any) -> AsyncIterator[Any]:
-            async with theirs(app) as state, self.lifespan(app):
+        async def combined_lifespan(app: Any) -> AsyncIterator[Any]:
+            async with app_lifespan(app) as state, self.lifespan(app):
                 yield state
 
-        app.router.lifespan_context = both
+        app.router.lifespan_context = combined_lifespan
 
     @contextmanager
     def running(self, app: Any = None) -> Iterator[None]:
-        """:meth:`lifespan` without asyncio. Blocks that overlap share one relay."""
-        if not wants_relay(self.run_relay, default=not under_tests()):
-            log.info("no relay runs in this process; run_relay=True or %s=1 starts one", RUN_RELAY)
+        """Run a relay for the duration of a ``with`` block. This is the synchronous form of :meth:`lifespan`.
+
+        Overlapping blocks share one relay.
+
+        Args:
+            app: The web application, if any. In test mode, its ``dependency_overrides`` postpone the relay's start
+                until the first event is added.
+
+        Yields:
+            Nothing. The relay runs until the block ends.
+        """
+        if not should_run_relay(self.run_relay, default=not test_mode.enabled):
+            log.info("no relay runs in this process; set run_relay=True or %s=1 to start one", RUN_RELAY_VARIABLE)
             yield
             return
         try:
             with self._lock:
-                self._hosts.append(app)
-                # With overrides the given database may be the developer's own, whose events no test may send.
-                if self.relay is None and not self._is_overridden():
-                    self._serve(self._given())
+                self._running_apps.append(app)
+                # If a test overrides the database, the configured one may be real, and its events must not be
+                # published.
+                if self.relay is None and not self._has_test_overrides():
+                    self._start_relay(self._configured_database())
             yield
         finally:
             with self._lock:
-                self._hosts.remove(app)
-                if not self._hosts:
-                    self._end_relay()
+                self._running_apps.remove(app)
+                if not self._running_apps:
+                    self._stop_relay()
 
     def publisher(self) -> Publisher:
-        """A publisher for the broker, not opened yet."""
+        """Create a publisher for the application's broker.
+
+        Returns:
+            A publisher that is not connected yet.
+        """
         return publisher_for(self.broker, self._relay_settings or RelaySettings(), self._options)
 
-    def command_settings(self, name: str) -> dict[str, Any]:
-        """What ``pillarbox --app name`` takes from here: names for objects, since other processes may need them."""
-        plain = isinstance(self.broker, str) and not self._options
-        ours, usual = asdict(self._relay_settings or RelaySettings()), asdict(RelaySettings())
+    def _command_settings(self, name: str) -> dict[str, Any]:
+        """Return the settings for ``pillarbox --app name``. Objects are given by import path, like in a config file."""
+        is_plain_url = isinstance(self.broker, str) and not self._options
+        settings, defaults = asdict(self._relay_settings or RelaySettings()), asdict(RelaySettings())
         return {
             "database": f"{name}.database",
-            "broker": self.broker if plain else f"{name}.publisher",
-            "table_prefix": self._prefix,
-            "relay": {key: value for key, value in ours.items() if value != usual[key]},
+            "broker": self.broker if is_plain_url else f"{name}.publisher",
+            "table_prefix": self._table_prefix,
+            "relay": {key: value for key, value in settings.items() if value != defaults[key]},
         }
 
-    def _serve(self, database: Database) -> None:
-        self._end_relay()
-        relay = relay_for(database, self.publisher(), self._relay_settings, table_prefix=self._prefix)
-        self.relay, self._served = self._relays.enter_context(relay.started()), url_of(database)
+    def _start_relay(self, database: Database) -> None:
+        self._stop_relay()
+        relay = relay_for(database, self.publisher(), self._relay_settings, table_prefix=self._table_prefix)
+        self.relay, self._relay_url = self._relay_stack.enter_context(relay.started()), url_of(database)
         self.outbox.wake_on_commit(relay.wake)
 
-    def _end_relay(self) -> None:
+    def _stop_relay(self) -> None:
         self.outbox.wake_on_commit(None)
-        self.relay = self._served = None
-        self._relays.close()
+        self.relay = self._relay_url = None
+        self._relay_stack.close()
 
-    # Which database ----------------------------------------------------------------------------------------------
+    # Choosing the database ---------------------------------------------------------------------------------------
 
-    def _given(self) -> Database:
-        return _checked(self._database()) if callable(self._database) else self._database
+    def _configured_database(self) -> Database:
+        return _validate_database(self._database()) if callable(self._database) else self._database
 
-    def _consumers_database(self) -> Database:
-        """Handlers are written for the given one, sync or async, and cannot follow to the other kind."""
-        given, found = self._given(), self.database
-        return found if _is_async(found) == _is_async(given) else given
+    def _consumer_database(self) -> Database:
+        """Return the database for consumers. Handlers are sync or async, so a test's engine must be the same kind."""
+        configured, current = self._configured_database(), self.database
+        return current if _is_async(current) == _is_async(configured) else configured
 
     def _outbox_for(self, session: object) -> Any:
-        return self._async if isinstance(session, _ASYNC) else self.outbox
+        return self._async_outbox if isinstance(session, _ASYNC_SESSIONS) else self.outbox
 
-    def _is_overridden(self) -> bool:
-        return under_tests() and any(getattr(app, "dependency_overrides", None) for app in self._hosts)
+    def _has_test_overrides(self) -> bool:
+        return test_mode.enabled and any(getattr(app, "dependency_overrides", None) for app in self._running_apps)
 
-    def _note_engine(self, engine: Engine) -> None:
-        if engine is self._used and not (self._hosts and self._served is not engine.url):
+    def _on_engine_used(self, engine: Engine) -> None:
+        """In test mode, move the relay to the engine of an added event. Otherwise, warn if no relay reads it."""
+        if engine is self._last_engine and not (self._running_apps and self._relay_url is not engine.url):
             return
-        self._used = engine
-        if under_tests():
+        self._last_engine = engine
+        if test_mode.enabled:
             with self._lock:
-                if self._hosts and self._served != engine.url:
-                    self._serve(self.database)
-        elif not self._warned and engine.url.database != make_url(given := url_of(self._given())).database:
+                if self._running_apps and self._relay_url != engine.url:
+                    self._start_relay(self.database)
+        elif not self._warned and engine.url.database != make_url(url := url_of(self._configured_database())).database:
             self._warned = True
             log.warning(
-                "events are added to %s, not to %s: they need a relay of their own",
+                "events are added to %s, not to the configured database %s, so they need a relay of their own",
                 mask_database_url(engine.url),
-                mask_database_url(given),
+                mask_database_url(url),
             )
 
 
-def wants_relay(asked: bool | None, *, default: bool) -> bool:
-    """The argument, else the variable, else the default. ConfigError (PB-001) for a value that is neither."""
-    if asked is not None:
-        return asked
-    said = os.environ.get(RUN_RELAY, "").strip().lower()
-    if said not in ("", "1", "true", "0", "false"):
-        raise ConfigError(f"{RUN_RELAY} is {said!r}.", fix="Set it to 1 or 0.")
-    return said in ("1", "true") if said else default
-
-
-def under_tests() -> bool:
-    """Whether this very process runs tests; that pytest is merely imported, or has started it, does not count."""
-    if "_pytest" in sys.modules and ("PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ):
-        return True
-    return bool(getattr(sys.modules.get("unittest.signals"), "_results", None))  # what unittest's runners register
+def should_run_relay(argument: bool | None, *, default: bool) -> bool:
+    """Return ``argument`` if it is not None, then the value of PILLARBOX_RUN_RELAY if it is set, then ``default``."""
+    if argument is not None:
+        return argument
+    value = os.environ.get(RUN_RELAY_VARIABLE, "").strip().lower()
+    if value not in ("", "1", "true", "0", "false"):
+        raise ConfigError(f"{RUN_RELAY_VARIABLE} is {value!r}.", fix="Set it to 1 or 0.")
+    return value in ("1", "true") if value else default
 
 
 def _is_async(database: Database) -> bool:
     return isinstance(database, AsyncEngine) or is_async_url(str(url_of(database)))
 
 
-def _checked(database: object) -> Database:
+def _validate_database(database: object) -> Database:
     if isinstance(database, (Engine, AsyncEngine, URL, str)):
         return database
     raise ConfigError(
         f"Pillarbox takes an Engine, an AsyncEngine or a URL, got {type(database).__name__}.",
-        fix="Pass the engine that your sessions use; of a pydantic URL, its str().",
+        fix="Pass the engine that your sessions use. Convert a Pydantic URL with str().",
     )

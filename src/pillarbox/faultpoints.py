@@ -10,7 +10,7 @@ from typing import Final
 
 Hook = Callable[[str], None]
 
-POINTS: Final = (
+FAULT_POINTS: Final = (
     "outbox.before-commit",  # The events are written, and the caller's transaction is about to commit.
     "outbox.after-commit",  # The caller's transaction has committed.
     "relay.after-claim",  # The claim is committed, and nothing is published yet.

@@ -151,4 +151,4 @@ def _load_application(path: str) -> Application:
     pillarbox = load_named(path)
     if not isinstance(pillarbox, Pillarbox):
         raise ObjectImportError(f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.")
-    return Application(pillarbox.command_settings(path), lambda: pillarbox.consumers)
+    return Application(pillarbox._command_settings(path), lambda: pillarbox.consumers)

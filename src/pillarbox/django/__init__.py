@@ -1,7 +1,11 @@
-"""Pillarbox for Django: an app whose events and inbox marks commit with ``transaction.atomic()``.
+"""The Django app, whose events and inbox records commit with ``transaction.atomic()``.
 
-``docs/frameworks/django.md`` is the guide. ``outbox`` and ``inbox`` are modules, as Django's ``transaction`` is.
+``outbox`` and ``inbox`` are modules, like ``django.db.transaction``. ``delay``, ``delay_using`` and ``once`` need
+Celery and are imported on first use. See ``docs/frameworks/django.md`` for the guide.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from pillarbox.brokers.registry import importing
 
@@ -11,4 +15,23 @@ with importing("django"):
     from pillarbox.django.relays import with_lifespan
     from pillarbox.django.testing import captured_events, clear_tables
 
-__all__ = ["Consumer", "captured_events", "clear_tables", "inbox", "outbox", "with_lifespan"]
+__all__ = [
+    "Consumer",
+    "captured_events",
+    "clear_tables",
+    "delay",
+    "delay_using",
+    "inbox",
+    "once",
+    "outbox",
+    "with_lifespan",
+]
+
+if TYPE_CHECKING:
+    from pillarbox.django.celery import delay, delay_using, once
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in ("delay", "delay_using", "once"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module("pillarbox.django.celery"), name)

@@ -1,4 +1,4 @@
-"""The admin: events, dead letters with replay, held keys, and the page."""
+"""The Django admin pages: events, dead letters, held keys and the dashboard."""
 
 from __future__ import annotations
 
@@ -18,24 +18,26 @@ from django.views.decorators.csrf import csrf_exempt
 
 from pillarbox.django import conf, engines
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
-from pillarbox.django.transactions import joined
+from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
 from pillarbox.ops.sql.replay import replay
 from pillarbox.ops.sql.states import states_of
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.relay_factory import config_for
 
-NEWEST: Final = 10_000
+if TYPE_CHECKING:
+    from pillarbox.dashboard.site import Site
+MAX_LISTED: Final = 10_000
 
 
-class _Newest(Paginator):
+class _CappedPaginator(Paginator):
     @cached_property
     def count(self) -> int:
-        """To count millions of rows would take seconds."""
-        return self.object_list.values("pk")[:NEWEST].count()
+        """Count at most MAX_LISTED rows, because counting millions would take seconds."""
+        return self.object_list.values("pk")[:MAX_LISTED].count()
 
 
-class _Database(admin.SimpleListFilter):
+class _DatabaseFilter(admin.SimpleListFilter):
     title = parameter_name = "database"
 
     def lookups(self, *_: Any) -> list[tuple[str, str]]:
@@ -46,28 +48,28 @@ class _Database(admin.SimpleListFilter):
         return super().value() or conf.current().databases[0]
 
     def choices(self, changelist: Any) -> Any:
-        return list(super().choices(changelist))[1:]  # without "All"
+        return list(super().choices(changelist))[1:]  # Omit "All".
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
-        return queryset  # get_queryset has chosen, for the page of one event as well
+        return queryset  # get_queryset selects the database, because the detail view does not apply filters.
 
 
 class _ReadOnlyAdmin(admin.ModelAdmin):
-    list_filter = (_Database,)
+    list_filter = (_DatabaseFilter,)
     ordering = ("-id",)
     sortable_by = ()
-    paginator = _Newest
+    paginator = _CappedPaginator
     show_full_result_count = False
 
     def get_queryset(self, request: HttpRequest) -> Any:
         aliases = conf.current().databases
-        asked = (QueryDict(request.GET.get("_changelist_filters")) or request.GET).get("database")
-        return self.model.objects.using(asked if asked in aliases else aliases[0])
+        requested = (QueryDict(request.GET.get("_changelist_filters")) or request.GET).get("database")
+        return self.model.objects.using(requested if requested in aliases else aliases[0])
 
-    def _never(self, request: HttpRequest, obj: object = None) -> bool:
+    def _deny(self, request: HttpRequest, obj: object = None) -> bool:
         return False
 
-    has_add_permission = has_change_permission = has_delete_permission = _never
+    has_add_permission = has_change_permission = has_delete_permission = _deny
 
 
 @admin.register(OutboxEvent)
@@ -75,25 +77,25 @@ class EventAdmin(_ReadOnlyAdmin):
     list_display = ("event_id", "event_type", "event_key", "destination", "status", "occurred_at")
     fields = (*list_display, "aggregate_type", "aggregate_id", "routing_key", "more_destinations", "contents")
     search_fields = ("event_id__exact",)
-    search_help_text = f"The newest {NEWEST:,} are listed; any event is found by its id."
+    search_help_text = f"Only the newest {MAX_LISTED:,} events are listed. Search by event ID to find any other."
 
     def get_queryset(self, request: HttpRequest) -> Any:
         return super().get_queryset(request).defer("payload", "headers")
 
     def lookup_allowed(self, lookup: str, *args: Any, **kwargs: Any) -> bool:
-        """Django accepts a filter on any column; ``?headers__contains=`` would reveal the headers."""
+        """Reject filters on payloads and headers, because ``?headers__contains=`` would reveal their contents."""
         return lookup.partition("__")[0] not in ("payload", "headers") and super().lookup_allowed(
             lookup, *args, **kwargs
         )
 
     def get_search_results(self, request: HttpRequest, queryset: Any, search_term: str) -> Any:
-        # MySQL refuses to compare ids, which are ASCII, with other text.
+        # The ID column is ASCII, and MySQL raises an error when it is compared with other text.
         return super().get_search_results(request, queryset, search_term if search_term.isascii() else "?")
 
     def get_changelist_instance(self, request: HttpRequest) -> Any:
-        listed = super().get_changelist_instance(request)
-        _add_states(listed.result_list, listed.queryset.db)
-        return listed
+        changelist = super().get_changelist_instance(request)
+        _add_states(changelist.result_list, changelist.queryset.db)
+        return changelist
 
     def status(self, event: Any) -> str:
         if not hasattr(event, "states"):
@@ -101,20 +103,20 @@ class EventAdmin(_ReadOnlyAdmin):
         return ", ".join(event.states)
 
     def contents(self, event: OutboxEvent) -> str:
-        """Only the dashboard shows payloads and headers, because it enforces the ``payloads`` and ``mask`` options."""
+        """Link to the dashboard, which enforces the ``payloads`` and ``mask`` options when it shows the contents."""
         link = '<a href="../../../overview/{}/event?id={}">Show the payload and headers in the dashboard</a>'
         return format_html(link, event._state.db, event.event_id)
 
 
 def _add_states(events: Any, alias: str) -> None:
-    with joined(alias) as connection:
-        found = states_of(connection, [event.id for event in events])
+    with borrow_connection(alias) as connection:
+        states = states_of(connection, [event.id for event in events])
     for event in events:
-        event.states = found[event.id]
+        event.states = states[event.id]
 
 
-class _WithEvent(_ReadOnlyAdmin):
-    """Lists of rows that point to an event, which somebody may have deleted."""
+class _EventReferenceAdmin(_ReadOnlyAdmin):
+    """The base class for lists of rows that refer to an event. The event may have been deleted."""
 
     list_display_links = None
 
@@ -131,7 +133,7 @@ class _WithEvent(_ReadOnlyAdmin):
 
 
 @admin.register(DeadLetter)
-class DeadLetterAdmin(_WithEvent):
+class DeadLetterAdmin(_EventReferenceAdmin):
     list_display = ("event", "key", "attempts", "error", "error_at")
     search_fields = ("error",)
     actions = ("replay",)
@@ -139,45 +141,40 @@ class DeadLetterAdmin(_WithEvent):
     def has_replay_permission(self, request: Any) -> bool:
         return bool(request.user.has_perm("pillarbox.replay_deadletter"))
 
-    @admin.action(description="Replay: send again, under the same event id", permissions=["replay"])
+    @admin.action(description="Replay: publish again with the same event ID", permissions=["replay"])
     def replay(self, request: HttpRequest, queryset: Any) -> None:
-        chosen = list(queryset.values_list("event_id", flat=True)[:NEWEST])
-        with transaction.atomic(queryset.db), joined(queryset.db) as connection:
+        event_ids = list(queryset.values_list("event_id", flat=True)[:MAX_LISTED])
+        with transaction.atomic(queryset.db), borrow_connection(queryset.db) as connection:
             count = replay(
-                connection, sorted(set(chosen) - {None}), by=request.user.get_username(), reason="Django admin"
+                connection, sorted(set(event_ids) - {None}), by=request.user.get_username(), reason="Django admin"
             )
-        self.message_user(request, f"{count} of {len(chosen)} will be sent again.")
+        self.message_user(request, f"{count} of {len(event_ids)} will be published again.")
 
 
 @admin.register(HeldKey)
-class HeldKeyAdmin(_WithEvent):
+class HeldKeyAdmin(_EventReferenceAdmin):
     list_display = ("key", "destination", "mode", "event", "since", "due_at", "reason")
 
 
 @admin.register(Overview)
 class OverviewAdmin(_ReadOnlyAdmin):
     def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(answer, cacheable=True)  # the page says what may be kept
+        view = self.admin_site.admin_view(dashboard_view, cacheable=True)  # The dashboard sets its own cache headers.
         return [
-            path("", self.admin_site.admin_view(first), name="pillarbox_overview_changelist"),
+            path("", self.admin_site.admin_view(redirect_to_dashboard), name="pillarbox_overview_changelist"),
             path("<str:alias>/", view),
             path("<str:alias>/<str:screen>", view),
         ]
 
 
-# JOINED The page within the admin site, behind its login and by its permissions.
-if TYPE_CHECKING:
-    from pillarbox.dashboard.site import Site
-
-
-def first(request: HttpRequest) -> HttpResponse:
-    """Each database has its page; the admin's index leads to the first."""
+def redirect_to_dashboard(request: HttpRequest) -> HttpResponse:
+    """Redirect to the first database's dashboard. Each database has its own."""
     return HttpResponseRedirect(f"./{conf.current().databases[0]}/")
 
 
-@csrf_exempt  # each form has a ticket, signed for its user
-def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
-    request.get_host()  # checks ALLOWED_HOSTS, which Django does only if some middleware asks for the host
+@csrf_exempt  # Each dashboard form has its own CSRF token, signed for its user.
+def dashboard_view(request: Any, alias: str, screen: str = "") -> HttpResponse:
+    request.get_host()  # Checks ALLOWED_HOSTS, which Django does only if some middleware reads the host.
     if not request.user.has_perm("pillarbox.view_overview"):
         raise PermissionDenied
     if alias not in conf.current().databases:
@@ -191,8 +188,10 @@ def answer(request: Any, alias: str, screen: str = "") -> HttpResponse:
     user = User(
         request.user.get_username(), "operator" if request.user.has_perm("pillarbox.operate_outbox") else "viewer"
     )
-    found = site.answer(Request(request.method, screen, request.GET.urlencode(), request.headers, user, request.body))
-    return HttpResponse(found.body, status=found.status, headers=found.headers)
+    response = site.answer(
+        Request(request.method, screen, request.GET.urlencode(), request.headers, user, request.body)
+    )
+    return HttpResponse(response.body, status=response.status, headers=response.headers)
 
 
 @lru_cache(maxsize=64)

@@ -1,4 +1,4 @@
-"""The app: what it listens to, and how its tables come to be."""
+"""The app configuration, which connects the signal receivers, and the function that creates the tables."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models.signals import post_migrate
 from sqlalchemy import Connection, text
 
+from pillarbox.db.dialects import dialect_of
 from pillarbox.django import conf, outbox, relays
 from pillarbox.django.checks import check_databases, check_settings
-from pillarbox.django.transactions import atomic_engine, joined
+from pillarbox.django.transactions import atomic_engine, borrow_connection
 
 
 class PillarboxConfig(AppConfig):
@@ -26,21 +27,23 @@ class PillarboxConfig(AppConfig):
     def ready(self) -> None:
         checks.register(check_settings, "pillarbox")
         checks.register(check_databases, "pillarbox", checks.Tags.database)
-        connection_created.connect(outbox.watch)
-        for early in connections.all(initialized_only=True):
-            outbox.watch(early)
-        request_started.connect(relays.start)
-        setting_changed.connect(_read_settings_again)
-        post_migrate.connect(_without_migrations, sender=self)
+        connection_created.connect(outbox.install_mysql_guard)
+        for connection in connections.all(initialized_only=True):
+            outbox.install_mysql_guard(connection)
+        request_started.connect(relays.start_on_request)
+        setting_changed.connect(_reload_settings)
+        post_migrate.connect(_install_if_migrations_disabled, sender=self)
 
 
 def install_tables(alias: str) -> None:
-    """Create or migrate outbox and inbox. Databases of other kinds are left alone; the checks name those in use."""
+    """Create or migrate the outbox and inbox tables. Skip unsupported databases, which the system checks report."""
     from pillarbox.db.migrations.install import install
 
-    if connections[alias].vendor in ("postgresql", "mysql", "sqlite"):
-        # MySQL commits DDL by itself, and would take the savepoints of an atomic block along.
-        with joined(alias) if connections[alias].vendor == "mysql" else atomic_engine(alias).begin() as connection:
+    vendor = connections[alias].vendor
+    if vendor in ("postgresql", "mysql", "sqlite"):
+        # Without transactional DDL, the implicit commit would destroy the savepoints of an atomic block.
+        use_atomic = dialect_of(vendor).has_transactional_ddl
+        with atomic_engine(alias).begin() if use_atomic else borrow_connection(alias) as connection:
             install(connection, schema=_find_relay_schema(connection))
 
 
@@ -59,12 +62,12 @@ def _find_relay_schema(connection: Connection) -> str:
     return "" if default in (None, current) else str(default)
 
 
-def _without_migrations(using: str, **given: Any) -> None:
-    """Test runs that switch migrations off need the tables, too. ``flush`` sends this signal without a plan."""
-    switched_off = MigrationLoader.migrations_module("pillarbox")[0] is None
-    if switched_off and "plan" in given and router.allow_migrate(using, "pillarbox"):
+def _install_if_migrations_disabled(using: str, **kwargs: Any) -> None:
+    """Create the tables in projects that disable migrations. ``flush`` also sends this signal, but without a plan."""
+    disabled = MigrationLoader.migrations_module("pillarbox")[0] is None
+    if disabled and "plan" in kwargs and router.allow_migrate(using, "pillarbox"):
         install_tables(using)
 
 
-def _read_settings_again(**_: Any) -> None:
+def _reload_settings(**_: Any) -> None:
     conf.current.cache_clear()

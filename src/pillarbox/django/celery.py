@@ -1,4 +1,4 @@
-"""Celery in Django: ``delay`` and ``@once`` of :mod:`pillarbox.celery`, on ``transaction.atomic()``."""
+"""The Celery helpers of :mod:`pillarbox.celery`, adapted to ``transaction.atomic()``."""
 
 from __future__ import annotations
 
@@ -14,61 +14,118 @@ from pillarbox.celery.running import run_once
 from pillarbox.celery.sending import call_of, submit
 from pillarbox.consumer.once import Function, check_function
 from pillarbox.django import conf, inbox, outbox
-from pillarbox.django.transactions import in_atomic
+from pillarbox.django.transactions import require_atomic
 from pillarbox.errors import HandlerEndedTransactionError
 from pillarbox.inbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
 
 def delay(task: Any, /, *args: Any, **kwargs: Any) -> str:
-    """``task.delay(*args, **kwargs)`` in the open ``atomic`` block; returns the task's id.
+    """Enqueue a Celery task in the current ``atomic`` block, like ``task.delay(*args, **kwargs)``.
 
-    ``task`` may be a signature with options, or a chain. Raises like :func:`.outbox.add`, also for eager tasks.
+    The task is sent only if the transaction commits.
+
+    Args:
+        task: A task, a signature with options, or a chain.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments.
+
+    Returns:
+        The task's ID.
+
+    Raises:
+        PillarboxError: For the same reasons as :func:`pillarbox.django.outbox.add`, even if the task is eager.
+
+    Example:
+        In a view::
+
+            with transaction.atomic():
+                order = Order.objects.create(total=total)
+                delay(send_receipt, order.pk)
     """
     return delay_using(None, task, *args, **kwargs)
 
 
 def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> str:
-    """The same on another database. It is no keyword of ``delay``, since those are all the task's."""
-    django = in_atomic(using, "delay()")
+    """Enqueue a Celery task like :func:`delay`, in the ``atomic`` block of a specific database.
+
+    This is a separate function because ``delay`` passes all its keyword arguments to the task.
+
+    Args:
+        using: A database alias, or a model or instance that the routers map to a database.
+        task: A task, a signature with options, or a chain.
+        *args: The task's positional arguments.
+        **kwargs: The task's keyword arguments.
+
+    Returns:
+        The task's ID.
+
+    Raises:
+        PillarboxError: For the same reasons as :func:`pillarbox.django.outbox.add`.
+
+    Example:
+        In a view::
+
+            with transaction.atomic("billing"):
+                delay_using("billing", send_invoice, invoice.pk)
+    """
+    db = require_atomic(using, "delay()")
     return submit(
         call_of(task, args, kwargs),
-        lambda one: outbox.add(one.event, one.to, using=django.alias, available_at=one.available_at),
-        django.on_commit,
+        lambda message: outbox.add(message.event, message.to, using=db.alias, available_at=message.available_at),
+        db.on_commit,
     )
 
 
 def once(consumer: str, *, using: conf.Using = None) -> Callable[[Function], Function]:
-    """Below ``@shared_task``: run it in ``atomic``, once for each task id. Whatever it raises rolls back."""
-    Inbox(consumer)  # refuses a bad name now
+    """Make a Celery task take effect only once per task ID, even if it is delivered again.
+
+    The task runs in an ``atomic`` block together with its inbox record. Any exception rolls both back.
+
+    Args:
+        consumer: The name under which the inbox records are stored.
+        using: A database alias, or a model that the routers map to a database. Defaults to the routers' choice.
+
+    Returns:
+        A decorator to place below ``@shared_task``.
+
+    Raises:
+        InvalidEventError: ``consumer`` is not a valid name (PB-010).
+
+    Example:
+        In ``tasks.py``::
+
+            @shared_task
+            @once("receipts")
+            def send_receipt(order_id):
+                Receipt.objects.create(order_id=order_id)
+    """
+    Inbox(consumer)  # Validates the name at import time.
 
     def decorate(function: Function) -> Function:
         check_function(function)
 
         @wraps(function)
         def run(*args: Any, **kwargs: Any) -> Any:
-            marked = partial(_marked, consumer, conf.resolve_alias(using))
-            return run_once(consumer, marked, lambda: function(*args, **kwargs))
+            begin = partial(_inbox_transaction, consumer, conf.resolve_alias(using))
+            return run_once(consumer, begin, lambda: function(*args, **kwargs))
 
-        run.__dict__["__signature__"] = signature_of(function)  # Celery checks a call's arguments by it
+        run.__dict__["__signature__"] = signature_of(function)  # Celery validates a call's arguments against it.
         return run
 
     return decorate
 
 
 @contextmanager
-def _marked(consumer: str, alias: str, ids: list[str]) -> Iterator[list[str]]:
+def _inbox_transaction(consumer: str, alias: str, ids: list[str]) -> Iterator[list[str]]:
     with transaction.atomic(alias):
-        new = [one for one in ids if inbox.once(consumer, one, using=alias)]
-        yield new
-        # After an error that the task swallowed, Django or the database may roll back without a word.
-        if connections[alias].needs_rollback or any(inbox.once(consumer, one, using=alias) for one in new):
+        new_ids = [task_id for task_id in ids if inbox.once(consumer, task_id, using=alias)]
+        yield new_ids
+        # If the task caught a database error, Django or the database may roll back silently.
+        if connections[alias].needs_rollback or any(inbox.once(consumer, task_id, using=alias) for task_id in new_ids):
             raise HandlerEndedTransactionError(
                 "The task returned, but its transaction was broken or closed.",
                 fix="Catch database errors around an inner transaction.atomic(), and leave the connection open.",
             )
         faultpoints.reach("consumer.after-handler")
     faultpoints.reach("consumer.after-commit")
-
-
-__all__ = ["delay", "delay_using", "once"]

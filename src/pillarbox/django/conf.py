@@ -1,4 +1,4 @@
-"""``settings.PILLARBOX``, checked; and which of the databases an event or a mark belongs in."""
+"""Read and validate ``settings.PILLARBOX``, and choose the database for an event or inbox record."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pillarbox.outbox.guards import Limits
 from pillarbox.outbox.outbox import MAX_BYTES, MAX_EVENTS
 
 Using = str | Model | type[Model] | None
-"""An alias of ``DATABASES``, or a model or its instance: the database that the routers write it to."""
+"""A database alias, or a model or instance that the routers map to a database."""
 
 DEFAULTS: Final[Mapping[str, Any]] = {
     "BROKER": "",
@@ -34,39 +34,42 @@ DEFAULTS: Final[Mapping[str, Any]] = {
     "MAX_EVENTS": MAX_EVENTS,
     "MAX_BYTES": MAX_BYTES,
 }
-_EXAMPLE: Final = 'Set PILLARBOX = {"BROKER": "amqp://…"} or "kafka://…"; "embedded:log.db" needs no server.'
+_BROKER_FIX: Final = 'Set PILLARBOX = {"BROKER": "amqp://…"} or "kafka://…"; "embedded:log.db" needs no server.'
 
 
 class Settings:
-    """The settings and what is made of them. Raises ConfigError (PB-001)."""
+    """The validated settings and the objects built from them. Invalid settings raise ConfigError (PB-001)."""
 
-    def __init__(self, given: object) -> None:
-        self.values = values = {**DEFAULTS, **_checked(given)}
+    def __init__(self, configured: object) -> None:
+        self.values = values = {**DEFAULTS, **_validate(configured)}
         self.limits = Limits(values["MAX_PAYLOAD_BYTES"], values["MAX_EVENTS"], values["MAX_BYTES"])
         self.drafter = Drafter(values["ROUTES"], self.limits.max_payload_bytes, SystemClock())
 
     @property
     def broker(self) -> str:
         if not self.values["BROKER"]:
-            raise ConfigError('PILLARBOX["BROKER"] is not set.', fix=_EXAMPLE)
+            raise ConfigError('PILLARBOX["BROKER"] is not set.', fix=_BROKER_FIX)
         return str(self.values["BROKER"]).strip()
 
     @property
     def databases(self) -> list[str]:
-        """The aliases that have an outbox, and so a relay."""
-        return list(dict.fromkeys(resolve_alias(one) for one in self.values["DATABASES"] or [None]))
+        """The aliases of the databases that have an outbox. Each needs a relay."""
+        return list(dict.fromkeys(resolve_alias(using) for using in self.values["DATABASES"] or [None]))
 
 
 @cache
 def current() -> Settings:
-    """Read once, and again after ``override_settings``."""
+    """Return the project's settings. They are cached until ``override_settings`` changes them."""
     if not apps.is_installed("pillarbox.django"):
         raise ConfigError("Pillarbox is not an installed app.", fix='Add "pillarbox.django" to INSTALLED_APPS.')
     return Settings(getattr(django.conf.settings, "PILLARBOX", {}))
 
 
 def resolve_alias(using: Using) -> str:
-    """The alias; for None, where the routers write our own models. ConfigError (PB-001) when there is no such."""
+    """Return the database alias for ``using``.
+
+    None means the database to which the routers write Pillarbox's models.
+    """
     if using is None:
         using = apps.get_model("pillarbox", "OutboxEvent")
     if isinstance(using, Model):
@@ -78,17 +81,20 @@ def resolve_alias(using: Using) -> str:
     return using
 
 
-def _checked(given: object) -> dict[str, Any]:
-    if not isinstance(given, Mapping):
-        raise ConfigError(f"PILLARBOX is a {type(given).__name__}, not a dict.", fix=_EXAMPLE)
-    for name, value in given.items():
+def _validate(configured: object) -> dict[str, Any]:
+    if not isinstance(configured, Mapping):
+        raise ConfigError(f"PILLARBOX is a {type(configured).__name__}, not a dict.", fix=_BROKER_FIX)
+    for name, value in configured.items():
         if name not in DEFAULTS:
-            close = difflib.get_close_matches(str(name).upper(), DEFAULTS, n=1)
-            fix = f"Did you mean {close[0]}?" if close else f"There are {', '.join(DEFAULTS)}."
-            raise ConfigError(f"PILLARBOX[{name!r}] is no setting.", fix=fix)
-        kind = type(DEFAULTS[name])
-        if value is not None and not isinstance(value, (list, tuple) if kind is list else kind):
-            raise ConfigError(f"PILLARBOX[{name!r}] is a {type(value).__name__}.", fix=f"Make it a {kind.__name__}.")
-        if kind is int and isinstance(value, int) and value < 1:
-            raise ConfigError(f"PILLARBOX[{name!r}] is {value}.", fix="Make it 1 or more.")
-    return {name: value for name, value in given.items() if value is not None}
+            matches = difflib.get_close_matches(str(name).upper(), DEFAULTS, n=1)
+            fix = f"Did you mean {matches[0]}?" if matches else f"The valid settings are {', '.join(DEFAULTS)}."
+            raise ConfigError(f"Unknown setting PILLARBOX[{name!r}].", fix=fix)
+        expected_type = type(DEFAULTS[name])
+        if value is not None and not isinstance(value, (list, tuple) if expected_type is list else expected_type):
+            raise ConfigError(
+                f"PILLARBOX[{name!r}] is a {type(value).__name__}.",
+                fix=f"Use a value of type {expected_type.__name__}.",
+            )
+        if expected_type is int and isinstance(value, int) and value < 1:
+            raise ConfigError(f"PILLARBOX[{name!r}] is {value}.", fix="Set it to 1 or more.")
+    return {name: value for name, value in configured.items() if value is not None}

@@ -1,4 +1,4 @@
-"""Consumers whose handlers use the ORM: its writes and the inbox mark are one ``atomic`` block."""
+"""Consumers whose handlers use the Django ORM. A handler's writes and its inbox record share one ``atomic`` block."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _USES_PILLARBOX: Final = re.compile(rb"pillarbox|\.on(?:_batch)?\(")
 
 
 class _DjangoConnection(InboxConnection):
-    """A worker's connection is the one that Django has for its thread."""
+    """Gives a worker the connection that Django keeps for the worker's thread."""
 
     _failure: BaseException | None = None
 
@@ -66,75 +66,75 @@ class _DjangoConnection(InboxConnection):
         return int(options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE))
 
     @property
-    def _django(self) -> Any:
+    def _db(self) -> Any:
         return connections[self.engine.dialect.alias]  # type: ignore[attr-defined]
 
     def is_outage(self, error: BaseException) -> bool:
-        """By the last statement's own error, whatever the handler has made of it."""
+        """Classify the last failed statement's own error, even if the handler wrapped or replaced it."""
         failure, self._failure = self._failure, None
         cause = error.__cause__ if isinstance(error, Error) and failure is None else failure
-        if isinstance(cause, self._django.Database.Error):
-            if self._connection and self.engine.dialect.is_disconnect(cause, self._django.connection, None):
+        if isinstance(cause, self._db.Database.Error):
+            if self._connection and self.engine.dialect.is_disconnect(cause, self._db.connection, None):
                 self._connection.invalidate(cause)
             error = DBAPIError(None, None, cause)
         return super().is_outage(error)
 
     def end(self, session: Session) -> None:
-        """Also return pooled connections to other databases: an idle worker would keep them from the busy workers."""
+        """End the transaction, and release pooled connections to other databases so that busy workers can use them."""
         super().end(session)
-        if not self._django.in_atomic_block:
+        if not self._db.in_atomic_block:
             for other in connections.all(initialized_only=True):
-                if other is not self._django and not other.in_atomic_block and getattr(other, "pool", None):
+                if other is not self._db and not other.in_atomic_block and getattr(other, "pool", None):
                     other.close()
 
     def close(self) -> None:
-        was_open, distrusted, django = self._connection is not None, self._distrusted, self._django
+        was_open, distrusted, db = self._connection is not None, self._distrusted, self._db
         super().close()
-        if was_open and not django.in_atomic_block:
-            if distrusted and django.connection is not None and getattr(django, "pool", None):
-                django.connection.close()  # or Django's pool hands it out again, after a failover for ever
-            django.close()
+        if was_open and not db.in_atomic_block:
+            if distrusted and db.connection is not None and getattr(db, "pool", None):
+                db.connection.close()  # Otherwise Django's pool keeps reusing it, even after a failover.
+            db.close()
 
     def _connect(self) -> Connection:
-        """Between two events, what Django does between two requests; but CONN_MAX_AGE 0 is no reason to log in anew."""
-        django = self._django
-        if not django.in_atomic_block:
+        """Clean up connections as Django does between requests, but do not reconnect because CONN_MAX_AGE is 0."""
+        db = self._db
+        if not db.in_atomic_block:
             reset_queries()
             for other in connections.all(initialized_only=True):
-                if other is not django and not other.in_atomic_block:
+                if other is not db and not other.in_atomic_block:
                     other.close_if_unusable_or_obsolete()
         if self._connection is not None and not (self._connection.closed or self.lost):
-            old = django.settings_dict["CONN_MAX_AGE"] and time.monotonic() >= (django.close_at or 0)
-            replaced = self._connection.connection.dbapi_connection is not django.connection
-            if old or replaced or not (django.in_atomic_block or django.get_autocommit()):
+            expired = db.settings_dict["CONN_MAX_AGE"] and time.monotonic() >= (db.close_at or 0)
+            replaced = self._connection.connection.dbapi_connection is not db.connection
+            if expired or replaced or not (db.in_atomic_block or db.get_autocommit()):
                 self.close()
         return super()._connect()
 
     def _call(self, handler: Handler, events: Sequence[consume.Received[Any]], session: Session) -> None:
-        django = self._django
+        db = self._db
         self._failure = None
-        depth, hooks = len(django.atomic_blocks), len(django.run_on_commit)
+        depth, callback_count = len(db.atomic_blocks), len(db.run_on_commit)
         try:
-            with django.execute_wrapper(self._guarded):
+            with db.execute_wrapper(self._execute_guarded):
                 super()._call(handler, events, session)
         finally:
-            if django.closed_in_transaction:
+            if db.closed_in_transaction:
                 raise HandlerEndedTransactionError(
                     f"The handler {handler.name!r} closed the database connection.",
-                    fix="Leave out close() and close_old_connections(): the consumer looks after connections.",
+                    fix="Remove the calls to close() and close_old_connections(). The consumer manages connections.",
                 )
-        if django.needs_rollback or len(django.atomic_blocks) != depth:
+        if db.needs_rollback or len(db.atomic_blocks) != depth:
             raise HandlerEndedTransactionError(
                 f"The handler {handler.name!r} left its transaction broken, or an atomic() block open.",
                 fix="Catch database errors around an inner `with transaction.atomic():`, not inside it.",
             )
-        if depth == 1:  # else a test runs them, and wants to see them fail
-            django.run_on_commit[hooks:] = [
-                (savepoints, partial(_after_commit, function, handler.at(events)), False)
-                for savepoints, function, _ in django.run_on_commit[hooks:]
+        if depth == 1:  # Otherwise a TestCase runs the callbacks, and their errors should fail the test.
+            db.run_on_commit[callback_count:] = [
+                (savepoints, partial(_run_on_commit_callback, function, handler.at(events)), False)
+                for savepoints, function, _ in db.run_on_commit[callback_count:]
             ]
 
-    def _guarded(self, execute: Callable[..., Any], sql: object, *rest: Any) -> Any:
+    def _execute_guarded(self, execute: Callable[..., Any], sql: object, *rest: Any) -> Any:
         try:
             with self.guard.statement(str(sql)):
                 return execute(sql, *rest)
@@ -143,11 +143,11 @@ class _DjangoConnection(InboxConnection):
             raise
 
 
-def _after_commit(function: Callable[[], object], whose: str) -> None:
+def _run_on_commit_callback(function: Callable[[], object], handler_description: str) -> None:
     try:
         function()
-    except Exception:  # the event is applied, and the others of its batch have functions, too
-        log.exception("an on_commit function of the handler %s failed", whose)
+    except Exception:  # The event is already applied, and the callbacks of the batch's other events must still run.
+        log.exception("an on_commit function of the handler %s failed", handler_description)
 
 
 class _DjangoRuntime(ConsumerRuntime):
@@ -165,11 +165,11 @@ class _DjangoRuntime(ConsumerRuntime):
 
     def connect_and_consume(self, on_ready: Callable[[], None]) -> None:
         """Refuse to run inside a transaction, because the handlers' writes would not be committed."""
-        django = connections[self._alias()]
-        if django.in_atomic_block or not django.settings_dict["AUTOCOMMIT"]:
+        db = connections[self._alias()]
+        if db.in_atomic_block or not db.settings_dict["AUTOCOMMIT"]:
             raise InvalidConsumerError(
-                f"The consumer {self.name!r} would acknowledge events that nobody commits.",
-                fix="Run it outside atomic(), with AUTOCOMMIT on; in a TestCase use events.deliver_to(consumer).",
+                f"The consumer {self.name!r} would acknowledge events without committing their effects.",
+                fix="Run it outside atomic(), with AUTOCOMMIT on. In a TestCase, use events.deliver_to(consumer).",
             )
         super().connect_and_consume(on_ready)
 
@@ -178,10 +178,31 @@ class _DjangoRuntime(ConsumerRuntime):
 
 
 class Consumer(consume.Consumer):
-    """A :class:`pillarbox.Consumer` on a database of ``DATABASES`` and the broker of ``PILLARBOX``.
+    """A :class:`pillarbox.Consumer` whose handlers use the Django ORM. Create it in an app's ``consumers.py``.
 
-    Make it in an app's ``consumers.py``. Each handler runs inside ``transaction.atomic(using)``, with the inbox mark;
-    ``using`` is an alias or a model, by default the routers' choice. All other arguments are those of the base class.
+    Each handler runs inside ``transaction.atomic(using)``, together with the event's inbox record.
+
+    Args:
+        name: The consumer's name, which identifies its inbox records.
+        sources: The topics or queues to read.
+        using: A database alias, or a model that the routers map to a database. Defaults to the routers' choice.
+        broker: The broker to read from. Defaults to ``PILLARBOX["BROKER"]``.
+        settings: Concurrency, batching and timeouts. Defaults to ``ConsumerSettings()``.
+        failures: How to retry and when to give up. Defaults to ``FailurePolicy()``.
+        broker_options: Options for the broker's client.
+
+    Raises:
+        ConfigError: The ``PILLARBOX`` setting is invalid (PB-001).
+        InvalidConsumerError: An argument is invalid (PB-041).
+
+    Example:
+        In ``shop/consumers.py``::
+
+            stock = Consumer("stock", sources=["orders"])
+
+            @stock.on(OrderPlaced)
+            def reserve(event: Received[OrderPlaced]) -> None:
+                Reservation.objects.create(order_id=event.payload.order_id)
     """
 
     _runtime_class = _DjangoRuntime
@@ -219,15 +240,15 @@ class Consumer(consume.Consumer):
     def _register(self, event_type: type | str, local_names: Mapping[str, Any], *, batched: bool) -> Callable[[H], H]:
         register: Callable[[H], H] = super()._register(event_type, local_names, batched=batched)
 
-        def checked(function: H) -> H:
+        def validate_and_register(function: H) -> H:
             if inspect.iscoroutinefunction(function):
                 raise InvalidHandlerError(
-                    f"The handler {function.__qualname__!r} is async; Django's transactions are not.",
+                    f"The handler {function.__qualname__!r} is async, but Django's transactions are synchronous.",
                     fix="Write `def`, and call async code through async_to_sync.",
                 )
             return register(function)
 
-        return checked
+        return validate_and_register
 
 
 def discover(on_import_error: Callable[[ObjectImportError], None] | None = None) -> dict[str, consume.Consumer]:
@@ -241,7 +262,7 @@ def discover(on_import_error: Callable[[ObjectImportError], None] | None = None)
         InvalidConsumerError: Two consumers have the same name (PB-041).
         ObjectImportError: A module that may define consumers or handlers cannot be imported (PB-051).
     """
-    found: dict[str, tuple[consume.Consumer, str]] = {}
+    consumers: dict[str, tuple[consume.Consumer, str]] = {}
     for app in apps.get_app_configs():
         if not module_has_submodule(app.module, "consumers"):
             continue
@@ -254,14 +275,14 @@ def discover(on_import_error: Callable[[ObjectImportError], None] | None = None)
             continue
         for value in values:
             if issubclass(type(value), consume.Consumer):  # isinstance would evaluate lazy objects
-                first, where = found.setdefault(value.name, (value, app.name))
+                first, first_app = consumers.setdefault(value.name, (value, app.name))
                 if first is not value:
                     raise InvalidConsumerError(
-                        f"{where} and {app.name} each have a consumer {value.name!r}: they would share one inbox, and "
-                        "each miss the events that the other took.",
+                        f"{first_app} and {app.name} each have a consumer {value.name!r}. They would share one inbox, "
+                        "so each would skip the events that the other has processed.",
                         fix="Rename one, or import the first and add the handlers to it.",
                     )
-    return {name: consumer for name, (consumer, _) in found.items()}
+    return {name: consumer for name, (consumer, _) in consumers.items()}
 
 
 def _import_values(module: str) -> list[Any]:

@@ -1,4 +1,4 @@
-"""``DATABASES`` as relay and commands need it: connections of their own, by Django's driver and with its OPTIONS."""
+"""Create SQLAlchemy engines from ``DATABASES`` for the relay and the commands, which need their own connections."""
 
 from __future__ import annotations
 
@@ -18,61 +18,67 @@ _DRIVERS: Final = {
     "pymysql": "mysql+pymysql",
     "sqlite3": "sqlite",
 }
-_FOR_THE_ORM: Final = ("context", "conv", "cursor_factory", "prepare_threshold")
-"""Arguments with which Django shapes values and statements; the others say how to log in."""
+_ORM_ONLY_PARAMETERS: Final = ("context", "conv", "cursor_factory", "prepare_threshold")
+"""Connection parameters that adapt values and statements for the ORM. All others are needed to connect."""
 
 
 def url_of(alias: str) -> URL:
-    """Driver and place, without password. ConfigError (PB-001) for a database that Pillarbox has no tables for."""
-    django: Any = connections[alias]
-    driver = getattr(getattr(django, "Database", None), "__name__", "").partition(".")[0]
+    """Return the database's URL without its password. Raise ConfigError (PB-001) if the backend is unsupported."""
+    db: Any = connections[alias]
+    driver = getattr(getattr(db, "Database", None), "__name__", "").partition(".")[0]
     if driver not in _DRIVERS:
         raise ConfigError(
-            f"The database {alias!r} ({django.settings_dict['ENGINE']}) cannot have an outbox.",
+            f"The database {alias!r} ({db.settings_dict['ENGINE']}) cannot have an outbox.",
             fix="Use Django's backend for PostgreSQL, MySQL, MariaDB or SQLite.",
         )
-    name, user, host, port = (str(django.settings_dict[key] or "") for key in ("NAME", "USER", "HOST", "PORT"))
+    name, user, host, port = (str(db.settings_dict[key] or "") for key in ("NAME", "USER", "HOST", "PORT"))
     if driver == "sqlite3":
-        return URL.create("sqlite", database=":memory:" if django.is_in_memory_db() else name)
-    place = None if host.startswith("/") else host or None
-    return URL.create(_DRIVERS[driver], user or None, None, place, int(port) if port.isdigit() else None, name or None)
+        return URL.create("sqlite", database=":memory:" if db.is_in_memory_db() else name)
+    tcp_host = None if host.startswith("/") else host or None
+    return URL.create(
+        _DRIVERS[driver], user or None, None, tcp_host, int(port) if port.isdigit() else None, name or None
+    )
 
 
 def standalone_engine(alias: str) -> Engine:
-    """An engine that logs in as Django would at that moment, so that a backend's fresh tokens are used."""
+    """Return an engine that gets its parameters from Django for each connection, so that rotating tokens work."""
     engine = create_engine(url_of(alias))
 
     @event.listens_for(engine, "do_connect")
-    def log_in(_dialect: object, _record: object, _arguments: object, parameters: dict[str, Any]) -> None:
-        django: Any = connections.create_connection(alias)
+    def apply_django_parameters(
+        _dialect: object, _record: object, _arguments: object, parameters: dict[str, Any]
+    ) -> None:
+        db: Any = connections.create_connection(alias)
         parameters |= {
-            name: value for name, value in django.get_connection_params().items() if name not in _FOR_THE_ORM
+            name: value for name, value in db.get_connection_params().items() if name not in _ORM_ONLY_PARAMETERS
         }
-        if role := django.settings_dict["OPTIONS"].get("assume_role"):
+        if role := db.settings_dict["OPTIONS"].get("assume_role"):
             parameters["options"] = f"{parameters.get('options', '')} -c role={role}".strip()
 
     return engine
 
 
 def command_settings() -> dict[str, Any]:
-    """``PILLARBOX`` as the tree that the commands read."""
-    found = conf.current()
-    tree = {"broker": found.broker, "relay": found.values["RELAY"], "retention": found.values["RETENTION"]}
-    outboxes = {outbox_name(alias): {"database": name_of(alias)} for alias in found.databases}
+    """Convert the ``PILLARBOX`` setting to the configuration tree that the commands read."""
+    settings = conf.current()
+    tree = {"broker": settings.broker, "relay": settings.values["RELAY"], "retention": settings.values["RETENTION"]}
+    outboxes = {outbox_name(alias): {"database": engine_import_path(alias)} for alias in settings.databases}
     return tree | ({"outboxes": outboxes} if len(outboxes) > 1 else outboxes.popitem()[1])
 
 
 def outbox_name(alias: str) -> str:
-    """The alias in the letters that an outbox's name may have."""
+    """Convert a database alias to a valid outbox name."""
     return re.sub(r"[^a-z0-9]", "_", alias.lower())
 
 
-def name_of(alias: str) -> str:
-    """``module:attribute`` of its engine, by which each process of a relay finds it."""
+def engine_import_path(alias: str) -> str:
+    """Return the ``module:attribute`` path of a database's engine, for use as the ``database`` setting."""
     return f"{__name__}:DATABASES.{outbox_name(alias)}"
 
 
-class _Engines:
+class _EngineLookup:
+    """Exposes each database's engine as an attribute, so that :func:`engine_import_path` can refer to it."""
+
     def __getattr__(self, name: str) -> Engine:
         for alias in () if name.startswith("__") else connections:
             if outbox_name(alias) == name:
@@ -80,4 +86,4 @@ class _Engines:
         raise AttributeError(name)
 
 
-DATABASES: Final = _Engines()
+DATABASES: Final = _EngineLookup()

@@ -1,4 +1,4 @@
-"""``inbox.once(consumer, event_id)``: for events that arrive by another way than our consumer, a webhook or a task."""
+"""Deduplicate events that arrive without a Pillarbox consumer, for example in a webhook or a task."""
 
 from __future__ import annotations
 
@@ -7,15 +7,34 @@ from uuid import UUID
 from django.db import transaction
 
 from pillarbox.django import conf
-from pillarbox.django.transactions import in_atomic, joined
+from pillarbox.django.transactions import borrow_connection, require_atomic
 from pillarbox.inbox.inbox import Inbox
+
+__all__ = ["once"]
 
 
 def once(consumer: str, event_id: UUID | str, *, using: conf.Using = None) -> bool:
-    """True: the event is new to this consumer, and marked in the open ``atomic`` block. False: leave it alone.
+    """Record an event in the inbox as part of the current ``atomic`` block, unless it is a duplicate.
 
-    See :meth:`.Inbox.once`. Raises NoTransactionError (PB-020) outside ``atomic``.
+    Args:
+        consumer: The name under which the inbox record is stored.
+        event_id: The event's unique ID.
+        using: A database alias, or a model or instance that the routers map to a database. Defaults to the routers'
+            choice.
+
+    Returns:
+        True if the event is new and you should process it, or False if this consumer has already processed it.
+
+    Raises:
+        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+
+    Example:
+        In a webhook view::
+
+            with transaction.atomic():
+                if inbox.once("payments", request.headers["Event-Id"]):
+                    Payment.objects.create(order_id=order_id)
     """
-    alias = in_atomic(using, "inbox.once()").alias
-    with transaction.mark_for_rollback_on_error(alias), joined(alias) as connection:
+    alias = require_atomic(using, "inbox.once()").alias
+    with transaction.mark_for_rollback_on_error(alias), borrow_connection(alias) as connection:
         return Inbox(consumer).once(connection, event_id)

@@ -1,4 +1,4 @@
-"""Our tables for the ORM and the admin: unmanaged, and only to be read."""
+"""Unmanaged, read-only models of Pillarbox's tables, for the ORM and the admin."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from django.db import models
 from pillarbox.errors import ReadOnlyModelError
 
 
-def _refuse(*_: Any, **__: Any) -> NoReturn:
-    raise ReadOnlyModelError("Pillarbox's models can only be read: an event is more than one row.")
+def _reject_write(*_: Any, **__: Any) -> NoReturn:
+    raise ReadOnlyModelError("Pillarbox's models are read-only, because an event consists of rows in several tables.")
 
 
-class _Rows(models.QuerySet):
-    update = delete = bulk_create = bulk_update = _refuse
+class _ReadOnlyQuerySet(models.QuerySet):
+    update = delete = bulk_create = bulk_update = _reject_write
 
 
-class _DeadRows(models.Manager):
+class _DeadLetterManager(models.Manager):
     def get_queryset(self) -> Any:
-        return _Rows(self.model, using=self._db).filter(state="DEAD")
+        return _ReadOnlyQuerySet(self.model, using=self._db).filter(state="DEAD")
 
 
-class _NoRows(models.Manager):
+class _EmptyManager(models.Manager):
     def get_queryset(self) -> Any:
         return super().get_queryset().none()
 
 
-class _ReadOnly(models.Model):
-    objects = models.Manager.from_queryset(_Rows)()
-    dumped = _NoRows()
-    """``dumpdata`` reads the default manager. These models are a part of the tables only, and could not be loaded."""
+class _ReadOnlyModel(models.Model):
+    objects = models.Manager.from_queryset(_ReadOnlyQuerySet)()
+    dumped = _EmptyManager()
+    """The default manager is empty so that ``dumpdata`` skips these models. They omit columns and cannot be loaded."""
 
-    save = delete = _refuse
+    save = delete = _reject_write
 
     class Meta:
         abstract = True
@@ -41,8 +41,8 @@ class _ReadOnly(models.Model):
         default_permissions = ("view",)
 
 
-class OutboxEvent(_ReadOnly):
-    """An event as it was added."""
+class OutboxEvent(_ReadOnlyModel):
+    """An event in the outbox."""
 
     id = models.BigIntegerField(primary_key=True)
     event_id = models.CharField(max_length=36)
@@ -57,7 +57,7 @@ class OutboxEvent(_ReadOnly):
     payload = models.BinaryField()
     occurred_at = models.DateTimeField()
 
-    class Meta(_ReadOnly.Meta):
+    class Meta(_ReadOnlyModel.Meta):
         db_table = "outbox_event"
         verbose_name = "event"
 
@@ -65,8 +65,8 @@ class OutboxEvent(_ReadOnly):
         return f"{self.event_type} {self.event_id}"
 
 
-class DeadLetter(_ReadOnly):
-    """An event that the relay gave up, once for each such destination. ``id`` is the event's."""
+class DeadLetter(_ReadOnlyModel):
+    """A delivery that the relay has stopped retrying. ``id`` is the event's row ID, which repeats per destination."""
 
     id = models.BigIntegerField(primary_key=True)
     state = models.CharField(max_length=9)
@@ -74,30 +74,30 @@ class DeadLetter(_ReadOnly):
     error = models.TextField()
     error_at = models.DateTimeField()
 
-    objects = _DeadRows()
+    objects = _DeadLetterManager()
 
-    class Meta(_ReadOnly.Meta):
+    class Meta(_ReadOnlyModel.Meta):
         db_table = "outbox_parked"
         permissions = (("replay_deadletter", "Can replay dead letters"),)
 
 
-class HeldKey(_ReadOnly):
-    """A key, or a whole destination, whose events wait. ``id`` is that of the event that they wait for."""
+class HeldKey(_ReadOnlyModel):
+    """A hold on a key or on a whole destination. ``id`` is the row ID of the event that blocks the later ones."""
 
     id = models.BigIntegerField(primary_key=True, db_column="head_id")
-    key_hash = models.BigIntegerField(db_column="key_hash")
+    key_hash = models.BigIntegerField()
     destination = models.CharField(max_length=255)
     mode = models.CharField(max_length=9)
     since = models.DateTimeField()
     due_at = models.DateTimeField(null=True)
     reason = models.TextField()
 
-    class Meta(_ReadOnly.Meta):
+    class Meta(_ReadOnlyModel.Meta):
         db_table = "outbox_hold"
 
 
 class Overview(OutboxEvent):
-    """Stands for the page in the admin's index, and has its permissions."""
+    """A proxy model that gives the dashboard an entry in the admin index and its own permissions."""
 
     class Meta:
         proxy = True

@@ -1,4 +1,4 @@
-"""``outbox.add(event)``: the event into the caller's ``atomic`` block, over Django's own cursor."""
+"""Add events in the caller's ``atomic`` block, using Django's own cursor."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pillarbox.db import modes
 from pillarbox.db.naming import PLAIN
 from pillarbox.db.transaction_state import ends_transaction, rolled_back_transaction
 from pillarbox.django import conf, relays
-from pillarbox.django.transactions import BrokenAtomicError, in_atomic, is_atomic, joined
+from pillarbox.django.transactions import BrokenAtomicError, borrow_connection, is_atomic, require_atomic
 from pillarbox.errors import (
     AggregateIdMissingError,
     ConfigError,
@@ -31,12 +31,13 @@ from pillarbox.events.event import Event, to_utc
 from pillarbox.outbox import Queued, guards
 from pillarbox.outbox.sql.insert import Row, render_sql
 
-written: Final = Signal()
-"""Sent with ``rows`` by the alias that they were written to; they are not committed yet."""
+__all__ = ["add", "add_all"]
+rows_written: Final = Signal()
+"""Sent after events are written and before they commit. The sender is the database alias, and ``rows`` has the rows."""
 
-_FIXES: Final = {
-    AggregateIdMissingError: "Call save() first: it gives the row its primary key.",
-    NoDestinationError: 'Pass to="topic", or name the event type in PILLARBOX["ROUTES"].',
+_DJANGO_FIXES: Final = {
+    AggregateIdMissingError: "Call save() first, so that the row gets its primary key.",
+    NoDestinationError: 'Pass to="topic", or add the event type to PILLARBOX["ROUTES"].',
     TransactionTooLargeError: 'Use several transactions, or raise "MAX_EVENTS" or "MAX_BYTES" in PILLARBOX.',
     TablesMissingError: "Run `manage.py migrate` for this database. On PostgreSQL, also check the search_path.",
     SchemaMismatchError: "Run `manage.py migrate` with the newest release in use.",
@@ -46,12 +47,32 @@ _FIXES: Final = {
 def add(
     event: Event[Any], to: To | None = None, *, using: conf.Using = None, available_at: datetime | None = None
 ) -> Queued:
-    """Write one event in the open ``atomic`` block; it is sent if, and after, the outermost one commits.
+    """Store an event in the current ``atomic`` block. A relay publishes it after the outermost block commits.
 
-    ``using`` is an alias, or a model or instance whose database the routers know. Else as :meth:`.Outbox.add`.
-    Raises NoTransactionError (PB-020) outside ``atomic``, TransactionAbortedError (PB-029) in a broken one, ConfigError
-    (PB-001) for a database without relay. Errors of the database are Django's, and break the block as those of
-    ``save()`` do.
+    Database errors are raised as Django's exceptions and break the block, as they do for ``save()``.
+
+    Args:
+        event: The event to store.
+        to: A topic name, a destination, or a list of them. Defaults to the route in ``PILLARBOX["ROUTES"]``.
+        using: A database alias, or a model or instance that the routers map to a database. Defaults to the routers'
+            choice.
+        available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+    Returns:
+        The stored event's ID.
+
+    Raises:
+        NoTransactionError: The call is outside ``transaction.atomic()`` (PB-020).
+        TransactionAbortedError: An earlier error has broken the ``atomic`` block (PB-029).
+        ConfigError: The database is not in ``PILLARBOX["DATABASES"]``, so no relay reads it (PB-001).
+        EventError: The event is invalid, too large or has no destination (PB-010 to PB-015).
+
+    Example:
+        In a view::
+
+            with transaction.atomic():
+                order = Order.objects.create(total=total)
+                outbox.add(Event(OrderPlaced(order.pk), aggregate=("order", order.pk)), to="orders")
     """
     return add_all((event,), to, using=using, available_at=available_at)[0]
 
@@ -63,109 +84,135 @@ def add_all(
     using: conf.Using = None,
     available_at: datetime | None = None,
 ) -> list[Queued]:
-    """Write several events in the order of the list, with a constant number of statements."""
-    settings, django = conf.current(), in_atomic(using, "outbox.add()")
-    if django.alias not in (served := settings.databases):
+    """Store several events in the given order. The number of SQL statements does not depend on the number of events.
+
+    Args:
+        events: The events to store.
+        to: The destinations of every event. Defaults to the routes in ``PILLARBOX["ROUTES"]``.
+        using: A database alias, or a model or instance that the routers map to a database. Defaults to the routers'
+            choice.
+        available_at: Do not publish before this time (timezone-aware). Defaults to no delay.
+
+    Returns:
+        The IDs of the stored events, in the same order.
+
+    Raises:
+        PillarboxError: For the same reasons as :func:`add`.
+
+    Example:
+        After a bulk insert::
+
+            with transaction.atomic():
+                orders = Order.objects.bulk_create(new_orders)
+                outbox.add_all([Event(OrderPlaced(order.pk)) for order in orders], to="orders")
+    """
+    settings, db = conf.current(), require_atomic(using, "outbox.add()")
+    if db.alias not in (outbox_aliases := settings.databases):
         raise ConfigError(
-            f"No relay reads the database {django.alias!r}: the event would never be sent.",
-            fix=f'Set PILLARBOX["DATABASES"] = {[*served, django.alias]}.',
+            f"No relay reads the database {db.alias!r}, so the event would never be published.",
+            fix=f'Set PILLARBOX["DATABASES"] = {[*outbox_aliases, db.alias]}.',
         )
-    if django.vendor == "mysql" and any(one is _undone for _, one, _ in django.run_on_commit):
+    if db.vendor == "mysql" and any(callback is _rolled_back_marker for _, callback, _ in db.run_on_commit):
         raise BrokenAtomicError(
-            "A deadlock has rolled this atomic() block back, and its error was swallowed: the rows may be gone.",
-            fix="Catch it around the outermost block, and run all of that again.",
+            "A deadlock has rolled this atomic() block back, and its error was caught. Earlier writes may be lost.",
+            fix="Catch the error outside the outermost block, and run the whole block again.",
         )
     due = None if available_at is None else to_utc("available_at", available_at)
     try:
         drafts = settings.drafter.drafts(events, to)
-        tables = _tables(django.alias, django.settings_dict["NAME"])
+        tables = _get_table_info(db.alias, db.settings_dict["NAME"])
         rows: Sequence[Row] = [draft.row(tables.partitions, due) for draft in drafts]
-        added = _Added.so_far(django, rows)
-        settings.limits.check(added.events, added.size)
-    except tuple(_FIXES) as error:
-        error.how_to_fix = _FIXES[type(error)]
+        totals = _TransactionTotals.including(db, rows)
+        settings.limits.check(totals.events, totals.size)
+    except tuple(_DJANGO_FIXES) as error:
+        error.how_to_fix = _DJANGO_FIXES[type(error)]
         raise
     if tables.is_utf8mb3:
         guards.check_utf8mb3(rows)
-    with transaction.mark_for_rollback_on_error(django.alias), django.cursor() as cursor:
+    with transaction.mark_for_rollback_on_error(db.alias), db.cursor() as cursor:
         if due is not None and due <= datetime.now(UTC):
-            rows = guards.clear_expired_delay(OverCursor(cursor), django.vendor, rows)
-        with django.wrap_database_errors:  # the mode is asked past Django's cursor, as the tables are
-            mode = tables.get_writer("").write(OverCursor(cursor), rows, added.mode, OverCursor(cursor.cursor))
-    django.on_commit(replace(added, mode=mode))
-    written.send(django.alias, rows=rows)
+            rows = guards.clear_expired_delay(_CursorExecutor(cursor), db.vendor, rows)
+        with db.wrap_database_errors:  # The mode query uses the raw cursor, so assertNumQueries does not count it.
+            mode = tables.get_writer("").write(
+                _CursorExecutor(cursor), rows, totals.mode, _CursorExecutor(cursor.cursor)
+            )
+    db.on_commit(replace(totals, mode=mode))
+    rows_written.send(db.alias, rows=rows)
     faultpoints.reach("outbox.before-commit")
     return [Queued(draft.id) for draft in drafts]
 
 
 @cache
-def _tables(alias: str, _name: object) -> guards.TableInfo:
-    """Once for each database, and past Django's cursor: ``assertNumQueries`` counts the same in every test."""
-    with joined(alias) as connection:
+def _get_table_info(alias: str, _name: object) -> guards.TableInfo:
+    """Inspect each database's tables once. This bypasses Django's cursor, so ``assertNumQueries`` is unaffected."""
+    with borrow_connection(alias) as connection:
         return guards.inspect_tables(connection, PLAIN)
 
 
 @dataclass(frozen=True, slots=True)
-class _Added:
-    """What a transaction holds after an add. It waits among the ``on_commit`` functions, where Django forgets it with
-    a savepoint that is rolled back; the first one wakes the relay."""
+class _TransactionTotals:
+    """The number and size of a transaction's events after an add.
+
+    Each add registers an instance as an ``on_commit`` callback, so Django drops it if its savepoint rolls back. After
+    the commit, the first instance wakes the relay.
+    """
 
     alias: str
     test_savepoint: str | None
     events: int
     size: int
-    first: bool
+    is_first: bool
     mode: str
 
     @classmethod
-    def so_far(cls, django: Any, rows: Sequence[Row]) -> _Added:
-        # Within a TestCase, what would be a transaction is the first savepoint that is not the test's own.
-        of_test = sum(block._from_testcase for block in django.atomic_blocks)
-        savepoint = django.savepoint_ids[of_test - 1] if of_test else None
-        last = next((one for _, one, _ in reversed(django.run_on_commit) if isinstance(one, cls)), None)
+    def including(cls, db: Any, rows: Sequence[Row]) -> _TransactionTotals:
+        # In a TestCase, the first savepoint below the test's own atomic blocks takes the place of the transaction.
+        test_depth = sum(block._from_testcase for block in db.atomic_blocks)
+        savepoint = db.savepoint_ids[test_depth - 1] if test_depth else None
+        last = next((callback for _, callback, _ in reversed(db.run_on_commit) if isinstance(callback, cls)), None)
         events, size = (last.events, last.size) if last and last.test_savepoint == savepoint else (0, 0)
         mode = last.mode if last else modes.POLLING
         return cls(
-            django.alias, savepoint, events + len(rows), size + guards.total_size(rows), first=not events, mode=mode
+            db.alias, savepoint, events + len(rows), size + guards.total_size(rows), is_first=not events, mode=mode
         )
 
     def __call__(self) -> None:
-        if self.first:
+        if self.is_first:
             faultpoints.reach("outbox.after-commit")
             relays.wake(self.alias)
 
 
-def watch(connection: Any, **_: Any) -> None:
-    """For each new connection: MySQL ends transactions without Django's knowledge, and goes on in a new one."""
-    if connection.vendor == "mysql" and _watched not in connection.execute_wrappers:
-        connection.execute_wrappers.insert(0, _watched)  # others pop theirs from the end
+def install_mysql_guard(connection: Any, **_: Any) -> None:
+    """Guard a new MySQL connection, because MySQL can end a transaction and start another without Django noticing."""
+    if connection.vendor == "mysql" and _guard_statement not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _guard_statement)  # Other wrappers are pushed and popped at the end.
 
 
-def _watched(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
-    django = context["connection"]
-    if is_atomic(django) and ends_transaction(str(sql), "mysql") and _has_events(django):
+def _guard_statement(execute: Any, sql: Any, parameters: Any, many: bool, context: Any) -> Any:
+    db = context["connection"]
+    if is_atomic(db) and ends_transaction(str(sql), "mysql") and _has_events(db):
         raise ImplicitCommitError(
             f"{' '.join(str(sql).split()[:2])} would commit the events of this atomic() block early."
         )
     try:
         return execute(sql, parameters, many, context)
     except DatabaseError as error:
-        if django.in_atomic_block and rolled_back_transaction(error):
-            django.on_commit(_undone)
-            django.needs_rollback |= _has_events(django)  # later rows must not commit without them
+        if db.in_atomic_block and rolled_back_transaction(error):
+            db.on_commit(_rolled_back_marker)
+            db.needs_rollback |= _has_events(db)  # Later writes must not commit without the lost events.
         raise
 
 
-def _has_events(django: Any) -> bool:
-    return any(isinstance(one, _Added) for _, one, _ in django.run_on_commit)
+def _has_events(db: Any) -> bool:
+    return any(isinstance(callback, _TransactionTotals) for _, callback, _ in db.run_on_commit)
 
 
-def _undone() -> None:
-    """Among the ``on_commit`` functions, it marks a transaction that the server has rolled back."""
+def _rolled_back_marker() -> None:
+    """Do nothing. Its presence among the ``on_commit`` callbacks marks a transaction that the server rolled back."""
 
 
-class OverCursor:
-    """Django's cursor as an :class:`.Executor`."""
+class _CursorExecutor:
+    """Adapts a Django cursor to the :class:`.Executor` interface."""
 
     bytes_as_hex = False
 
@@ -178,13 +225,13 @@ class OverCursor:
 
     def counted(self, sql: str, parameters: Sequence[object]) -> int:
         self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
-        if self._cursor.rowcount < 0:  # in psycopg's pipeline mode, where a nested block waits for the answers
+        if self._cursor.rowcount < 0:  # In psycopg's pipeline mode, entering a nested pipeline waits for the results.
             with self._cursor.connection.pipeline():
                 pass
         return int(self._cursor.rowcount)
 
     def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
-        self._cursor.executemany(render_sql(sql, "format", PLAIN), [tuple(one) for one in parameters])
+        self._cursor.executemany(render_sql(sql, "format", PLAIN), [tuple(row) for row in parameters])
 
     def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))

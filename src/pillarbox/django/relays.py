@@ -1,4 +1,4 @@
-"""Waking relays after a commit, and those that a web worker runs itself (``RUN_RELAY``)."""
+"""Run relays inside a web worker (``RUN_RELAY``), and wake relays after a commit."""
 
 from __future__ import annotations
 
@@ -9,9 +9,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from typing import Any, Final, NamedTuple
 
+from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.wsgi import WSGIHandler
 from django.db import Error, connections
 
-from pillarbox.application import under_tests, wants_relay
+from pillarbox import test_mode
+from pillarbox.application import should_run_relay
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.listen_notify import CHANNEL, listening
 from pillarbox.django import conf, engines
 from pillarbox.errors import PillarboxError
@@ -21,67 +25,90 @@ from pillarbox.relay_factory import build_relay
 
 log = get_logger("pillarbox.django")
 
-Asgi = Callable[[Any, Any, Any], Awaitable[None]]
+AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
 
 
-class _Worker(NamedTuple):
+class _WorkerRelays(NamedTuple):
     relays: dict[str, Relay]
-    running: ExitStack
+    stack: ExitStack
 
 
-_by_process: Final[dict[int, _Worker]] = {}
+_by_process: Final[dict[int, _WorkerRelays]] = {}
 
 
 def wake(alias: str) -> None:
-    """Events were committed: tell this process's relay, and on PostgreSQL those that listen. Others poll."""
+    """Wake this process's relay and, on PostgreSQL, all relays that listen. Other relays find the events by polling."""
     worker = _by_process.get(os.getpid())
     if worker is not None and alias in worker.relays:
         worker.relays[alias].wake()
-    if conf.current().values["RELAY"].get("listen") and connections[alias].vendor == "postgresql":
+    if conf.current().values["RELAY"].get("listen") and dialect_of(connections[alias].vendor).has_notify:
         try:
             with connections[alias].cursor() as cursor:
                 cursor.execute(f"NOTIFY {CHANNEL}")
-        except Error as error:  # the commit stands
-            log.warning("the relay was not woken, and finds the events by polling: %s", error)
+        except Error as error:  # The commit has already succeeded.
+            log.warning("could not wake the relay, which will find the events by polling: %s", error)
 
 
-def start(**_: Any) -> None:
-    """At the first request: that is after any fork, and never in ``migrate`` or a shell."""
-    worker = _Worker({}, ExitStack())
+def start_on_request(sender: object, **_: Any) -> None:
+    """Start the relays when a WSGI or ASGI server passes its first request to Django.
+
+    That happens after any fork, and never in ``migrate``, in a shell, or for a request from Django's test client.
+    """
+    if isinstance(sender, type) and issubclass(sender, (WSGIHandler, ASGIHandler)):
+        start()
+
+
+def start() -> None:
+    """Start this process's relays if the settings enable them. Later calls do nothing."""
+    worker = _WorkerRelays({}, ExitStack())
     if _by_process.setdefault(os.getpid(), worker) is not worker:
         return
     try:
-        if wants_relay(None, default=conf.current().values["RUN_RELAY"] and not under_tests()):
+        if should_run_relay(None, default=conf.current().values["RUN_RELAY"] and not test_mode.enabled):
             for alias in conf.current().databases:
-                worker.relays[alias] = _start(alias, worker.running)
+                worker.relays[alias] = _start_relay(alias, worker.stack)
             atexit.register(stop)
-    except Exception:  # wrong settings: each request says so, rather than the first one alone
+    except Exception:  # Reset the state, so that every request reports invalid settings, not only the first.
         stop()
         raise
 
 
-def _start(alias: str, running: ExitStack) -> Relay:
+def _start_relay(alias: str, stack: ExitStack) -> Relay:
     from pillarbox.cli.pruning import BackgroundPruner
     from pillarbox.config import load
 
-    config = load({"database": engines.name_of(alias)}, os.environ, application=engines.command_settings()).config
-    relay = running.enter_context(build_relay(config))
-    if config.relay.listen and connections[alias].vendor == "postgresql":
-        running.enter_context(listening(engines.standalone_engine(alias), relay.wake))
-    running.enter_context(BackgroundPruner(config).running())
-    return running.enter_context(relay.started())
+    config = load(
+        {"database": engines.engine_import_path(alias)}, os.environ, application=engines.command_settings()
+    ).config
+    relay = stack.enter_context(build_relay(config))
+    if config.relay.listen and dialect_of(connections[alias].vendor).has_notify:
+        stack.enter_context(listening(engines.standalone_engine(alias), relay.wake))
+    stack.enter_context(BackgroundPruner(config).running())
+    return stack.enter_context(relay.started())
 
 
 def stop() -> None:
-    """Let the relays of this process hand their partitions over."""
+    """Stop this process's relays, which release their partitions to other relays."""
     if worker := _by_process.pop(os.getpid(), None):
-        worker.running.close()
+        worker.stack.close()
 
 
-def with_lifespan(application: Asgi) -> Asgi:
-    """For ``RUN_RELAY`` under ASGI: ``application = with_lifespan(get_asgi_application())``.
+def with_lifespan(application: AsgiApplication) -> AsgiApplication:
+    """Start and stop the ``RUN_RELAY`` relays with the ASGI server.
 
-    Django has no lifespan, and uvicorn ends without ``atexit``: the relay's partitions would wait for their lease.
+    Django does not support the ASGI lifespan protocol, and uvicorn exits without running ``atexit`` handlers. Without
+    this wrapper, other relays could take over the partitions only after their leases expire.
+
+    Args:
+        application: Django's ASGI application.
+
+    Returns:
+        An ASGI application that handles lifespan messages and passes everything else on.
+
+    Example:
+        In ``asgi.py``::
+
+            application = with_lifespan(get_asgi_application())
     """
 
     async def serve(scope: Any, receive: Any, send: Any) -> None:
@@ -89,12 +116,12 @@ def with_lifespan(application: Asgi) -> Asgi:
             await application(scope, receive, send)
             return
         for step in (start, stop):
-            asked = await receive()
+            message = await receive()
             try:
                 await asyncio.to_thread(step)
-            except PillarboxError as error:  # raised, it would only mean that there is no lifespan
-                await send({"type": f"{asked['type']}.failed", "message": str(error)})
+            except PillarboxError as error:  # The server would take an exception to mean "lifespan not supported".
+                await send({"type": f"{message['type']}.failed", "message": str(error)})
                 return
-            await send({"type": f"{asked['type']}.complete"})
+            await send({"type": f"{message['type']}.complete"})
 
     return serve

@@ -1,4 +1,4 @@
-"""For an application's tests: the events that its code added, and empty tables after a TransactionTestCase."""
+"""Helpers for a Django project's tests: capture the added events, and empty Pillarbox's tables."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from django.db import transaction
 
 from pillarbox.db.schema import inbox_metadata, outbox_meta, outbox_metadata, outbox_partition, outbox_relay
 from pillarbox.django import conf, outbox
-from pillarbox.django.transactions import joined
+from pillarbox.django.transactions import borrow_connection
 from pillarbox.outbox.sql.insert import ConnectionExecutor, Row, find_stored_ids
-from pillarbox.testing.recorder import OutboxRecorder, Stored, stored_of
+from pillarbox.testing.recorder import OutboxRecorder, StoredEvent, parse_stored_event
 
 
 class DjangoRecorder(OutboxRecorder):
-    """Nothing commits in a TestCase, so an event counts as committed while it is in the table."""
+    """Treats an event as committed while it is in the table, because a TestCase never really commits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -24,39 +24,44 @@ class DjangoRecorder(OutboxRecorder):
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        outbox.written.connect(self._note)
+        outbox.rows_written.connect(self._on_rows_written)
         try:
             with super().listening():
                 yield
         finally:
-            outbox.written.disconnect(self._note)
+            outbox.rows_written.disconnect(self._on_rows_written)
 
-    def _note(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
+    def _on_rows_written(self, sender: str, rows: Sequence[Row], **_: Any) -> None:
         self._written += [(sender, row) for row in rows]
 
-    def _events(self) -> list[Stored]:
-        last = {(alias, row.message.event_id): row for alias, row in self._written}
-        there: set[tuple[str, str]] = set()
-        for alias in {alias for alias, _ in last}:
-            with joined(alias) as connection:
-                there |= {
-                    (alias, one) for one in find_stored_ids(ConnectionExecutor(connection), [one for _, one in last])
-                }
-        return super()._events() + [
-            stored_of(*row.message, row.more_destinations) for key, row in last.items() if key in there
+    def _get_events(self) -> list[StoredEvent]:
+        rows = {(alias, row.message.event_id): row for alias, row in self._written}
+        event_ids = [event_id for _, event_id in rows]
+        stored: set[tuple[str, str]] = set()
+        for alias in {alias for alias, _ in rows}:
+            with borrow_connection(alias) as connection:
+                stored |= {(alias, event_id) for event_id in find_stored_ids(ConnectionExecutor(connection), event_ids)}
+        return super()._get_events() + [
+            parse_stored_event(*row.message, row.more_destinations) for key, row in rows.items() if key in stored
         ]
 
 
 @contextmanager
 def captured_events() -> Iterator[OutboxRecorder]:
-    """The events that are added in the block and not rolled back, in any kind of test case and without a broker::
+    """Capture the events that are added in the block and not rolled back.
 
-        with captured_events() as events:
-            place_order()
-        events.one(OrderPlaced)
-        events.deliver_to(stock)
+    This works in every kind of Django test case and needs no broker.
 
-    See :class:`.OutboxRecorder`.
+    Yields:
+        A :class:`pillarbox.testing.OutboxRecorder`, which you can still use after the block.
+
+    Example:
+        In a test method::
+
+            with captured_events() as events:
+                place_order()
+            events.one(OrderPlaced)
+            events.deliver_to(stock)
     """
     recorder = DjangoRecorder()
     with recorder.listening():
@@ -64,9 +69,19 @@ def captured_events() -> Iterator[OutboxRecorder]:
 
 
 def clear_tables(using: conf.Using = None) -> None:
-    """Delete all events and inbox marks, which a TransactionTestCase leaves: ``self.addCleanup(clear_tables)``."""
+    """Delete all events and inbox records. A TransactionTestCase does not flush these tables by itself.
+
+    Args:
+        using: A database alias, or a model that the routers map to a database. Defaults to the routers' choice.
+
+    Example:
+        In a TransactionTestCase::
+
+            def setUp(self):
+                self.addCleanup(clear_tables)
+    """
     alias = conf.resolve_alias(using)
-    with transaction.atomic(alias), joined(alias) as connection:
+    with transaction.atomic(alias), borrow_connection(alias) as connection:
         for table in (*outbox_metadata.sorted_tables, *inbox_metadata.sorted_tables):
             if table not in (outbox_meta, outbox_partition, outbox_relay):
                 connection.execute(table.delete())

@@ -1,4 +1,9 @@
-"""The caller's ``atomic`` block, or the reason why nothing may be written."""
+"""Check the caller's ``atomic`` block, and run SQLAlchemy statements on Django's own connection.
+
+Pillarbox's SQL uses SQLAlchemy Core. This module provides engines that borrow the current thread's Django connection.
+In :func:`atomic_engine`, begin, commit and rollback enter and exit ``transaction.atomic()``. The ORM therefore shares
+the transaction, ``on_commit`` works, and inside a ``TestCase`` the transaction is a savepoint.
+"""
 
 from __future__ import annotations
 
@@ -18,174 +23,172 @@ from pillarbox.django import conf
 from pillarbox.django.engines import url_of
 from pillarbox.errors import EngineMismatchError, NoTransactionError, SessionClosedError, TransactionAbortedError
 
+_BLOCK_KEY: Final = "pillarbox.atomic"
+
 
 class OutsideAtomicError(NoTransactionError, TransactionManagementError):
-    """There is no ``atomic`` block on this database."""
+    """No ``atomic`` block is open on this database."""
 
 
 class BrokenAtomicError(TransactionAbortedError, TransactionManagementError):
-    """The ``atomic`` block is going to be rolled back."""
+    """The ``atomic`` block will be rolled back because of an earlier error."""
 
 
-def in_atomic(using: conf.Using, call: str) -> Any:
-    """Django's connection. Raises PB-001, PB-020, PB-021, PB-022 or PB-029, which name ``call``."""
-    conf.current()  # reports wrong settings first
-    django = connections[conf.resolve_alias(using)]
-    if not is_atomic(django):
-        raise _outside(django, call)
-    # Any open transaction may hold the business write, also on a database without an outbox. Statements cannot tell:
-    # the write may come after this call, or be hidden in a SELECT that calls a function.
-    if using is None and len(several := _find_atomic_aliases()) > 1:
+def require_atomic(using: conf.Using, call_name: str) -> Any:
+    """Return Django's connection if it is in a usable ``atomic`` block, or raise an error that names ``call_name``."""
+    conf.current()  # Report invalid settings first.
+    db = connections[conf.resolve_alias(using)]
+    if not is_atomic(db):
+        raise _outside_atomic_error(db, call_name)
+    # Any open transaction may contain the business data, even on a database without an outbox. Inspecting statements
+    # would not help, because the write may come after this call or be hidden in a SELECT that calls a function.
+    if using is None and len(aliases := _find_atomic_aliases()) > 1:
         raise EngineMismatchError(
-            f"{call} is inside transactions on {' and '.join(several)}, which commit apart.",
-            fix="Say which one has the rows: using=order, or using=its alias.",
+            f"{call_name} is inside transactions on {' and '.join(aliases)}, which commit separately.",
+            fix="Name the database that your data is written to: pass using=order, or using='alias'.",
         )
-    if django.closed_in_transaction:
+    if db.closed_in_transaction:
         raise SessionClosedError(
-            f"The connection to {django.alias!r} was closed inside atomic().", fix="Close it after the block."
+            f"The connection to {db.alias!r} was closed inside atomic().", fix="Close it after the block."
         )
-    if django.needs_rollback:
+    if db.needs_rollback:
         raise BrokenAtomicError(
-            f"{call} is inside an atomic() block that an earlier error has broken; it will be rolled back.",
+            f"{call_name} is inside an atomic() block that an earlier error has broken, so it will be rolled back.",
             fix="Catch database errors around an inner transaction.atomic(), not inside it.",
         )
-    return django
+    return db
 
 
-def is_atomic(django: Any) -> bool:
-    """The block around a TestCase does not count, as for ``durable=True``: production will not have it."""
-    return bool(django.atomic_blocks) and not django.atomic_blocks[-1]._from_testcase
+def is_atomic(db: Any) -> bool:
+    """Return True inside ``atomic``. Like ``durable=True``, ignore a TestCase's block, which production lacks."""
+    return bool(db.atomic_blocks) and not db.atomic_blocks[-1]._from_testcase
 
 
 def _find_atomic_aliases() -> list[str]:
-    return [django.alias for django in connections.all(initialized_only=True) if is_atomic(django)]
+    return [db.alias for db in connections.all(initialized_only=True) if is_atomic(db)]
 
 
-def _outside(django: Any, call: str) -> OutsideAtomicError:
-    fix = "Put it and the writes into one `with transaction.atomic():` (in async code, within sync_to_async)."
+def _outside_atomic_error(db: Any, call_name: str) -> OutsideAtomicError:
+    fix = "Put the call and your writes in one `with transaction.atomic():` (in async code, inside sync_to_async)."
     if others := _find_atomic_aliases():
-        fix = f"The open transaction is on {others[0]!r}: if the rows are there, pass using={others[0]!r}."
-    tested = " (that of the TestCase does not count)" if django.in_atomic_block else ""
+        fix = f"The open transaction is on {others[0]!r}. If your data is written there, pass using={others[0]!r}."
+    hint = " (the TestCase's own block does not count)" if db.in_atomic_block else ""
     return OutsideAtomicError(
-        f"{call} is outside transaction.atomic() on {django.alias!r}{tested}: it would commit apart from your rows.",
+        f"{call_name} is outside transaction.atomic() on {db.alias!r}{hint}, so it would not commit with your data.",
         fix=fix,
     )
 
 
-# JOINED Our SQL on Django's own connection. Django stays its owner: a transaction of ours is an ``atomic`` block.
-# JOINED
-# JOINED The store speaks SQLAlchemy Core. Here it gets an engine whose connection is that of Django in the same thread,
-# and JOINED whose begin, commit and rollback enter and leave ``transaction.atomic``. So the ORM shares the transaction,
-# JOINED ``on_commit`` works, and within a ``TestCase`` it is a savepoint.
-_BLOCK: Final = "pillarbox.atomic"
-
-
+# SQLAlchemy on Django's connection ------------------------------------------------------------------------------------
 def atomic_engine(alias: str) -> Engine:
-    """An engine each of whose transactions is an ``atomic`` block."""
-    return _engine(alias, url_of(alias), _Atomic)
+    """Return an engine whose transactions are ``atomic`` blocks on Django's connection."""
+    return _create_engine(alias, url_of(alias), _AtomicMixin)
 
 
 @contextmanager
-def joined(alias: str) -> Iterator[Connection]:
-    """Django's connection as it is, within its transaction if it has one; errors are Django's."""
+def borrow_connection(alias: str) -> Iterator[Connection]:
+    """Wrap Django's connection without changing its transaction state. Errors are raised as Django's exceptions."""
     try:
-        with _engine(alias, url_of(alias), _Joined).connect() as connection:
+        with _create_engine(alias, url_of(alias), _BorrowedConnectionMixin).connect() as connection:
             yield connection
     except DBAPIError as error:
         with connections[alias].wrap_database_errors:
             raise error.orig or error from None
 
 
-class _Joined:
-    """Mixed into a dialect: it neither ends transactions, nor changes or closes the connection."""
+class _BorrowedConnectionMixin:
+    """Keeps a SQLAlchemy dialect from ending transactions and from reconfiguring or closing the connection."""
 
     alias: str
 
-    def _nothing(self, *_: Any) -> None: ...
+    def _do_nothing(self, *_: Any) -> None: ...
 
-    do_begin = do_commit = do_rollback = do_close = do_terminate = _nothing
-    set_isolation_level = reset_isolation_level = _nothing
+    do_begin = do_commit = do_rollback = do_close = do_terminate = _do_nothing
+    set_isolation_level = reset_isolation_level = _do_nothing
 
 
-class _Atomic(_Joined):
+class _AtomicMixin(_BorrowedConnectionMixin):
+    """Makes a SQLAlchemy dialect enter and exit ``atomic`` instead of beginning and ending transactions."""
+
     def do_begin(self, pooled: Any) -> None:
         block, outermost = transaction.atomic(self.alias), not connections[self.alias].in_atomic_block
-        with _drivers_errors():
+        with _unwrap_driver_errors():
             block.__enter__()
-        pooled.info[_BLOCK] = block, outermost
+        pooled.info[_BLOCK_KEY] = block, outermost
 
     def do_commit(self, pooled: Any) -> None:
-        with _drivers_errors():
-            _leave(pooled.info, None)
+        with _unwrap_driver_errors():
+            _exit_atomic(pooled.info, None)
 
     def do_rollback(self, pooled: Any) -> None:
-        with _drivers_errors():
-            _leave(pooled.info, Exception)
+        with _unwrap_driver_errors():
+            _exit_atomic(pooled.info, Exception)
 
 
-def _leave(info: dict[str, Any], failure: type[Exception] | None) -> None:
-    block, outermost = info.pop(_BLOCK, (None, False))
+def _exit_atomic(info: dict[str, Any], failure: type[Exception] | None) -> None:
+    block, outermost = info.pop(_BLOCK_KEY, (None, False))
     if block is None:
         return
     try:
         block.__exit__(failure, None, None)
     finally:
         if outermost and connections[block.using].in_atomic_block:
-            # An inner block was never left, as after an interrupt. No later block would ever commit.
+            # An inner block was never exited, for example after an interrupt. On this connection, no later block would
+            # ever commit, so discard it.
             abandoned = connections[block.using]
             del connections[block.using]
             abandoned.close()
 
 
 @contextmanager
-def _drivers_errors() -> Iterator[None]:
-    """SQLAlchemy tells an outage from a mistake by the driver's own error, which Django has wrapped."""
+def _unwrap_driver_errors() -> Iterator[None]:
+    """Raise the driver's error instead of Django's wrapper, because SQLAlchemy needs it to recognize a disconnect."""
     try:
         yield
     except Error as error:
         raise error.__cause__ or error from None
 
 
-class _Parsed(DATETIME):
-    """On SQLite, Django's connections have made a datetime of the text already."""
+class _ParsedDateTime(DATETIME):
+    """A SQLite timestamp type that skips parsing, because Django's connections already return datetime objects."""
 
     def result_processor(self, *_: Any) -> None:
         return None
 
 
 @cache
-def _engine(alias: str, url: URL, mixin: type[_Joined]) -> Engine:
+def _create_engine(alias: str, url: URL, mixin: type[_BorrowedConnectionMixin]) -> Engine:
     base: Any = url.get_dialect()
-    own = {"alias": alias, "supports_statement_cache": True}
+    attributes = {"alias": alias, "supports_statement_cache": True}
     if base.name == "sqlite":
-        own["colspecs"] = base.colspecs | {DateTime: _Parsed}
+        attributes["colspecs"] = base.colspecs | {DateTime: _ParsedDateTime}
     options = {"use_native_hstore": False} if base.name == "postgresql" else {}
-    dialect = type(base.__name__, (mixin, base), own)(dbapi=base.import_dbapi(), **options)
-    first = threading.Lock()
-    known = threading.Event()
+    dialect = type(base.__name__, (mixin, base), attributes)(dbapi=base.import_dbapi(), **options)
+    lock = threading.Lock()
+    initialized = threading.Event()
 
     def connect() -> Any:
-        django = connections[alias]
-        with _drivers_errors():
-            if django.connection is not None and not django.in_atomic_block and not django.is_usable():
-                django.close()
-            django.cursor().close()  # connects, and is where backends for tenants set the search_path
-        return django.connection
+        db = connections[alias]
+        with _unwrap_driver_errors():
+            if db.connection is not None and not db.in_atomic_block and not db.is_usable():
+                db.close()
+            db.cursor().close()  # Connects if necessary. Multi-tenant backends also set the search_path here.
+        return db.connection
 
     engine = Engine(NullPool(connect, dialect=dialect), dialect, url, hide_parameters=True)
 
     @event.listens_for(engine, "engine_connect")
-    def ask_the_server(connection: Connection) -> None:
-        with first:
-            if not known.is_set():
+    def initialize_dialect(connection: Connection) -> None:
+        with lock:
+            if not initialized.is_set():
                 with connection.begin():
                     dialect.initialize(connection)
-                known.set()
+                initialized.set()
 
     @event.listens_for(engine, "invalidate")
-    def leave(_driver: object, record: Any, _error: object) -> None:
-        if _BLOCK in record.info:
+    def exit_atomic_on_invalidate(_driver: object, record: Any, _error: object) -> None:
+        if _BLOCK_KEY in record.info:
             connections[alias].close()
-            _leave(record.info, Exception)
+            _exit_atomic(record.info, Exception)
 
     return engine

@@ -75,7 +75,7 @@ def _check_unique_ids(drafts: Sequence[Draft]) -> None:
         return
     ((duplicate_id, _),) = Counter(draft.id for draft in drafts).most_common(1)
     raise InvalidEventError(
-        f"The event id {duplicate_id} is in the list twice.", fix="Omit the IDs, or give each event a unique ID."
+        f"An event ID is in the list twice: {duplicate_id}.", fix="Omit the IDs, or give each event a unique ID."
     )
 
 

@@ -1,4 +1,4 @@
-"""Whether each event had its effect exactly once, asked of the rows that it left."""
+"""An assertion that each event took effect exactly once, based on the rows that its handler wrote."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from sqlalchemy.orm import InstrumentedAttribute, Session
 from pillarbox.errors import SessionTypeError
 
 Effects = Select[Any] | ColumnElement[Any] | InstrumentedAttribute[Any] | FromClause | type[Any]
-_LISTED = 10  # ids of each kind in the message
-_PAUSE = 0.02  # seconds between two looks
+_MAX_LISTED_IDS = 10  # per category in the failure message
+_POLL_INTERVAL = 0.02  # seconds
 
 
 def assert_exactly_once_effect(
@@ -25,57 +25,71 @@ def assert_exactly_once_effect(
     *,
     within: float = 0.0,
 ) -> None:
-    """Assert that the effect rows name each of the ``expected`` events once, and no other event.
+    """Assert that each expected event has exactly one effect row, and that no other event has one.
 
-    ``effects`` says where the event ids of the effects are: a column (``payment.c.event_id``, ``Payment.event_id``), a
-    select of one column, or a table or mapped class with ``event_id``. Ids may be UUIDs, text or 16 bytes on either
-    side.
-    ``within`` waits so many seconds for effects that are still missing; a doubled or foreign one fails at once.
+    Event IDs can be UUIDs, strings or 16 bytes, both in the database and in ``expected``.
 
-    Raises AssertionError, which names what is missing, doubled and foreign.
+    Args:
+        database: The engine, connection or session to query.
+        effects: Where the effect rows store their event ID: a column (``Payment.event_id``), a select of one column, or
+            a table or mapped class that has an ``event_id`` column.
+        expected: The IDs of the events that should have taken effect.
+        within: How long to wait for missing effects, in seconds. A duplicated or unexpected effect fails immediately.
+            Defaults to 0.
+
+    Raises:
+        AssertionError: Some effects are missing, duplicated or unexpected. The message lists them.
+        SessionTypeError: ``database`` is async or has another unsupported type (PB-027).
+
+    Example:
+        After the consumer has been started::
+
+            queued = place_order()
+            assert_exactly_once_effect(engine, Payment.event_id, [queued.id], within=10)
     """
     __tracebackhide__ = True
-    wanted = {_id(one) for one in expected}
-    query = _query(effects)
+    expected_ids = {_normalize_id(event_id) for event_id in expected}
+    query = _build_query(effects)
     deadline = time.monotonic() + within
     while True:
-        found = Counter(_id(one) for one in _read(database, query))
-        missing = sorted(wanted - found.keys())
-        if found.keys() - wanted or any(count > 1 for count in found.values()):
+        counts = Counter(_normalize_id(event_id) for event_id in _read_ids(database, query))
+        missing = sorted(expected_ids - counts.keys())
+        if counts.keys() - expected_ids or any(count > 1 for count in counts.values()):
             break
         if not missing:
             return
         if time.monotonic() >= deadline:
             break
-        time.sleep(_PAUSE)
-    raise AssertionError(_message(wanted, found))
+        time.sleep(_POLL_INTERVAL)
+    raise AssertionError(_format_failure(expected_ids, counts))
 
 
-def _message(wanted: set[str], found: Counter[str]) -> str:
-    once = sum(found[one] == 1 for one in wanted)
-    lines = [f"{once} of {len(wanted)} events had their effect exactly once."]
-    lines += _listed("missing", sorted(wanted - found.keys()))
-    lines += _listed("doubled", [f"{one} ({found[one]} times)" for one in sorted(wanted) if found[one] > 1])
-    lines += _listed("foreign", [f"{one} ({found[one]} times)" for one in sorted(found.keys() - wanted)])
+def _format_failure(expected_ids: set[str], counts: Counter[str]) -> str:
+    once = sum(counts[event_id] == 1 for event_id in expected_ids)
+    lines = [f"{once} of {len(expected_ids)} events had their effect exactly once."]
+    lines += _format_ids("missing", sorted(expected_ids - counts.keys()))
+    duplicated = [event_id for event_id in sorted(expected_ids) if counts[event_id] > 1]
+    for category, ids in (("duplicated", duplicated), ("unexpected", sorted(counts.keys() - expected_ids))):
+        lines += _format_ids(category, [f"{event_id} ({counts[event_id]} times)" for event_id in ids])
     return "\n".join(lines)
 
 
-def _listed(kind: str, ids: list[str]) -> list[str]:
+def _format_ids(kind: str, ids: list[str]) -> list[str]:
     if not ids:
         return []
-    more = f", and {len(ids) - _LISTED} more" if len(ids) > _LISTED else ""
-    return [f"  {kind} ({len(ids)}): {', '.join(ids[:_LISTED])}{more}"]
+    more = f", and {len(ids) - _MAX_LISTED_IDS} more" if len(ids) > _MAX_LISTED_IDS else ""
+    return [f"  {kind} ({len(ids)}): {', '.join(ids[:_MAX_LISTED_IDS])}{more}"]
 
 
-def _query(effects: Effects) -> Select[Any]:
+def _build_query(effects: Effects) -> Select[Any]:
     if isinstance(effects, Select):
         return effects
     if isinstance(effects, type):
-        return select(effects.event_id)  # a mapped class; selected as it is, it would give whole rows
+        return select(effects.event_id)  # Selecting the mapped class itself would return whole objects.
     return select(effects.c.event_id) if isinstance(effects, FromClause) else select(effects)
 
 
-def _read(database: Engine | Connection | Session, query: Select[Any]) -> list[Any]:
+def _read_ids(database: Engine | Connection | Session, query: Select[Any]) -> list[Any]:
     if isinstance(database, Engine):
         with database.connect() as connection:
             return list(connection.scalars(query))
@@ -86,8 +100,8 @@ def _read(database: Engine | Connection | Session, query: Select[Any]) -> list[A
     )
 
 
-def _id(value: object) -> str:
-    """One text for every form of a UUID; anything else as it is."""
+def _normalize_id(value: object) -> str:
+    """Return the canonical string for any form of a UUID, and ``str(value)`` for other values."""
     if isinstance(value, bytes) and len(value) == 16:
         return str(UUID(bytes=value))
     try:

@@ -1,9 +1,16 @@
-"""Faults at named points: kill this process there, raise an error there, or hold a thread there.
+"""Inject faults at fault points: raise an error, stall a thread, or kill the process.
 
-The points are those of :data:`pillarbox.faultpoints.POINTS`, and your own: ``reach("shop.paid")`` in your code names
-one. Each fault hits one passage, the first unless ``times`` says another, in whatever thread makes it. A block that
-ends without its point having been reached raises :class:`FaultPointNotReachedError`: a fault that never came proves
-nothing.
+Pillarbox's own points are in ``FAULT_POINTS``, and ``reach("shop.paid")`` defines one in your code. A fault triggers
+once, in whichever thread reaches the point. If a block ends without reaching it, FaultPointNotReachedError is raised,
+so that a test cannot pass without its fault.
+
+This module can also run an unmodified Python program with a fault::
+
+    python -m pillarbox.testing.faults --kill-at relay.after-confirm -m pillarbox relay --database … --broker …
+    python -m pillarbox.testing.faults --stop-at outbox.after-commit:3 shop.py
+
+``--kill-at`` sends SIGKILL. ``--stop-at`` sends SIGSTOP, and the parent process resumes the program with SIGCONT.
+``:3`` triggers the fault the third time that the point is reached.
 """
 
 from __future__ import annotations
@@ -20,130 +27,169 @@ from typing import Final
 
 from pillarbox import faultpoints
 from pillarbox.errors import FaultPointNotReachedError, LabError
-from pillarbox.faultpoints import reach
 
 SIGKILL: Final = 9
-"""By its number: Windows has no name for it, and ends the process all the same."""
+"""The signal's number, because Windows has no ``signal.SIGKILL``. The number still ends the process there."""
 
-_STALLED = 60.0  # seconds after which a held thread goes on by itself: a test must not hang
+_MAX_STALL = 60.0  # Seconds after which a stalled thread resumes by itself, so that a test cannot hang.
 
 
 class PointFault:
-    """What is done at one passage of a point, as a hook for :func:`pillarbox.faultpoints.attach`."""
+    """A hook for :func:`pillarbox.faultpoints.attach` that runs an action the n-th time a point is reached."""
 
-    def __init__(self, point: str, act: Callable[[], object], times: int = 1) -> None:
+    def __init__(self, point: str, action: Callable[[], object], times: int = 1) -> None:
         self.point = point
-        self._act = act
-        self._left = times
+        self._action = action
+        self._remaining = times
         self._lock = threading.Lock()
         self._reached = threading.Event()
 
     @property
     def reached(self) -> bool:
-        """Whether the fault has come."""
+        """True if the fault has been triggered."""
         return self._reached.is_set()
 
     def wait(self, seconds: float = 10.0) -> None:
-        """Wait until it has come; FaultPointNotReachedError (PB-111) when it does not in time."""
+        """Wait until the fault is triggered, or raise FaultPointNotReachedError (PB-111) after ``seconds``."""
         if not self._reached.wait(seconds):
             raise FaultPointNotReachedError(f"{self.point} was not reached within {seconds:g} s.")
 
     def __call__(self, name: str) -> None:
-        """The point ``name`` is passed."""
         if name != self.point:
             return
         with self._lock:
-            self._left -= 1
-            hit = self._left == 0
-        if hit:
+            self._remaining -= 1
+            triggered = self._remaining == 0
+        if triggered:
             self._reached.set()
-            self._act()
+            self._action()
 
 
-def signal_at(point: str, number: int, times: int = 1) -> PointFault:
-    """This process sends itself a signal in the very statement that passes the point: it is hit there, nowhere else."""
-    return PointFault(point, lambda: os.kill(os.getpid(), number), times)
+def signal_at(point: str, signal_number: int, times: int = 1) -> PointFault:
+    """Return a fault that signals this process. The signal is sent from the point itself, so the timing is exact."""
+    return PointFault(point, lambda: os.kill(os.getpid(), signal_number), times)
 
 
 class StalledThread(PointFault):
-    """A thread is held at the point until :meth:`go`, or the end of the block."""
+    """A fault that blocks the thread at the point until :meth:`resume` is called or the block ends."""
 
     def __init__(self, point: str, times: int = 1) -> None:
-        self._going = threading.Event()
-        super().__init__(point, lambda: self._going.wait(_STALLED), times)
+        self._resumed = threading.Event()
+        super().__init__(point, lambda: self._resumed.wait(_MAX_STALL), times)
 
-    def go(self) -> None:
-        """Let it go on."""
-        self._going.set()
+    def resume(self) -> None:
+        """Let the stalled thread continue."""
+        self._resumed.set()
 
 
 @contextmanager
 def fail_at(point: str, error: BaseException | type[BaseException], *, times: int = 1) -> Iterator[PointFault]:
-    """Within the block, raise ``error`` where ``point`` is reached, as the code around it would.
+    """Raise an error at a fault point while the block runs.
 
-    >>> from pillarbox.testing.faults import fail_at, reach
-    >>> with fail_at("shop.paid", ConnectionError("gone")) as fault:
-    ...     try:
-    ...         reach("shop.paid")
-    ...     except ConnectionError as error:
-    ...         print(error, fault.reached)
-    gone True
+    Args:
+        point: The name of the fault point.
+        error: The exception, or exception class, to raise.
+        times: Trigger the fault when the point is reached for the n-th time. Defaults to 1.
+
+    Yields:
+        The fault. Its ``reached`` attribute is True once it has triggered, and ``wait(seconds)`` waits for that.
+
+    Raises:
+        FaultPointNotReachedError: The block ended before the fault was triggered (PB-111).
+
+    Example:
+        >>> from pillarbox.testing import fail_at, reach
+        >>> with fail_at("shop.paid", ConnectionError("reset")) as fault:
+        ...     try:
+        ...         reach("shop.paid")
+        ...     except ConnectionError as error:
+        ...         print(error, fault.reached)
+        reset True
     """
 
     def fail() -> None:
         raise error
 
-    with _attached(PointFault(point, fail, times)) as fault:
+    with _inject(PointFault(point, fail, times)) as fault:
         yield fault
 
 
 @contextmanager
 def stall_at(point: str, *, times: int = 1) -> Iterator[StalledThread]:
-    """Within the block, hold the thread that reaches ``point`` until ``go()``; ``wait()`` waits until it is there.
+    """Block the thread that reaches a fault point, until ``resume()`` is called, the block ends or 60 s have passed.
 
-    The thread goes on at the end of the block in any case, and after 60 s.
+    Args:
+        point: The name of the fault point.
+        times: Trigger the fault when the point is reached for the n-th time. Defaults to 1.
+
+    Yields:
+        The fault. ``wait(seconds)`` waits until a thread is stalled, and ``resume()`` lets it continue.
+
+    Raises:
+        FaultPointNotReachedError: The block ended before the fault was triggered (PB-111).
+
+    Example:
+        >>> from pillarbox.testing import reach, stall_at
+        >>> with stall_at("shop.paid") as stalled:
+        ...     threading.Thread(target=reach, args=["shop.paid"]).start()
+        ...     stalled.wait()  # Inspect the database here, while the thread is stalled.
+        ...     stalled.resume()
     """
     stalled = StalledThread(point, times)
-    with _attached(stalled):
+    with _inject(stalled):
         try:
             yield stalled
         finally:
-            stalled.go()
+            stalled.resume()
 
 
 @contextmanager
 def kill_at(point: str, *, times: int = 1) -> Iterator[PointFault]:
-    """Within the block, SIGKILL **this process** where ``point`` is reached: nothing is flushed, closed or rolled back.
+    """Kill **this process** with SIGKILL at a fault point. Nothing is flushed, closed or rolled back.
 
-    For a process of its own (``multiprocessing``, a script); refused with LabError (PB-100) in the process that runs
-    pytest. To kill a program without changing it, start it with ``python -m pillarbox.testing.faults``.
+    Use it in a child process or a script. To kill an unmodified program, use ``python -m pillarbox.testing.faults``.
+
+    Args:
+        point: The name of the fault point.
+        times: Trigger the fault when the point is reached for the n-th time. Defaults to 1.
+
+    Yields:
+        The fault.
+
+    Raises:
+        LabError: This is the process that runs pytest (PB-100).
+        FaultPointNotReachedError: The block ended before the fault was triggered (PB-111).
+
+    Example:
+        As the target of a ``multiprocessing.Process``::
+
+            def crash_after_commit():
+                with kill_at("outbox.after-commit"):
+                    place_order()
     """
     if "pytest" in sys.modules and multiprocessing.parent_process() is None:
         raise LabError(
             "kill_at would kill the test run itself.",
             fix="Use it in a child process, or start the program with python -m pillarbox.testing.faults.",
         )
-    with _attached(signal_at(point, SIGKILL, times)) as fault:
+    with _inject(signal_at(point, SIGKILL, times)) as fault:
         yield fault
 
 
 @contextmanager
-def _attached(fault: PointFault) -> Iterator[PointFault]:
+def _inject(fault: PointFault) -> Iterator[PointFault]:
     def hook(name: str) -> None:
-        if before is not None:
-            before(name)
+        if previous_hook is not None:
+            previous_hook(name)
         fault(name)
 
-    before = faultpoints.attach(hook)
+    previous_hook = faultpoints.attach(hook)
     try:
         yield fault
     finally:
-        faultpoints.attach(before)
+        faultpoints.attach(previous_hook)
     if not fault.reached:
         raise FaultPointNotReachedError(f"{fault.point} was never reached, so there was no fault.")
-
-
-__all__ = ["SIGKILL", "PointFault", "StalledThread", "fail_at", "kill_at", "reach", "signal_at", "stall_at"]
 
 
 _USAGE: Final = (
@@ -152,13 +198,13 @@ _USAGE: Final = (
 
 
 def main(arguments: list[str]) -> None:
-    """Attach the fault and become the program."""
+    """Attach the fault, then run the program in this process."""
     if len(arguments) < 3 + (arguments[2:3] == ["-m"]) or arguments[0] not in ("--kill-at", "--stop-at"):
         sys.exit(_USAGE)
     point, _, times = arguments[1].partition(":")
-    _refuse_misspelt(point)
-    number = SIGKILL if arguments[0] == "--kill-at" else signal.SIGSTOP
-    faultpoints.attach(signal_at(point, number, int(times or 1)))
+    _check_point_name(point)
+    signal_number = SIGKILL if arguments[0] == "--kill-at" else signal.SIGSTOP
+    faultpoints.attach(signal_at(point, signal_number, int(times or 1)))
     if arguments[2] == "-m":
         sys.argv = arguments[3:]
         runpy.run_module(arguments[3], run_name="__main__", alter_sys=True)
@@ -167,12 +213,11 @@ def main(arguments: list[str]) -> None:
         runpy.run_path(arguments[2], run_name="__main__")
 
 
-def _refuse_misspelt(point: str) -> None:
-    # Other programs may have points of any name; those of Pillarbox's own parts are all known, and one that is never
-    # reached would let a relay or a consumer run for ever.
-    parts = {one.partition(".")[0] for one in faultpoints.POINTS}
-    if point.partition(".")[0] in parts and point not in faultpoints.POINTS:
-        sys.exit(f"There is no point {point!r}; Pillarbox has {', '.join(faultpoints.POINTS)}.")
+def _check_point_name(point: str) -> None:
+    """Reject a misspelled Pillarbox point, which would let a relay or consumer run forever. Allow any other name."""
+    components = {name.partition(".")[0] for name in faultpoints.FAULT_POINTS}
+    if point.partition(".")[0] in components and point not in faultpoints.FAULT_POINTS:
+        sys.exit(f"There is no point {point!r}. Pillarbox's points are {', '.join(faultpoints.FAULT_POINTS)}.")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""The pytest plugin, found through the package's entry point: fixtures for users' tests.
+"""The pytest plugin, which enables test mode and provides fixtures. pytest finds it through an entry point.
 
-Everything is imported when a fixture is used, not before: pytest loads this module in every run of every project.
+pytest loads this module in every run of every project, so each fixture imports what it needs only when it is used.
 """
 
 from __future__ import annotations
@@ -13,36 +13,51 @@ from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
+from pillarbox import test_mode
+
 if TYPE_CHECKING:
     from pillarbox.testing.proxy import FaultProxy
     from pillarbox.testing.recorder import OutboxRecorder
 
 
 class MakeFaultProxy(Protocol):
-    """What the fixture ``fault_proxy`` gives: a proxy before ``host:port``, at a free port or the one to listen on."""
+    """The type of the ``fault_proxy`` fixture, which takes the same arguments as :class:`FaultProxy`."""
 
     def __call__(self, host: str, port: int, *, listen_on: int = 0) -> FaultProxy: ...
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Enable test mode before any ``conftest.py`` can import and start the application."""
+    pytest_configure(early_config)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Enable test mode until pytest exits. This hook also runs if a ``conftest.py`` loads the plugin."""
+    was_enabled = test_mode.enabled
+    config.add_cleanup(lambda: setattr(test_mode, "enabled", was_enabled))
+    test_mode.enable_test_mode()
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Where ``after_commit`` is in use, it works within the transaction in which a fixture keeps the test."""
+    """Make ``after_commit`` work inside an outer transaction that a fixture has opened and will roll back."""
     if "pillarbox.outbox.after_commit" in sys.modules:
-        from pillarbox.testing.rolled_back import treat_commits_as_final
+        from pillarbox.testing.recorder import treat_commits_as_final
 
         treat_commits_as_final(getattr(item, "funcargs", {}).values())
 
 
 @pytest.fixture
 def pillarbox_outbox() -> Iterator[OutboxRecorder]:
-    """The events that the code under test commits, and their delivery to consumers, without a broker::
+    """Record the events that the code under test commits, and deliver them to consumers without a broker::
 
         def test_order(pillarbox_outbox):
             create_order()
             assert pillarbox_outbox.committed(OrderCreated).one().payload.total == Decimal("19.90")
             pillarbox_outbox.deliver_to(consumer)
 
-    The code under test uses its own engine, with the tables in it (``pillarbox.install(engine)``); SQLite will do.
+    The code under test uses its own engine, which needs the tables (``pillarbox.install(engine)``). SQLite is enough.
     """
     from pillarbox.testing.recorder import OutboxRecorder
 
@@ -54,33 +69,34 @@ def pillarbox_outbox() -> Iterator[OutboxRecorder]:
 
 @pytest.fixture
 def fault_proxy() -> Iterator[MakeFaultProxy]:
-    """A factory of proxies that break connections to a real server; all are closed when the test ends::
+    """Return a factory for proxies that break connections to a real server. They close when the test ends::
 
-    def test_an_order_survives_a_lost_answer(fault_proxy):
-        proxy = fault_proxy("127.0.0.1", 5432)
-        engine = create_engine(proxy.through("postgresql+psycopg://shop@127.0.0.1:5432/shop"))
-        proxy.drop_responses()
-        …
+        def test_an_order_survives_a_lost_response(fault_proxy):
+            proxy = fault_proxy("127.0.0.1", 5432)
+            engine = create_engine(proxy.through("postgresql+psycopg://shop@127.0.0.1:5432/shop"))
+            proxy.drop_responses()
+
+    See :class:`pillarbox.testing.FaultProxy`.
     """
     from pillarbox.testing.proxy import FaultProxy
 
-    with ExitStack() as opened:
+    with ExitStack() as stack:
 
         def make(host: str, port: int, *, listen_on: int = 0) -> FaultProxy:
-            return opened.enter_context(FaultProxy(host, port, listen_on=listen_on))
+            return stack.enter_context(FaultProxy(host, port, listen_on=listen_on))
 
         yield make
 
 
 @pytest.fixture
 def assert_exactly_once_effect() -> Callable[..., None]:
-    """Assert that each event had its effect once, by the rows that it left, and no other event had one::
+    """Return a function that asserts that each event took effect exactly once::
 
         def test_every_order_is_paid_once(assert_exactly_once_effect):
             …
             assert_exactly_once_effect(engine, payment.c.event_id, event_ids, within=10)
 
-    See :func:`pillarbox.testing.exactly_once.assert_exactly_once_effect`.
+    See :func:`pillarbox.testing.assert_exactly_once_effect`.
     """
     from pillarbox.testing.exactly_once import assert_exactly_once_effect
 

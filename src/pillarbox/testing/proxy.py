@@ -1,19 +1,4 @@
-"""A TCP proxy that breaks connections in the ways that networks do, and understands nothing of what passes through it.
-
-It stands on 127.0.0.1 between a client and any server. What it can do to them:
-
-=================  ===================================================================================================
-``cut``            reset every connection now; new ones are accepted
-``cut_after``      reset every connection at a byte, in the one direction or the other
-``drop_responses``   requests arrive, answers do not: the client cannot know what the server has done
-``half_open``      the server has closed, the client is not told
-``freeze``         connections stay open, nothing passes; ``thaw`` lets all of it through
-``delay``          everything arrives later
-``blackhole``      who tries to connect gets no answer at all
-``refuse``         every connection is reset, and new ones as soon as they come
-``heal``           as new
-=================  ===================================================================================================
-"""
+"""A TCP proxy that simulates network faults between a client and any server. It does not parse the traffic."""
 
 from __future__ import annotations
 
@@ -30,40 +15,53 @@ from urllib.parse import urlsplit, urlunsplit
 
 from pillarbox.errors import ListenError, ProxyClosedError
 
-_PIECE = 65_536  # bytes read at once; a connection holds at most three of them for each direction
-_BACKLOG = 100  # connections that wait to be accepted
-_DEADLINE = 5.0  # seconds for a change to be in force
+_CHUNK_SIZE = 65_536  # Bytes per read. A connection buffers at most three chunks in each direction.
+_BACKLOG = 100  # The length of the listening socket's accept queue.
+_COMMAND_TIMEOUT = 5.0  # Seconds for the proxy's thread to apply a change.
+_CONNECT_TIMEOUT = 5.0  # Seconds to connect to the server.
+_DELIVERY_TIMEOUT = 1.0  # Seconds. On loopback, delivery takes microseconds unless the peer has stopped reading.
+_LINGER_RESET = struct.pack("ii", 1, 0)  # With SO_LINGER on and a timeout of 0, close() sends RST.
+_LINGER_OFF = struct.pack("ii", 0, 0)
 
 
 class Address(NamedTuple):
-    """Where a server listens, for a proxy in front of it."""
+    """The address of a server to put a proxy in front of."""
 
     host: str
     port: int
 
 
 class FaultProxy:
-    """Passes bytes between its own port and a server until told otherwise. Any thread may call its methods.
+    """A TCP proxy on 127.0.0.1 that forwards traffic to a server and injects network faults on request.
 
-    Each method returns when the change is in force. Faults add up until :meth:`heal`. Memory is bounded: who sends
-    faster than the other side reads has to wait.
+    Any thread can call its methods, and each returns once the change has taken effect. Faults accumulate until you call
+    :meth:`heal`. Memory use is bounded, because a sender has to wait for a slow receiver.
 
-    >>> with FaultProxy("127.0.0.1", 5432) as proxy:
-    ...     proxy.drop_responses()
-    ...     proxy.heal()
+    Args:
+        host: The server's host name. The server does not have to be running yet.
+        port: The server's port.
+        listen_on: The port for the proxy. Defaults to any free port.
+
+    Attributes:
+        port: The port on which the proxy listens.
+        sent: The number of bytes forwarded from clients to the server.
+        received: The number of bytes forwarded from the server to clients.
+        lost: The number of bytes from the server that were dropped. A value above 0 shows that the server responded.
+
+    Raises:
+        ListenError: The port ``listen_on`` is in use (PB-080).
+
+    Example:
+        >>> with FaultProxy("127.0.0.1", 5432) as proxy:
+        ...     url = proxy.through("postgresql+psycopg://shop@127.0.0.1:5432/shop")
+        ...     proxy.drop_responses()  # A COMMIT now reaches the server, but the client gets no response.
+        ...     proxy.heal()
     """
 
     def __init__(self, host: str, port: int, *, listen_on: int = 0) -> None:
-        """Listen on 127.0.0.1, at ``listen_on`` or a free port, for connections to ``host:port``.
-
-        The server need not be there yet. Raises :class:`ListenError` when the port is taken.
-        """
         self.sent = 0
-        """Bytes from clients that were handed to the server."""
         self.received = 0
-        """Bytes from the server that were handed to clients."""
         self.lost = 0
-        """Bytes from the server that no client will get: more than 0 says that it did answer."""
         self._target = (host, port)
         try:
             self._listener = socket.create_server(("127.0.0.1", listen_on), backlog=_BACKLOG)
@@ -71,11 +69,11 @@ class FaultProxy:
             raise ListenError(f"Cannot listen on 127.0.0.1:{listen_on}: {error.strerror}.") from error
         self._listener.setblocking(False)
         self.port: int = self._listener.getsockname()[1]
-        self._links: set[ProxiedConnection] = set()
-        self._answers_lost = self._refusing = False
+        self._connections: set[ProxiedConnection] = set()
+        self._dropping_responses = self._refusing = False
         self._delay = 0.0
-        self._left: dict[bool, int | None] = {True: None, False: None}  # bytes until the cut, by `answers`
-        self._plugs: list[socket.socket] = []  # they fill the queue of connections that wait to be accepted
+        self._bytes_until_cut: dict[bool, int | None] = {True: None, False: None}  # True is the response direction.
+        self._backlog_fillers: list[socket.socket] = []
         self._ready = threading.Event()
         name = f"fault-proxy-{self.port}"
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()), name=name, daemon=True)
@@ -84,85 +82,101 @@ class FaultProxy:
 
     @property
     def connections(self) -> int:
-        """How many connections are open through the proxy."""
-        return len(self._links)
+        """The number of open connections through the proxy."""
+        return len(self._connections)
 
     def through(self, url: str) -> str:
-        """``url`` with the proxy in the place of the server: user, path and options stay as they are.
+        """Rewrite a server's URL so that it points to the proxy.
 
-        It is for clients that go where they are told; one that asks a server for other addresses (Kafka) leaves again.
+        A client that discovers other addresses from the server, as Kafka clients do, will still bypass the proxy.
 
-        >>> with FaultProxy("db", 5432) as proxy:
-        ...     url = proxy.through("postgresql+psycopg://shop:secret@db:5432/shop?sslmode=disable")
-        >>> url.replace(str(proxy.port), "PORT")
-        'postgresql+psycopg://shop:secret@127.0.0.1:PORT/shop?sslmode=disable'
+        Args:
+            url: The server's URL.
+
+        Returns:
+            The URL with the proxy's host and port. The user, path and options are unchanged.
+
+        Example:
+            >>> with FaultProxy("db", 5432) as proxy:
+            ...     url = proxy.through("postgresql+psycopg://shop:secret@db:5432/shop?sslmode=disable")
+            >>> url.replace(str(proxy.port), "PORT")
+            'postgresql+psycopg://shop:secret@127.0.0.1:PORT/shop?sslmode=disable'
         """
         parts = urlsplit(url)
         user, at, _ = parts.netloc.rpartition("@")
         return urlunsplit(parts._replace(netloc=f"{user}{at}127.0.0.1:{self.port}"))
 
     def cut(self) -> None:
-        """Reset every connection. New ones are accepted."""
-        self._do(self._cut)
+        """Reset every open connection. New connections are still accepted."""
+        self._apply(self._cut)
 
-    def cut_after(self, count: int, *, answers: bool = False) -> None:
-        """Let ``count`` more bytes through, then reset every connection, once. New ones are accepted.
+    def cut_after(self, count: int, *, responses: bool = False) -> None:
+        """Forward a number of bytes, then reset every open connection once. New connections are still accepted.
 
-        It counts what clients send, of all connections together, or with ``answers`` what the server sends. The bytes
-        before the cut arrive; with 0 the next byte is the first one that does not.
+        Args:
+            count: The number of bytes that still arrive, summed over all connections. With 0, the next byte is lost.
+            responses: Count the bytes that the server sends. By default, the bytes that clients send are counted.
         """
-        self._do(lambda: self._left.update({answers: count}))
+        self._apply(lambda: self._bytes_until_cut.update({responses: count}))
 
     def delay(self, seconds: float) -> None:
-        """Let each piece of up to 64 KiB wait so long, in both directions: a round trip takes twice as long."""
-        self._do(lambda: setattr(self, "_delay", seconds))
+        """Delay each chunk of up to 64 KiB, in both directions.
+
+        Args:
+            seconds: The delay in each direction. A round trip takes twice as long.
+        """
+        self._apply(lambda: setattr(self, "_delay", seconds))
 
     def freeze(self) -> None:
-        """Keep connections open, accept new ones, and let nothing through, not even that one side has closed."""
-        self._do(lambda: self._flowing.clear())
+        """Stop forwarding data and disconnects. Connections stay open, and new ones are still accepted."""
+        self._apply(lambda: self._flowing.clear())
 
     def thaw(self) -> None:
-        """Let everything through again, what was held up included."""
-        self._do(lambda: self._flowing.set())
+        """Resume forwarding after :meth:`freeze`, including the data that was held back."""
+        self._apply(lambda: self._flowing.set())
 
     def drop_responses(self) -> None:
-        """What the server says from now on is lost, its goodbye included; what clients send still reaches it."""
-        self._do(lambda: setattr(self, "_answers_lost", True))
+        """Drop everything that the server sends, including its disconnect. Requests still reach the server."""
+        self._apply(lambda: setattr(self, "_dropping_responses", True))
 
     def half_open(self) -> None:
-        """Close the connections that are open now at the server, and tell their clients nothing; new ones work.
+        """Close the server side of every open connection without notifying the client. New connections work.
 
-        As when a server's machine has lost its power, or a firewall has forgotten the connection.
+        This simulates a server that has lost power, or a firewall that has dropped its connection state.
         """
-        self._do(self._forget_server)
+        self._apply(self._half_open)
 
     def blackhole(self) -> None:
-        """Answer no one who tries to connect: their connect() waits. Connections that are open go on.
+        """Ignore connection attempts, so that ``connect()`` blocks. Open connections keep working.
 
-        On Linux the system itself drops them, since the queue of the listening socket is full; elsewhere they may be
-        connected, and never hear a word. After :meth:`heal` they get through when their system tries again, which is
-        1, 3 and 7 s after the first time.
+        On Linux, the kernel drops the attempts because the accept queue is full. On other systems, clients may connect
+        but receive nothing. After :meth:`heal`, a waiting client connects at its next TCP retry, which is 1, 3 or 7 s
+        after its first attempt.
         """
-        self._do(self._plug)
+        self._apply(self._start_blackhole)
 
     def refuse(self) -> None:
-        """Reset every connection, and new ones as soon as they come."""
-        self._do(self._refuse)
+        """Reset every open connection, and reset each new connection immediately."""
+        self._apply(self._refuse)
 
     def inject(self, data: bytes) -> None:
-        """Send ``data`` to all clients as if the server had, while the link is idle (or it lands inside a frame)."""
-        self._do(lambda: self._say(data))
+        """Send bytes to all clients as if the server had sent them.
+
+        Args:
+            data: The bytes to send. Call this while the connections are idle, or they may land inside a frame.
+        """
+        self._apply(lambda: self._inject(data))
 
     def heal(self) -> None:
-        """As new. Connections of which something was lost are reset, since they have a hole."""
-        self._do(self._heal)
+        """Remove all faults. Connections that have lost data are reset."""
+        self._apply(self._heal)
 
     def close(self) -> None:
-        """Reset all connections, end the thread and free the port. A second call does nothing."""
+        """Reset all connections, stop the proxy's thread and free its port. A second call does nothing."""
         if self._thread.is_alive():
-            with suppress(RuntimeError):  # its loop has just ended
+            with suppress(RuntimeError):  # The event loop has just stopped.
                 self._loop.call_soon_threadsafe(self._closing.set)
-            self._thread.join(_DEADLINE)
+            self._thread.join(_COMMAND_TIMEOUT)
 
     def __enter__(self) -> FaultProxy:
         return self
@@ -170,17 +184,17 @@ class FaultProxy:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _do(self, change: Callable[[], object]) -> None:
+    def _apply(self, change: Callable[[], object]) -> None:
         done = threading.Event()
         try:
             self._loop.call_soon_threadsafe(change)
             self._loop.call_soon_threadsafe(done.set)
-        except RuntimeError as error:  # its loop is closed
+        except RuntimeError as error:  # The event loop is closed.
             raise ProxyClosedError(f"The proxy on port {self.port} is closed.") from error
-        if not done.wait(_DEADLINE):
-            raise ProxyClosedError(f"The proxy on port {self.port} did not answer within {_DEADLINE:g} s.")
+        if not done.wait(_COMMAND_TIMEOUT):
+            raise ProxyClosedError(f"The proxy on port {self.port} did not respond within {_COMMAND_TIMEOUT:g} s.")
 
-    # From here on everything runs in the proxy's own thread.
+    # The methods below run in the proxy's own thread.
 
     async def _serve(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -191,227 +205,224 @@ class FaultProxy:
         try:
             await self._closing.wait()
         finally:
-            self._unplug()
+            self._stop_blackhole()
             self._loop.remove_reader(self._listener)
             self._listener.close()
-            tasks = [link.task for link in self._links if link.task]
+            tasks = [proxied.task for proxied in self._connections if proxied.task]
             self._cut()
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _accept(self) -> None:
-        with suppress(BlockingIOError, ConnectionAbortedError):  # who knocked has gone
-            self._welcome(self._listener.accept()[0])
+        with suppress(BlockingIOError, ConnectionAbortedError):  # The client has already disconnected.
+            self._handle_client(self._listener.accept()[0])
 
-    def _welcome(self, connection: socket.socket) -> None:
+    def _handle_client(self, connection: socket.socket) -> None:
         if self._refusing:
-            reset_at_close(connection)
+            reset_on_close(connection)
             connection.close()
             return
         connection.setblocking(False)
-        link = ProxiedConnection(connection)
-        self._links.add(link)
-        link.task = self._loop.create_task(self._join(link))
-        link.task.add_done_callback(lambda _: self._links.discard(link))
+        proxied = ProxiedConnection(connection)
+        self._connections.add(proxied)
+        proxied.task = self._loop.create_task(self._forward(proxied))
+        proxied.task.add_done_callback(lambda _: self._connections.discard(proxied))
 
-    async def _join(self, link: ProxiedConnection) -> None:
+    async def _forward(self, proxied: ProxiedConnection) -> None:
         try:
-            client, server = await link.connect(*self._target)
-            async with asyncio.TaskGroup() as both:
-                both.create_task(self._pass_requests(link, client, server))
-                both.create_task(self._pass_answers(link, client, server))
-            await link.close()
-        except* (OSError, asyncio.CancelledError):  # the server is not there, one side has reset, or it was cut
-            link.reset()
+            client, server = await proxied.connect(*self._target)
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._forward_requests(proxied, client, server))
+                tasks.create_task(self._forward_responses(proxied, client, server))
+            await proxied.close()
+        except* (
+            OSError,
+            asyncio.CancelledError,
+        ):  # The server is unreachable, one side has reset, or cut() was called.
+            proxied.reset()
 
-    async def _pass_requests(self, link: ProxiedConnection, client: End, server: End) -> None:
+    async def _forward_requests(self, proxied: ProxiedConnection, client: Endpoint, server: Endpoint) -> None:
         while data := await self._read(client):
-            if link.forgotten:
+            if proxied.is_half_open:
                 continue
-            passing, last = self._up_to_the_cut(data, answers=False)
+            allowed, cut_now = self._truncate_at_cut(data, responses=False)
             try:
-                await server.send(passing)
+                await server.send(allowed)
             except OSError:
-                if not self._silent(link):
+                if not self._drops_responses(proxied):
                     raise
-                link.forgotten = True
+                proxied.is_half_open = True
             else:
-                self.sent += len(passing)
-            if last:
-                await server.arrived()
-                self._cut_once(answers=False)
+                self.sent += len(allowed)
+            if cut_now:
+                await server.wait_until_delivered()
+                self._cut_once(responses=False)
         server.writer.write_eof()
 
-    async def _pass_answers(self, link: ProxiedConnection, client: End, server: End) -> None:
+    async def _forward_responses(self, proxied: ProxiedConnection, client: Endpoint, server: Endpoint) -> None:
         try:
             while data := await self._read(server):
-                if self._silent(link):
-                    link.holed = True
+                if self._drops_responses(proxied):
+                    proxied.lost_data = True
                     self.lost += len(data)
                     continue
-                passing, last = self._up_to_the_cut(data, answers=True)
-                await client.send(passing)
-                self.received += len(passing)
-                if last:
-                    await client.arrived()
-                    self._cut_once(answers=True)
+                allowed, cut_now = self._truncate_at_cut(data, responses=True)
+                await client.send(allowed)
+                self.received += len(allowed)
+                if cut_now:
+                    await client.wait_until_delivered()
+                    self._cut_once(responses=True)
         except OSError:
-            if not self._silent(link):
+            if not self._drops_responses(proxied):
                 raise
-        if self._silent(link):
-            link.holed = True
+        if self._drops_responses(proxied):
+            proxied.lost_data = True
         else:
             client.writer.write_eof()
 
-    async def _read(self, end: End) -> bytes:
-        """What comes next from this end, b"" for its orderly close; once it may pass."""
+    async def _read(self, end: Endpoint) -> bytes:
+        """Read the next chunk, or b"" after a graceful close, and return it when no delay or freeze holds it back."""
         try:
-            data = await end.reader.read(_PIECE)
+            data = await end.reader.read(_CHUNK_SIZE)
         except OSError:
-            await self._flowing.wait()  # nobody is told of a reset, either
+            await self._flowing.wait()  # A freeze also holds back resets.
             raise
         if self._delay:
             await asyncio.sleep(self._delay)
         await self._flowing.wait()
         return data
 
-    def _silent(self, link: ProxiedConnection) -> bool:
-        return self._answers_lost or link.forgotten
+    def _drops_responses(self, proxied: ProxiedConnection) -> bool:
+        return self._dropping_responses or proxied.is_half_open
 
-    def _up_to_the_cut(self, data: bytes, *, answers: bool) -> tuple[bytes, bool]:
-        """What of ``data`` passes, and whether connections are cut behind it."""
-        left = self._left[answers]
-        if left is None:
+    def _truncate_at_cut(self, data: bytes, *, responses: bool) -> tuple[bytes, bool]:
+        """Return the part of ``data`` to forward, and whether to cut the connections afterward."""
+        remaining = self._bytes_until_cut[responses]
+        if remaining is None:
             return data, False
-        self._left[answers] = max(left - len(data), 0)
-        return data[:left], len(data) >= left
+        self._bytes_until_cut[responses] = max(remaining - len(data), 0)
+        return data[:remaining], len(data) >= remaining
 
-    def _cut_once(self, *, answers: bool) -> None:
-        self._left[answers] = None
+    def _cut_once(self, *, responses: bool) -> None:
+        self._bytes_until_cut[responses] = None
         self._cut()
 
     def _cut(self) -> None:
-        for link in list(self._links):
-            link.cut()
+        for proxied in list(self._connections):
+            proxied.cut()
 
-    def _forget_server(self) -> None:
-        for link in self._links:
-            link.forget_server()
+    def _half_open(self) -> None:
+        for proxied in self._connections:
+            proxied.close_server_side()
 
     def _refuse(self) -> None:
         self._refusing = True
         self._cut()
 
-    def _say(self, data: bytes) -> None:
-        for link in self._links:
-            if link.client is not None:
-                link.client.writer.write(data)
+    def _inject(self, data: bytes) -> None:
+        for proxied in self._connections:
+            if proxied.client is not None:
+                proxied.client.writer.write(data)
 
-    def _plug(self) -> None:
-        """Stop accepting and fill the queue, so that the system drops whoever knocks (Linux; tcp(7), listen(2))."""
-        if self._plugs:
+    def _start_blackhole(self) -> None:
+        """Stop accepting and fill the accept queue, so that Linux drops new attempts (see tcp(7) and listen(2))."""
+        if self._backlog_fillers:
             return
         self._loop.remove_reader(self._listener)
         self._listener.listen(0)
-        for _ in range(4):  # one fits, or two
-            plug = socket.socket()
-            plug.settimeout(0.05)  # within the machine it is at once or never; so long the traffic stands still
-            self._plugs.append(plug)
+        for _ in range(4):  # The queue has room for one or two connections.
+            filler = socket.socket()
+            filler.settimeout(0.05)  # A local connect succeeds immediately or never. This wait blocks the event loop.
+            self._backlog_fillers.append(filler)
             try:
-                plug.connect(("127.0.0.1", self.port))
+                filler.connect(("127.0.0.1", self.port))
             except OSError:
                 break
 
-    def _unplug(self) -> None:
-        if not self._plugs:
+    def _stop_blackhole(self) -> None:
+        if not self._backlog_fillers:
             return
-        own = {plug.getsockname() for plug in self._plugs}
-        for plug in self._plugs:
-            plug.close()
-        self._plugs.clear()
+        filler_addresses = {filler.getsockname() for filler in self._backlog_fillers}
+        for filler in self._backlog_fillers:
+            filler.close()
+        self._backlog_fillers.clear()
         self._listener.listen(_BACKLOG)
         with suppress(BlockingIOError):
             while True:
                 connection, address = self._listener.accept()
-                if address in own:
+                if address in filler_addresses:
                     connection.close()
                 else:
-                    self._welcome(connection)
+                    self._handle_client(connection)
         self._loop.add_reader(self._listener, self._accept)
 
     def _heal(self) -> None:
-        for link in list(self._links):
-            if link.holed:
-                link.cut()
-        self._answers_lost = self._refusing = False
-        self._left = {True: None, False: None}
+        for proxied in list(self._connections):
+            if proxied.lost_data:
+                proxied.cut()
+        self._dropping_responses = self._refusing = False
+        self._bytes_until_cut = {True: None, False: None}
         self._delay = 0.0
         self._flowing.set()
-        self._unplug()
+        self._stop_blackhole()
 
 
-# JOINED One connection through a proxy: the client's, and the proxy's own to the server behind it.
-_RESET = struct.pack("ii", 1, 0)  # SO_LINGER on, 0 s: close sends RST
-_IN_ORDER = struct.pack("ii", 0, 0)
-_CONNECT_DEADLINE = 5.0  # seconds
-_ARRIVE_DEADLINE = 1.0  # seconds; over loopback it takes microseconds, unless the other side does not read
-
-
-class End:
-    """One of its two ends."""
+class Endpoint:
+    """The proxy's socket to either the client or the server."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
-        writer.transport.set_write_buffer_limits(0)  # drain() waits until the system has all: memory stays bounded
+        writer.transport.set_write_buffer_limits(0)  # drain() then waits for the kernel, which bounds memory use.
 
     async def send(self, data: bytes) -> None:
-        """Hand ``data`` to the system; raises OSError when the other side has gone."""
+        """Write ``data`` to the socket. Raise OSError if the peer has disconnected."""
         self.writer.write(data)
         await self.writer.drain()
 
-    async def arrived(self) -> None:
-        """Wait until the other side's system has acknowledged all that was sent: a reset would throw the rest away."""
+    async def wait_until_delivered(self) -> None:
+        """Wait until the peer has acknowledged all sent data, because a reset would discard the rest."""
         connection = self.writer.get_extra_info("socket")
-        deadline = asyncio.get_running_loop().time() + _ARRIVE_DEADLINE
+        deadline = asyncio.get_running_loop().time() + _DELIVERY_TIMEOUT
         while connection.fileno() >= 0 and asyncio.get_running_loop().time() < deadline:
-            waiting = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
-            if struct.unpack("i", waiting) == (0,):
+            unacknowledged = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
+            if struct.unpack("i", unacknowledged) == (0,):
                 return
             await asyncio.sleep(0.001)
 
     def reset(self) -> None:
-        reset_at_close(self.writer.get_extra_info("socket"))
+        reset_on_close(self.writer.get_extra_info("socket"))
         self.writer.transport.abort()
 
 
 class ProxiedConnection:
-    """Both ends. ``forgotten``: the server's end is closed and the client not told. ``holed``: something was lost."""
+    """A client's connection to the proxy, together with the proxy's connection to the server."""
 
     def __init__(self, accepted: socket.socket) -> None:
         self.task: asyncio.Task[None] | None = None
-        self.client: End | None = None
-        self.server: End | None = None
-        self.forgotten = self.holed = False
-        self._accepted: socket.socket | None = accepted  # None: asyncio has taken it over
+        self.client: Endpoint | None = None
+        self.server: Endpoint | None = None
+        self.is_half_open = False  # The server side is closed, and the client has not been notified.
+        self.lost_data = False
+        self._accepted: socket.socket | None = accepted  # None once asyncio owns the socket.
 
-    async def connect(self, host: str, port: int) -> tuple[End, End]:
-        """Reach the server; gives the client's end and the server's. Raises OSError when it is not there."""
+    async def connect(self, host: str, port: int) -> tuple[Endpoint, Endpoint]:
+        """Connect to the server and return the client and server endpoints. Raise OSError if it is unreachable."""
         accepted, self._accepted = self._accepted, None
         if accepted is not None:
-            reset_at_close(accepted)  # should it be cut before it is open; asyncio closes it then
-        self.client = End(*await asyncio.open_connection(sock=accepted))
-        close_in_order(self.client.writer.get_extra_info("socket"))
-        self.server = End(*await asyncio.wait_for(asyncio.open_connection(host, port), _CONNECT_DEADLINE))
+            reset_on_close(accepted)  # If cut() comes before the stream is open, asyncio closes this socket.
+        self.client = Endpoint(*await asyncio.open_connection(sock=accepted))
+        close_gracefully(self.client.writer.get_extra_info("socket"))
+        self.server = Endpoint(*await asyncio.wait_for(asyncio.open_connection(host, port), _CONNECT_TIMEOUT))
         return self.client, self.server
 
-    def forget_server(self) -> None:
-        """Close the server's end, and let the client believe that all is well."""
+    def close_server_side(self) -> None:
+        """Close the server side without notifying the client."""
         if self.server is not None:
-            self.forgotten = self.holed = True
+            self.is_half_open = self.lost_data = True
             self.server.writer.close()
 
     async def close(self) -> None:
-        """In good order: what was sent arrives first."""
+        """Close both sides gracefully, after the sent data has arrived."""
         ends = [end for end in (self.client, self.server) if end is not None]
         for end in ends:
             end.writer.close()
@@ -419,28 +430,28 @@ class ProxiedConnection:
             await end.writer.wait_closed()
 
     def reset(self) -> None:
-        """Both sides get a reset (RST) instead of an orderly end, at once."""
+        """Close both sides immediately with a TCP reset."""
         if self._accepted is not None:
-            reset_at_close(self._accepted)
+            reset_on_close(self._accepted)
             self._accepted.close()
         for end in (self.client, self.server):
             if end is not None:
                 end.reset()
 
     def cut(self) -> None:
-        """Reset both sides and end the work on this connection."""
+        """Reset both sides and cancel the forwarding task."""
         self.reset()
         if self.task is not None:
             self.task.cancel()
 
 
-def reset_at_close(connection: socket.socket) -> None:
-    """Let the connection end by a reset once it is closed."""
+def reset_on_close(connection: socket.socket) -> None:
+    """Make closing the socket send a TCP reset."""
     if connection.fileno() >= 0:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
 
 
-def close_in_order(connection: socket.socket) -> None:
-    """Undo :func:`reset_at_close`."""
+def close_gracefully(connection: socket.socket) -> None:
+    """Undo :func:`reset_on_close`."""
     if connection.fileno() >= 0:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _IN_ORDER)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_OFF)

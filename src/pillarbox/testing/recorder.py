@@ -1,10 +1,11 @@
-"""Which events a test's code really committed, on whatever engine: what the fixture ``pillarbox_outbox`` is made of."""
+"""Record the events that a test commits, on any engine. This implements the ``pillarbox_outbox`` fixture."""
 
 from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -14,7 +15,8 @@ from uuid import UUID
 from sqlalchemy import Connection, Engine, event, select
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox.consumer import Consumer, ConsumerStats
 from pillarbox.consumer.consumer import runtime_of
@@ -29,7 +31,7 @@ from pillarbox.outbox.transaction_state import find_transaction_state
 
 P = TypeVar("P")
 
-_UNCERTAIN: Final = "pillarbox.recorded"
+_UNCONFIRMED_KEY: Final = "pillarbox.recorded"
 _COLUMNS: Final = (
     "event_id", "event_type", "schema_version", "aggregate_type", "aggregate_id", "event_key", "occurred_at", "headers",
     "content_type", "payload", "destination", "routing_key",
@@ -37,16 +39,28 @@ _COLUMNS: Final = (
 
 
 class OutboxRecorder:
-    """Sees every commit that carries events, whichever Outbox wrote them, and hands them to consumers without a broker.
+    """Records the events that any Outbox commits, and delivers them to consumers without a broker.
 
-    It listens to SQLAlchemy and replaces nothing: the code under test writes to its own tables in its own transactions.
-    What is rolled back is not seen, nor what only a SAVEPOINT released. Tests that give their session a connection in
-    an outer transaction, and roll that back in the end, see what the session committed.
+    The recorder only listens to SQLAlchemy, so the code under test uses its real tables and transactions. It ignores
+    events that are rolled back, and releasing a savepoint does not count as a commit. If a test binds its session to a
+    connection in an outer transaction, the session's commits count.
+
+    In pytest, use the ``pillarbox_outbox`` fixture, which is a recorder that is already listening.
+
+    Example:
+        >>> from pillarbox import Event, Outbox, install, sqlite_engine
+        >>> engine = sqlite_engine("sqlite://")
+        >>> applied = install(engine)
+        >>> recorder = OutboxRecorder()
+        >>> with recorder.listening(), engine.begin() as connection:
+        ...     queued = Outbox().add(connection, Event({"total": "19.90"}, type="order.created"), to="orders")
+        >>> recorder.one("order.created").payload
+        {'total': '19.90'}
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._stored: list[Stored] = []
+        self._stored: list[StoredEvent] = []
         self._delivered: dict[str, set[str]] = {}
 
     @overload
@@ -56,36 +70,65 @@ class OutboxRecorder:
     def committed(self, event_type: str | None = None) -> CommittedEvents[Any]: ...
 
     def committed(self, event_type: type[P] | str | None = None) -> CommittedEvents[Any]:
-        """The committed events of a type, payloads decoded into the class; plain JSON types for a name, or for all."""
-        stored = self._events()
+        """Select committed events by type.
+
+        Args:
+            event_type: An ``@event_type`` class to decode the payloads into, or a type's name to get plain JSON
+                payloads. Defaults to all types, with plain JSON payloads.
+
+        Returns:
+            The matching events, in commit order.
+        """
+        stored = self._get_events()
         name = None if event_type is None else event_type_name(event_type)
         into = event_type if isinstance(event_type, type) else Any
-        found = [as_committed(one, into) for one in stored if name is None or one.type == name]
-        return CommittedEvents(found, [one.type for one in stored])
+        matching = [_decode_event(recorded, into) for recorded in stored if name is None or recorded.type == name]
+        return CommittedEvents(matching, [recorded.type for recorded in stored])
 
     def one(self, event_type: type[P] | str | None = None) -> CommittedEvent[P]:
-        """The only committed event of this type; else an AssertionError that tells what there is."""
+        """Get the only committed event of a type.
+
+        Args:
+            event_type: An ``@event_type`` class or a type's name. Defaults to all types.
+
+        Returns:
+            The event.
+
+        Raises:
+            AssertionError: There is no such event, or more than one. The message lists the committed types.
+        """
         return self.committed(event_type).one()
 
     def deliver_to(self, consumer: Consumer, *, again: bool = False) -> ConsumerStats:
-        """Hand the consumer every committed event that it has not had from here, in order, through its real inbox.
+        """Deliver the committed events that the consumer has not received yet, in order, through its real inbox.
 
-        ``again=True`` delivers all of them once more, as a broker may: a correct consumer then changes nothing.
-        Events for topics that are not among the consumer's ``sources`` stay out, except on RabbitMQ, where only the
-        broker knows the bindings. Raises what a handler raises. Returns how many were applied, known or unhandled.
+        Events for topics outside the consumer's ``sources`` are skipped. On RabbitMQ all events are delivered, because
+        only the broker knows the bindings. An exception from a handler propagates to the caller.
+
+        Args:
+            consumer: The consumer whose handlers to run.
+            again: Also redeliver the earlier events, as a broker may. A correct consumer ignores them. Defaults to
+                False.
+
+        Returns:
+            The numbers of applied, duplicate and unhandled events.
         """
-        messages = [message for one in self._events() for message in one.messages]
-        had = self._delivered.setdefault(consumer.name, set())
+        messages = [message for recorded in self._get_events() for message in recorded.messages]
+        delivered = self._delivered.setdefault(consumer.name, set())
         stats = ConsumerStats()
         for message in messages:
-            if runtime_of(consumer).may_receive(message.destination) and (again or message.event_id not in had):
+            if runtime_of(consumer).may_receive(message.destination) and (again or message.event_id not in delivered):
                 stats = stats.plus(runtime_of(consumer).deliver([message]))
-                had.add(message.event_id)
+                delivered.add(message.event_id)
         return stats
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        """Record from here to the end of the block."""
+        """Record events for the duration of a ``with`` block.
+
+        Yields:
+            Nothing. The recorded events remain available after the block.
+        """
         listeners = (("begin", self._on_begin), ("commit", self._on_commit), ("handle_error", self._on_error))
         for name, listener in listeners:
             event.listen(Engine, name, listener)
@@ -97,70 +140,68 @@ class OutboxRecorder:
             for name, listener in listeners:
                 event.remove(Engine, name, listener)
 
-    def _events(self) -> list[Stored]:
+    def _get_events(self) -> list[StoredEvent]:
         with self._lock:
             return list(self._stored)
 
     def _on_begin(self, connection: Connection) -> None:
-        connection.info.pop(_UNCERTAIN, None)  # whatever was committed before this is certain now
+        connection.info.pop(_UNCONFIRMED_KEY, None)  # A new transaction proves that the previous commit succeeded.
 
     def _on_session_commit(self, session: Session) -> None:
         if session.get_nested_transaction() is None:
-            session.info[COMMIT_IS_FINAL] = True  # this listens to the class, and is called before those of one session
+            session.info[COMMIT_IS_FINAL] = True  # Class-level listeners run before after_commit's own listener.
             for connection in outer_connections(session):
                 self._record(connection)
 
     def _on_commit(self, connection: Connection) -> None:
-        """Before the COMMIT: the last moment at which the events can be read whatever the driver, async ones too."""
-        connection.info[_UNCERTAIN] = self._record(connection)
+        """Record the events just before COMMIT, which is the last moment when even async drivers can read them."""
+        connection.info[_UNCONFIRMED_KEY] = self._record(connection)
 
-    def _record(self, connection: Connection) -> list[Stored]:
-        """Note the events of the connection's transaction that are not noted yet."""
+    def _record(self, connection: Connection) -> list[StoredEvent]:
+        """Record and return the events in the connection's transaction that are not recorded yet."""
         state = find_transaction_state(connection)
         if state is None or not state.has_pending_events or sessions.not_awaited_error(connection.info) is not None:
-            return []  # nothing to commit, or the outbox will refuse it
+            return []  # There are no events, or the outbox will refuse the commit.
         with self._lock:
-            known = {message.event_id for one in self._stored for message in one.messages}
+            known = {message.event_id for recorded in self._stored for message in recorded.messages}
         try:
-            stored = _read(connection, [one for one in state.event_ids if one not in known])
+            stored = _read_events(connection, [event_id for event_id in state.event_ids if event_id not in known])
         except DBAPIError:
-            return []  # a transaction that cannot read any more cannot commit either
+            return []  # A transaction that can no longer read cannot commit either.
         with self._lock:
             self._stored += stored
         return stored
 
     def _on_error(self, context: ExceptionContext) -> None:
-        failed = context.connection.info.pop(_UNCERTAIN, None) if context.connection is not None else None
-        if failed:  # the COMMIT itself failed
+        failed = context.connection.info.pop(_UNCONFIRMED_KEY, None) if context.connection is not None else None
+        if failed:  # The COMMIT itself failed.
             with self._lock:
-                self._stored = [one for one in self._stored if one not in failed]
+                self._stored = [recorded for recorded in self._stored if recorded not in failed]
 
 
-def _read(connection: Connection, event_ids: Sequence[str]) -> list[Stored]:
+def _read_events(connection: Connection, event_ids: Sequence[str]) -> list[StoredEvent]:
     columns = [outbox_event.c[name] for name in (*_COLUMNS, "more_destinations")]
     query = select(*columns).where(outbox_event.c.event_id.in_(event_ids)).order_by(outbox_event.c.id)
-    return [stored_of(*row) for row in connection.execute(query)]
+    return [parse_stored_event(*row) for row in connection.execute(query)]
 
 
-def stored_of(*row: Any) -> Stored:
-    """From the fields of a message, followed by its further destinations as the table has them."""
-    *fields, more = row
+def parse_stored_event(*row: Any) -> StoredEvent:
+    """Build a stored event from a message's fields, followed by the JSON in the ``more_destinations`` column."""
+    *fields, more_destinations = row
     message = Message._make(fields)
-    message = message._replace(payload=bytes(message.payload), occurred_at=_aware(message.occurred_at))
-    others = [message._replace(destination=name, routing_key=key) for name, key in json.loads(more or "[]")]
-    return Stored((message, *others))
+    message = message._replace(payload=bytes(message.payload), occurred_at=_to_utc(message.occurred_at))
+    others = [
+        message._replace(destination=name, routing_key=key) for name, key in json.loads(more_destinations or "[]")
+    ]
+    return StoredEvent((message, *others))
 
 
-def _aware(moment: datetime) -> datetime:
-    return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+def _to_utc(timestamp: datetime) -> datetime:
+    return timestamp.replace(tzinfo=UTC) if timestamp.tzinfo is None else timestamp.astimezone(UTC)
 
 
-# JOINED Committed events as a test looks at them.
-P = TypeVar("P")
-
-
-class Stored(NamedTuple):
-    """An event as its transaction wrote it: one message for each destination."""
+class StoredEvent(NamedTuple):
+    """An event as it was written to the outbox, with one message for each destination."""
 
     messages: tuple[Message, ...]
 
@@ -171,9 +212,26 @@ class Stored(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CommittedEvent(Generic[P]):
-    """One event of the outbox.
+    """An event that :class:`OutboxRecorder` has recorded.
 
-    ``to`` is where it goes (the first place, if there are several): a topic's name, or a Destination with routing key.
+    Attributes:
+        id: The event's ID.
+        type: The name of the event's type.
+        version: The payload's schema version.
+        payload: The decoded payload.
+        to: The first destination: a topic's name, or a Destination if it has a routing key.
+        destinations: All destinations.
+        aggregate: The aggregate's type and ID, or None.
+        key: The ordering key, or None.
+        headers: The user's headers.
+        occurred_at: When the event happened, in UTC.
+        content_type: The payload's media type.
+
+    Example:
+        In a test::
+
+            event = pillarbox_outbox.one(OrderCreated)
+            assert (event.to, event.payload.total) == ("orders", Decimal("19.90"))
     """
 
     id: UUID
@@ -190,22 +248,44 @@ class CommittedEvent(Generic[P]):
 
 
 class CommittedEvents(Sequence[CommittedEvent[P]]):
-    """Events in the order in which their transactions committed."""
+    """A sequence of events in commit order, as :meth:`OutboxRecorder.committed` returns it.
 
-    def __init__(self, found: Sequence[CommittedEvent[P]], there: Sequence[str]) -> None:
-        self._found = list(found)
-        self._there = list(there)
+    Args:
+        events: The selected events.
+        all_types: The type of every committed event, for failure messages.
+
+    Example:
+        In a test::
+
+            events = pillarbox_outbox.committed(OrderCreated)
+            assert [event.key for event in events] == ["1", "2"]
+    """
+
+    def __init__(self, events: Sequence[CommittedEvent[P]], all_types: Sequence[str]) -> None:
+        self._events = list(events)
+        self._all_types = list(all_types)
 
     def one(self) -> CommittedEvent[P]:
-        """The only one; AssertionError, which tells what there is instead, when there is none or more."""
-        if len(self._found) != 1:
-            there = ", ".join(self._there) or "nothing"
-            raise AssertionError(f"expected one committed event, found {len(self._found)}; committed were: {there}")
-        return self._found[0]
+        """Get the only event.
+
+        Returns:
+            The event.
+
+        Raises:
+            AssertionError: There is no event, or more than one. The message lists the committed types.
+        """
+        if len(self._events) != 1:
+            types = ", ".join(self._all_types) or "none"
+            raise AssertionError(f"expected one committed event, found {len(self._events)}; committed types: {types}")
+        return self._events[0]
 
     def all(self) -> list[CommittedEvent[P]]:
-        """All of them."""
-        return list(self._found)
+        """Get all the events.
+
+        Returns:
+            A new list of the events.
+        """
+        return list(self._events)
 
     @overload
     def __getitem__(self, index: int) -> CommittedEvent[P]: ...
@@ -214,19 +294,19 @@ class CommittedEvents(Sequence[CommittedEvent[P]]):
     def __getitem__(self, index: slice) -> list[CommittedEvent[P]]: ...
 
     def __getitem__(self, index: int | slice) -> CommittedEvent[P] | list[CommittedEvent[P]]:
-        return self._found[index]
+        return self._events[index]
 
     def __len__(self) -> int:
-        return len(self._found)
+        return len(self._events)
 
     def __repr__(self) -> str:
-        return f"CommittedEvents({self._found!r})"
+        return f"CommittedEvents({self._events!r})"
 
 
-def as_committed(stored: Stored, into: Any) -> CommittedEvent[Any]:
-    """Decode the payload into the class, or Any for plain JSON types; raises DeserializationError (PB-016)."""
+def _decode_event(stored: StoredEvent, into: Any) -> CommittedEvent[Any]:
+    """Decode a stored event's payload into the class ``into``, or into plain JSON types if it is ``Any``."""
     first = stored.messages[0]
-    places = tuple(Destination(message.destination, message.routing_key) for message in stored.messages)
+    destinations = tuple(Destination(message.destination, message.routing_key) for message in stored.messages)
     aggregate = None
     if first.aggregate_type is not None and first.aggregate_id is not None:
         aggregate = (first.aggregate_type, first.aggregate_id)
@@ -235,11 +315,36 @@ def as_committed(stored: Stored, into: Any) -> CommittedEvent[Any]:
         type=first.event_type,
         version=first.schema_version,
         payload=decode_payload(first, into),
-        to=places[0].name if places[0].routing_key is None else places[0],
-        destinations=places,
+        to=destinations[0].name if destinations[0].routing_key is None else destinations[0],
+        destinations=destinations,
         aggregate=aggregate,
         key=first.key,
         headers=json.loads(first.headers) if first.headers else {},
         occurred_at=first.occurred_at,
         content_type=first.content_type,
     )
+
+
+def treat_commits_as_final(fixture_values: Iterable[object]) -> None:
+    """Make ``after_commit`` run its callbacks inside the transactions that these fixture values have open now.
+
+    Many test suites wrap each test in a transaction and roll it back. For the code under test, a commit inside that
+    transaction is final.
+    """
+    for value in fixture_values:
+        for connection in _find_connections(value):
+            if not connection.invalidated and (transaction := connection.get_transaction()):
+                connection.info[COMMIT_IS_FINAL] = weakref.ref(transaction)
+
+
+def _find_connections(value: Any) -> list[Connection]:
+    cls = type(value)  # isinstance would evaluate lazy proxy objects.
+    if issubclass(cls, (sessionmaker, async_sessionmaker)):
+        return _find_connections(value.kw.get("bind"))
+    if issubclass(cls, AsyncSession):
+        return _find_connections(value.sync_session)
+    if issubclass(cls, AsyncConnection):
+        return _find_connections(value.sync_connection)
+    if issubclass(cls, Session):
+        return outer_connections(value)
+    return [value] if issubclass(cls, Connection) else []

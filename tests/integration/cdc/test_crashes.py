@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.faultpoints import POINTS
+from pillarbox.faultpoints import FAULT_POINTS
 from tests.integration.cdc.world import World
 from tests.waiting import wait_until
 
@@ -54,7 +54,7 @@ def check_all_arrived_in_order(file: Path, count: int) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_kill_at_each_fault_point_loses_nothing(world: World, tmp_path: Path) -> None:
-    for point in [one for one in POINTS if one.startswith(("relay.", "log."))]:
+    for point in [one for one in FAULT_POINTS if one.startswith(("relay.", "log."))]:
         for key in "abab":
             world.add(4, key)
         world.add(1, "c", to=["orders", "audit"])

@@ -17,7 +17,7 @@ from sqlmodel.ext.asyncio.session import AsyncSession
 from starlette.applications import Starlette
 from starlette.testclient import TestClient
 
-from pillarbox import Event, Outbox, Pillarbox, PillarboxError, application, install, sqlite_engine
+from pillarbox import Event, Outbox, Pillarbox, PillarboxError, install, sqlite_engine, test_mode
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailableError
 from pillarbox.relay import RelaySettings
@@ -51,16 +51,29 @@ def test_under_tests_a_relay_runs_only_when_asked_for(
     assert pillarbox.relay is None
 
 
-def test_unittest_counts_as_a_test_but_its_import_does_not() -> None:
-    code = """if True:
+@pytest.mark.parametrize("calls_the_helper", [True, False])
+def test_under_plain_unittest_only_the_helper_enables_test_mode(calls_the_helper: bool, sqlite_url: str) -> None:
+    installed(sqlite_url)
+    code = f"""if True:
         import unittest
-        from pillarbox.application import under_tests
-        assert not under_tests()
+        from pillarbox import Pillarbox
+        from pillarbox.testing import enable_test_mode
+        if {calls_the_helper}:
+            enable_test_mode()
         class Case(unittest.TestCase):
-            def test(self): assert under_tests()
+            def test(self):
+                pillarbox = Pillarbox({sqlite_url!r}, broker="memory:")
+                with pillarbox.running():
+                    assert (pillarbox.relay is None) == {calls_the_helper}
         unittest.main()
     """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+def test_pytest_enables_test_mode_before_it_loads_a_conftest(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text("from pillarbox import test_mode\nassert test_mode.enabled\n")
+    (tmp_path / "test_it.py").write_text("def test_it(): pass\n")
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True, timeout=60)
 
 
 @pytest.mark.parametrize("overrides", ["before the start", "later"])
@@ -83,7 +96,7 @@ def test_the_relay_follows_a_tests_engine_and_leaves_the_developers_events_alone
 def test_in_production_another_database_is_warned_of_and_not_followed(
     sqlite_url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(application, "under_tests", lambda: False)
+    monkeypatch.setattr(test_mode, "enabled", False)
     pillarbox = Pillarbox(sqlite_url, broker="memory:")
     add(pillarbox, installed(sqlite_url))
     assert "relay of their own" not in caplog.text

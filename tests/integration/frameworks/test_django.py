@@ -104,6 +104,22 @@ def test_test_databases_are_made_cloned_for_parallel_runs_and_dropped(database_u
     assert "Cloning" in project.manage("test", "shop", "cases.case_adding", "--parallel=2")
 
 
+@pytest.mark.parametrize("parallel", ["--parallel=1", "--parallel=2"])
+def test_manage_py_test_starts_no_relay(parallel: str, tmp_path: Path) -> None:
+    (tmp_path / "test_no_relay.py").write_text(
+        "from django.core.handlers.wsgi import WSGIHandler\n"
+        "from django.test import SimpleTestCase\n"
+        "from pillarbox.django import relays\n"
+        "class First(SimpleTestCase):\n"
+        "    def test_it(self):\n"
+        "        relays.start_on_request(WSGIHandler)\n"
+        "        assert [worker.relays for worker in relays._by_process.values()] == [{}]\n"
+        "class Second(First): pass\n"
+    )
+    project = Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True)
+    assert "Ran 2 tests" in project.manage("test", "test_no_relay", parallel)
+
+
 def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         "from shop.consumers import stock\n"
@@ -111,6 +127,8 @@ def test_the_fixture_works_with_pytest_django_and_without_migrations(tmp_path: P
         "def test_it(db, client, pillarbox_outbox):\n"
         "    client.post('/orders', {'total': 1})\n"
         "    assert pillarbox_outbox.deliver_to(stock).applied == 1\n"
+        "    assert not relays._by_process\n"
+        "    relays.start()  # as a live server's first request does\n"
         "    assert [one.relays for one in relays._by_process.values()] == [{}]\n"
     )
     assert "1 passed" in Project(tmp_path, "sqlite:///:memory:", RUN_RELAY=True).run("-m", "pytest", "--no-migrations")

@@ -161,7 +161,7 @@ def test_requests_are_cut_at_a_byte_and_all_before_it_arrive(
 def test_answers_are_cut_at_a_byte_and_all_before_it_arrive(
     client: socket.socket, proxy: FaultProxy, echo: Echo
 ) -> None:
-    proxy.cut_after(4, answers=True)
+    proxy.cut_after(4, responses=True)
     client.sendall(b"abcdef")
     assert receive(client, 4) == b"abcd"
     with pytest.raises(ConnectionResetError):

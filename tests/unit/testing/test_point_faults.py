@@ -70,7 +70,7 @@ def test_a_thread_is_held_until_it_may_go() -> None:
         thread.start()
         hold.wait()
         assert not done.is_set()
-        hold.go()
+        hold.resume()
         assert done.wait(5)
         thread.join()
 

@@ -1,1 +1,1 @@
-"""What ``manage.py`` finds."""
+"""Django management commands."""

@@ -1,4 +1,4 @@
-"""``manage.py pillarbox …``: every command, with databases, broker and consumers from the project."""
+"""``manage.py pillarbox``: run Pillarbox's commands with the project's databases, broker and consumers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from pillarbox.masking import MASK
 
 
 class Command(BaseCommand):
-    help = "Run the relay or a consumer, look at the outbox, replay dead letters. Without arguments: all commands."
+    help = "Run the relay or a consumer, inspect the outbox, or replay dead letters. Omit the arguments to list all."
     requires_system_checks = ("pillarbox",)
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -33,29 +33,31 @@ class Command(BaseCommand):
                 redirect_stdout(options.get("stdout") or sys.stdout),
                 redirect_stderr(options.get("stderr") or sys.stderr),
             ):
-                main(list(_translated(arguments)), application, "manage.py pillarbox")
-        except SystemExit as end:
-            if end.code == ExitCode.TABLES and "--json" not in arguments:
+                main(list(_translate_arguments(arguments)), application, "manage.py pillarbox")
+        except SystemExit as system_exit:
+            if system_exit.code == ExitCode.TABLES and "--json" not in arguments:
                 self.stderr.write("  in Django: manage.py migrate")
-            if end.code and self._called_from_command_line:  # type: ignore[attr-defined]
+            if system_exit.code and self._called_from_command_line:  # type: ignore[attr-defined]
                 raise
-            if end.code:
-                raise CommandError(f"pillarbox ended with exit code {end.code}.", returncode=int(end.code)) from None
+            if system_exit.code:
+                raise CommandError(
+                    f"pillarbox ended with exit code {system_exit.code}.", returncode=int(system_exit.code)
+                ) from None
 
 
-def _translated(arguments: Sequence[str]) -> Iterator[str]:
-    """``--database`` takes an alias, as in Django's commands; ``--settings`` and ``--pythonpath`` were read already."""
-    rest = iter(arguments)
-    for argument in rest:
+def _translate_arguments(arguments: Sequence[str]) -> Iterator[str]:
+    """Resolve the alias in ``--database``, and drop ``--settings`` and ``--pythonpath``, which Django has handled."""
+    remaining = iter(arguments)
+    for argument in remaining:
         option, _, value = argument.partition("=")
         if option not in ("--database", "--settings", "--pythonpath"):
             yield argument
             continue
-        value = value or next(rest, "")
+        value = value or next(remaining, "")
         if option == "--database":
             if value not in connections and ":" not in value:
-                alias = value if value.replace("-", "_").isidentifier() else MASK  # not a connection string
+                alias = value if value.replace("-", "_").isidentifier() else MASK  # It may be a connection string.
                 raise CommandError(
                     f"[PB-001] There is no database {alias!r}. Fix: Use one of {', '.join(connections)}."
                 )
-            yield f"{option}={engines.name_of(value) if value in connections else value}"
+            yield f"{option}={engines.engine_import_path(value) if value in connections else value}"
