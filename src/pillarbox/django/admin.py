@@ -200,10 +200,10 @@ def get_site(settings: conf.Settings, alias: str) -> Site:
     from pillarbox.dashboard.site import Site
 
     try:
-        options = DashboardOptions(**({"name": alias} if settings.databases[1:] else {}) | settings.values["PAGE"])
+        options = DashboardOptions(**({"name": alias} if settings.databases[1:] else {}) | settings.values["DASHBOARD"])
     except TypeError as error:
         raise ConfigError(
-            f'PILLARBOX["PAGE"]: {error}.', fix="Use the names of pillarbox.dashboard.DashboardOptions."
+            f'PILLARBOX["DASHBOARD"]: {error}.', fix="Use the names of pillarbox.dashboard.DashboardOptions."
         ) from error
     config = config_for(engines.standalone_engine(alias), settings.values["BROKER"] or None)
     return Site(config, options, salted_hmac(__name__, alias, algorithm="sha256").hexdigest())

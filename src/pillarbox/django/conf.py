@@ -29,7 +29,7 @@ DEFAULTS: Final[Mapping[str, Any]] = {
     "RUN_RELAY": False,
     "RELAY": {},
     "RETENTION": {},
-    "PAGE": {},
+    "DASHBOARD": {},
     "MAX_PAYLOAD_BYTES": DEFAULT_MAX_PAYLOAD_BYTES,
     "MAX_EVENTS": MAX_EVENTS,
     "MAX_BYTES": MAX_BYTES,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
@@ -194,6 +194,7 @@ def _detach_silently(connection: Connection) -> object:
     connection would end the parent's session.
     """
     dbapi_connection = connection.connection.dbapi_connection
-    get_pool_entry(connection).dbapi_connection = None  # As in SQLAlchemy's recipe for pools and fork().
+    pool_entry: Any = get_pool_entry(connection)
+    pool_entry.dbapi_connection = None  # As in SQLAlchemy's recipe for pools and fork().
     connection.invalidate()
     return dbapi_connection

@@ -250,8 +250,8 @@ def test_the_wheel_brings_the_migrations(tmp_path: Path) -> None:
     )
     (wheel,) = tmp_path.glob("*.whl")
     names = set(zipfile.ZipFile(wheel).namelist())
-    assert "pillarbox/store/migrations/outbox/v0001_tables.py" in names
-    assert "pillarbox/store/migrations/inbox/v0001_table.py" in names
+    assert "pillarbox/db/migrations/outbox/v1_create_outbox.py" in names
+    assert "pillarbox/db/migrations/inbox/v1_create_inbox.py" in names
 
 
 def test_importing_the_outbox_brings_no_broker_client_and_no_driver() -> None:

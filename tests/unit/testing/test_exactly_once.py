@@ -67,8 +67,8 @@ def test_what_is_missing_doubled_and_foreign_is_named(engine: Engine) -> None:
     assert str(failed.value).splitlines() == [
         "1 of 3 events had their effect exactly once.",
         f"  missing (1): {missing}",
-        f"  doubled (1): {doubled} (3 times)",
-        f"  foreign (1): {foreign} (1 times)",
+        f"  duplicated (1): {doubled} (3 times)",
+        f"  unexpected (1): {foreign} (1 times)",
     ]
 
 
@@ -89,14 +89,14 @@ def test_an_effect_that_comes_later_is_waited_for(engine: Engine) -> None:
 def test_a_doubled_effect_is_not_waited_for(engine: Engine) -> None:
     event_id = uuid4()
     pay(engine, event_id, event_id)
-    with pytest.raises(AssertionError, match="doubled"):
+    with pytest.raises(AssertionError, match="duplicated"):
         assert_exactly_once_effect(engine, payment, [event_id, uuid4()], within=60)
 
 
 def test_no_event_means_no_effect(engine: Engine) -> None:
     assert_exactly_once_effect(engine, payment, [])
     pay(engine, uuid4())
-    with pytest.raises(AssertionError, match="foreign"):
+    with pytest.raises(AssertionError, match="unexpected"):
         assert_exactly_once_effect(engine, payment, [])
 
 

@@ -132,13 +132,13 @@ def test_a_suite_that_rolls_each_test_back_sees_what_its_session_committed(
 
 
 def test_one_says_what_there_is_instead(engine: Engine, pillarbox_outbox: OutboxRecorder) -> None:
-    with pytest.raises(AssertionError, match="found 0; committed were: nothing"):
+    with pytest.raises(AssertionError, match="found 0; committed types: none"):
         pillarbox_outbox.committed(OrderCreated).one()
     create_order(engine, 1)
     create_order(engine, 2)
-    with pytest.raises(AssertionError, match=r"found 2; committed were: order.created, order.created"):
+    with pytest.raises(AssertionError, match=r"found 2; committed types: order.created, order.created"):
         pillarbox_outbox.committed(OrderCreated).one()
-    with pytest.raises(AssertionError, match=r"found 0; committed were: order.created"):
+    with pytest.raises(AssertionError, match=r"found 0; committed types: order.created"):
         pillarbox_outbox.committed("order.paid").one()
     assert [event.aggregate for event in pillarbox_outbox.committed(OrderCreated).all()] == [
         ("order", "1"),

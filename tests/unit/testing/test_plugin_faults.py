@@ -87,7 +87,7 @@ def test_the_fixture_says_which_effects_are_missing_and_doubled_without_its_own_
         [
             "E *AssertionError: 0 of 2 events had their effect exactly once.",
             "E *missing (1): 00000000-0000-0000-0000-000000000002",
-            "E *doubled (1): 00000000-0000-0000-0000-000000000001 (2 times)",
+            "E *duplicated (1): 00000000-0000-0000-0000-000000000001 (2 times)",
         ]
     )
     result.stdout.no_fnmatch_line("*exactly_once.py:*")

@@ -9,7 +9,7 @@ from pillarbox.brokers.embedded.log import EmbeddedLog
 from pillarbox.brokers.embedded.records import NewRecord
 from pillarbox.brokers.embedded.url import parse_embedded_url
 from pillarbox.events.destination import Destination
-from pillarbox.testing.faults import reach
+from pillarbox.faultpoints import reach
 
 
 class EmbeddedSender:

@@ -13,7 +13,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, libv
 from pillarbox.brokers.kafka.client import FetchSettings, create_consumer
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.events.destination import Destination
-from pillarbox.testing.faults import reach
+from pillarbox.faultpoints import reach
 
 DELIVERY: Final = 1.5
 """Seconds within which the client itself repeats and gives up. Short: the lab waits for it in every round."""

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.registry import make_source
 from pillarbox.consumer import Received
-from pillarbox.testing.faults import reach
+from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.way import Consuming, Way
 from pillarbox_lab.model import Freeze, Impossible, Kill, Outcome

@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session
 from pillarbox.consumer import Received
 from pillarbox.events.destination import Destination
 from pillarbox.events.event import Event
+from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
-from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import SECONDS, AlarmRaised, lab_notification, plain_engine
 from pillarbox_lab.consumers.applying import notify
 from pillarbox_lab.consumers.way import Consuming, Way

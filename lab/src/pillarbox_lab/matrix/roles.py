@@ -17,13 +17,13 @@ from pillarbox.cdc.store import LogStore
 from pillarbox.db.engines import relay_engine, sqlite_engine
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
+from pillarbox.faultpoints import reach
 from pillarbox.outbox import Outbox
 from pillarbox.relay import RelaySettings
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.store import ReadResult
 from pillarbox.relay_factory import new_relay_id
 from pillarbox.retry import RetryPolicy
-from pillarbox.testing.faults import reach
 from pillarbox_lab.alarms import Alarm, plain_engine
 from pillarbox_lab.clients import open_sender
 from pillarbox_lab.consumers import WAY, Consuming

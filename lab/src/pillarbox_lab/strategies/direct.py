@@ -8,7 +8,7 @@ from typing import Any, Final
 from sqlalchemy import event, insert
 from sqlalchemy.orm import Session
 
-from pillarbox.testing.faults import reach
+from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import CommitFails, Fail, Impossible, Kill, LoseAnswer, Outcome, Plan
 from pillarbox_lab.plans import planned

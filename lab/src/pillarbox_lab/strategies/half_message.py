@@ -8,7 +8,7 @@ from typing import Any, Final
 from sqlalchemy import exists, insert, select
 from sqlalchemy.orm import Session
 
-from pillarbox.testing.faults import reach
+from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import CommitFails, Fail, Freeze, Kill, LoseAnswer, Outcome
 from pillarbox_lab.plans import planned

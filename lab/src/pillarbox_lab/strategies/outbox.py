@@ -7,7 +7,7 @@ from typing import Final
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from pillarbox.testing.faults import reach
+from pillarbox.faultpoints import reach
 from pillarbox_lab.alarms import Alarm, lab_alarm
 from pillarbox_lab.model import Fail, Freeze, Kill, LoseAnswer, Outcome, Plan
 from pillarbox_lab.plans import planned

@@ -28,7 +28,7 @@ class Checks(TestCase):
             ({"broker": "memory:"}, "Did you mean BROKER?"),
             ({"BROKER": "kafak://host"}, "pillarbox.PB-002"),
             ({"BROKER": "memory:", "ROUTES": {"a": ""}}, "pillarbox.PB-014"),
-            ({"BROKER": "memory:", "DATABASES": "default"}, "Make it a list"),
+            ({"BROKER": "memory:", "DATABASES": "default"}, "Use a value of type list"),
             ({"BROKER": "memory:", "DATABASES": ["main"]}, "no database 'main'"),
             ({"BROKER": "memory:", "RELAY": {"leese": 5}}, "Did you mean relay.lease?"),
         ]:
