@@ -28,14 +28,14 @@ tests:
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="OutboxGone"}', value: 1}]
+        exp_samples: [{labels: '{alertname="OutboxMetricsMissing"}', value: 1}]
   - name: nobody has ever told
     interval: 15s
     input_series: []
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="OutboxGone"}', value: 1}]
+        exp_samples: [{labels: '{alertname="OutboxMetricsMissing"}', value: 1}]
   - name: a rolling update, with a minute without any relay, is silent
     interval: 15s
     input_series:
@@ -64,7 +64,7 @@ tests:
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="OutboxDead"}', value: 1}]
+        exp_samples: [{labels: '{alertname="OutboxDeadLetters"}', value: 1}]
   - name: a crash loop
     interval: 15s
     input_series:
@@ -87,8 +87,8 @@ tests:
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
-      - {series: 'pillarbox_outbox_look_age_seconds{outbox="shop"}', values: 0+15x120}
+      - {series: 'pillarbox_outbox_refresh_age_seconds{outbox="shop"}', values: 0+15x120}
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="OutboxBlind"}', value: 1}]
+        exp_samples: [{labels: '{alertname="OutboxMetricsStale"}', value: 1}]

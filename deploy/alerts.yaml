@@ -24,7 +24,7 @@ groups:
         annotations:
           summary: Outbox {{ $labels.outbox }} cannot deliver ({{ $labels.cause }})
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxRefused
+      - alert: OutboxDestinationRejects
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"destination-missing|too-few-replicas|destination-rejects"})
         for: 1m
         labels: {severity: page}
@@ -44,7 +44,7 @@ groups:
         annotations:
           summary: Events of outbox {{ $labels.outbox }} will never be sent
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxWentBack
+      - alert: OutboxDatabaseRewound
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"database-rewound"})
         labels: {severity: page}
         annotations:
@@ -56,26 +56,26 @@ groups:
         annotations:
           summary: The broker of outbox {{ $labels.outbox }} has a new identity and may have lost messages
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxHeldByDead
+      - alert: OutboxKeysHeld
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"held-keys"})
         labels: {severity: page}
         annotations:
           summary: Events of outbox {{ $labels.outbox }} wait behind a dead letter
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxDead
+      - alert: OutboxDeadLetters
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"dead-letters"})
         labels: {severity: ticket}
         annotations:
           summary: Events of outbox {{ $labels.outbox }} were given up
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxConsumerWaits
+      - alert: OutboxConsumerNeedsAction
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-dead-letters|effects-in-doubt"})
         for: 1m
         labels: {severity: ticket}
         annotations:
           summary: A consumer of outbox {{ $labels.outbox }} waits for a decision
           runbook: pillarbox runbook {{ $labels.cause }}
-      - alert: OutboxPartlySeen
+      - alert: OutboxPartiallyReadable
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"partial-view"})
         for: 10m
         labels: {severity: ticket}
@@ -84,7 +84,7 @@ groups:
           runbook: pillarbox runbook {{ $labels.cause }}
       # A dead relay takes its figures with it, and no comparison rings on what is not there. So: who was seen within a
       # week and is not now; and, for a Prometheus that has never seen any, nobody at all.
-      - alert: OutboxGone
+      - alert: OutboxMetricsMissing
         expr: |
           max by (outbox) (max_over_time(pillarbox_outbox_relays[7d])) unless max by (outbox) (pillarbox_outbox_relays)
             or absent(max_over_time(pillarbox_outbox_relays[7d]))
@@ -92,12 +92,12 @@ groups:
         labels: {severity: page}
         annotations:
           summary: No relay of outbox {{ $labels.outbox }} answers Prometheus any more
-      - alert: OutboxBlind
-        expr: max by (outbox) (pillarbox_outbox_look_age_seconds) > 300
+      - alert: OutboxMetricsStale
+        expr: max by (outbox) (pillarbox_outbox_refresh_age_seconds) > 300
         labels: {severity: page}
         annotations:
           summary: The relays of outbox {{ $labels.outbox }} could not count its events for {{ $value | humanizeDuration }}
-      - alert: OutboxLog
+      - alert: OutboxTransactionLog
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"log-retention|log-incomplete|log-recovered|log-failover"}) >= 1
         labels: {severity: ticket}
         annotations:

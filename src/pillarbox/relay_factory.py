@@ -274,10 +274,10 @@ def config_for(database: Database, broker: str | None = None, table_prefix: str 
 def database_of(config: Config) -> Database:
     """The configured database: its URL, or what ``module:attribute`` names. ConfigError (PB-001), ObjectImportError
     (PB-051)."""
-    from pillarbox.config.named import is_name
+    from pillarbox.config.import_path import is_import_path
 
     text = database_url(config)
-    if _is_database(text) or not is_name(text):
+    if _is_database(text) or not is_import_path(text):
         return text
     return cast("Database", _named(text, "an engine or URL", _is_database))
 
@@ -296,18 +296,18 @@ def broker_to_read(text: str) -> Any:
 
 def _broker(text: str) -> Any:
     from pillarbox.brokers.registry import is_registered
-    from pillarbox.config.named import is_name
+    from pillarbox.config.import_path import is_import_path
 
-    if not is_name(text) or is_registered(text.partition(":")[0].lower()):  # embedded:log
+    if not is_import_path(text) or is_registered(text.partition(":")[0].lower()):  # embedded:log
         return text
     return _named(text, "a publisher or URL", _is_broker)
 
 
 def _named(name: str, what: str, fits: Callable[[object], bool]) -> object:
     """The object, or what a function of that name returns: a new one for each use."""
-    from pillarbox.config.named import load_named
+    from pillarbox.config.import_path import import_object
 
-    found = load_named(name)
+    found = import_object(name)
     if isinstance(found, type) or (callable(found) and not fits(found)):
         found = found()
     if not isinstance(found, str) and not fits(found):

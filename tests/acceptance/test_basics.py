@@ -73,7 +73,7 @@ def test_config_show_says_where_each_value_came_from_and_masks_passwords(inline:
     assert found["broker"] == ("kafka://u:***@k", "flag --broker")
     assert found["relay.batch"] == (5, "file pillarbox.toml")
     assert found["relay.lease"] == (60, "default")
-    assert "PILLARBOX_RELAY__BACTH is no setting" in shown.err
+    assert "Unknown environment variable `PILLARBOX_RELAY__BACTH`" in shown.err
     assert "geheim" not in shown.out + shown.err
     table = inline.run("config", "show", env=env)
     assert "relay.batch" in table.out
@@ -85,7 +85,7 @@ def test_an_unknown_key_in_the_file_stops_every_command_that_reads_it(inline: In
     for command in (["status"], ["relay"], ["init"], ["config", "show"], ["dead-letters", "list"], ["consume", "a:b"]):
         refused = inline.run(*command, "--config", "other.toml")
         assert refused.code == 3
-        refused.says("[PB-001] relay.bacth in other.toml", "Did you mean relay.batch?")
+        refused.says("[PB-001] Unknown setting `relay.bacth` in other.toml", "Did you mean `relay.batch`?")
 
 
 def test_with_json_an_error_is_an_object_with_code_message_and_fix(cli: Cli) -> None:
@@ -104,7 +104,7 @@ def test_log_lines_can_be_json(inline: Inline) -> None:
     line = json.loads(shown.err)
     assert line["level"] == "warning"
     assert line["logger"] == "pillarbox.config"
-    assert line["message"].startswith("PILLARBOX_NONSENSE is no setting")
+    assert line["message"].startswith("Unknown environment variable `PILLARBOX_NONSENSE`")
 
 
 @pytest.mark.parametrize("redirected", [">&-", "2>&-", ">&- 2>&-"])

@@ -5,7 +5,7 @@ import signal
 import socket
 
 from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, names
+from pillarbox.telemetry.metrics import CONSUMER_COUNTERS, metric_names
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Cli, Inline
 from tests.acceptance.test_consume_process import module
@@ -30,7 +30,7 @@ def test_it_says_what_it_waits_for_becomes_ready_and_counts(cli: Cli, inline: In
         assert get(consumer, "/ready")[0] == 200
         assert metric(consumer, "pillarbox_consumer_handler_seconds_count") == 20
         shown = re.findall(r"^# TYPE (\w+)", get(consumer, "/metrics")[1], re.MULTILINE)
-        assert {name for name in names() if name.startswith("pillarbox_consumer")} <= set(shown)
+        assert {name for name in metric_names() if name.startswith("pillarbox_consumer")} <= set(shown)
         consumer.process.send_signal(signal.SIGTERM)
         assert consumer.ended().says().code == 0
 

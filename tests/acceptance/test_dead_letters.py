@@ -130,7 +130,7 @@ def test_letters_without_an_event_can_only_be_buried_and_events_without_work_are
     name = f"row:{number}"
     refused = inline.run("dead-letters", "replay", name, env=shop.env)
     assert refused.code == 1
-    refused.says(f"can only be discarded: {name}")
+    refused.says(f"can only be discarded, because the event was deleted: {name}")
     inline.run("dead-letters", "show", name, env=shop.env).says("PB-050", "is gone", f"dead-letters discard {name}")
     assert inline.run("dead-letters", "replay", kept, env=shop.env).out == "1 of 1 dead letter will be sent again.\n"
     assert (

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from pillarbox.doctor.checks.operations import BACKLOG_ALERT, DEAD_LETTER_ALERT
 from pillarbox.doctor.runner import CHECKS
-from pillarbox.telemetry.metrics import names
+from pillarbox.telemetry.metrics import metric_names
 from pillarbox_lab.results import save_run
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
@@ -122,5 +122,6 @@ def test_what_was_not_asked_or_not_answered_is_said(inline: Inline, shop: Shop, 
 def test_the_shipped_alerts_are_what_the_doctor_looks_for() -> None:
     shipped = (ROOT / "deploy" / "alerts.yaml").read_text()
     assert all(
-        re.search(one.query_pattern, shipped) and one.metric in names() for one in (BACKLOG_ALERT, DEAD_LETTER_ALERT)
+        re.search(one.query_pattern, shipped) and one.metric in metric_names()
+        for one in (BACKLOG_ALERT, DEAD_LETTER_ALERT)
     )

@@ -94,7 +94,7 @@ def test_released_the_others_overtake_the_dead_one(inline: Inline, held: HeldSho
     assert (released.code, released.out) == (0, "1 held key was released.\n")
     listed = inline.run("holds", "list", env=held.env).out  # no relay has come by yet
     assert "drain" in listed
-    assert "let go" in listed
+    assert "released" in listed
     assert "unroutable" not in listed
     assert drain(inline, held.shop) == 2
     assert inline.run("holds", "list", env=held.env).out == "Nothing is held.\n"

@@ -130,13 +130,13 @@ def test_each_command_works_on_the_outbox_that_is_named(inline: Inline, tmp_path
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
-        (("status",), 3, "Say which with --outbox: one, two"),
+        (("status",), 3, "Choose one with --outbox: one, two"),
         (
             ("dead-letters", "list", "--outbox", "three"),
             3,
-            "no outbox 'three' in the settings. fix: Say which with --outbox:",
+            "no outbox 'three' in the settings. fix: Choose one with --outbox:",
         ),
-        (("relay", "--outbox", "three"), 3, "Say which with --outbox: one, two"),
+        (("relay", "--outbox", "three"), 3, "Choose one with --outbox: one, two"),
         (("prune", "--outbox", "one", "--database", "sqlite:///x.db"), 2, "not together with --database or --table"),
         (("relay", "--outbox", "one", "--table-prefix", "x_"), 2, "not together with --database or --table"),
     ],

@@ -18,7 +18,7 @@ def test_orphans_are_counted_put_back_on_the_record_and_sent(inline: Inline, sho
     shop.execute("DELETE FROM outbox_ready WHERE id <= 3")
     shop.send_all()
     shop.execute("UPDATE outbox_partition SET low_watermark = 6")
-    assert "3 deliveries would be put back" in inline.run("requeue", "--dry-run", env=shop.env).out
+    assert "3 deliveries would be requeued" in inline.run("requeue", "--dry-run", env=shop.env).out
     assert states(shop) == {"ORPHAN": 3, "SENT": 3}
     who = ("--by", "ann", "--reason", "deleted", "--json")
     assert inline.run("requeue", ids[0].upper(), ids[5], *who, env=shop.env).json["requeued"] == 1
@@ -82,7 +82,7 @@ def test_the_rest_follows_only_once_the_first_is_sent(inline: Inline, shop: Shop
     replay = ("dead-letters", "replay", "--all", "--yes", "--canary")
     stopped = inline.run(*replay, "--canary-timeout", "0.01", env=shop.env)
     assert (stopped.code, states(shop)) == (1, {"RETRY": 1, "DEAD": 4})
-    assert "4 more stay dead" in stopped.out
+    assert "4 more not replayed" in stopped.out
     with relay_for(shop.database, shop.broker).started():
         assert inline.run(*replay, "--canary-timeout", "60", env=shop.env).out.startswith("4 of 4")
 

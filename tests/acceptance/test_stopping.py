@@ -36,8 +36,8 @@ def test_at_the_deadline_it_leaves_with_1(hanging: subprocess.Popen[str]) -> Non
     hanging.send_signal(signal.SIGTERM)
     _, said = hanging.communicate(timeout=10)
     assert hanging.returncode == 1
-    assert "SIGTERM: finishing what is in flight, at most 0.3 s" in said
-    assert "not finished after 0.3 s: leaving; what is in flight comes again" in said
+    assert "SIGTERM: finishing the work in flight, for at most 0.3 s" in said
+    assert "not finished after 0.3 s: exiting; what is in flight comes again" in said
 
 
 @pytest.mark.parametrize("hanging", [60], indirect=True)
@@ -59,7 +59,7 @@ def test_the_same_signal_delivered_twice_at_once_counts_as_one(hanging: subproce
     hanging.send_signal(signal.SIGINT)
     _, said = hanging.communicate(timeout=10)
     assert hanging.returncode == 1
-    assert "not finished after 3 s: leaving" in said
+    assert "not finished after 3 s: exiting" in said
 
 
 def test_what_the_work_raises_comes_out_and_the_handlers_before_are_back() -> None:

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from pillarbox.config import FLAGS, Config, keys, variable
+from pillarbox.config import FLAGS, Config, environment_variable, setting_keys
 from tests.paths import ROOT
 
 TEXT = (ROOT / "docs" / "configuration.md").read_text(encoding="utf-8")
@@ -13,10 +13,10 @@ ROWS = {cells[0].strip("`"): cells for cells in (
 )}  # fmt: skip
 
 
-@pytest.mark.parametrize("key", keys())
+@pytest.mark.parametrize("key", setting_keys())
 def test_each_setting_has_its_line_with_its_names_and_default(key: str) -> None:
     _, environment, option, default, meaning = ROWS[key]
-    assert environment == f"`{variable(key)}`"
+    assert environment == f"`{environment_variable(key)}`"
     assert option.strip("`") == FLAGS.get(key, "")
     assert meaning
     value: object = Config()
@@ -27,4 +27,4 @@ def test_each_setting_has_its_line_with_its_names_and_default(key: str) -> None:
 
 
 def test_no_line_describes_a_setting_that_is_gone() -> None:
-    assert set(ROWS) == set(keys())
+    assert set(ROWS) == set(setting_keys())

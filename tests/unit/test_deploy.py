@@ -15,7 +15,7 @@ import yaml
 from pillarbox.cli.app import make_app
 from pillarbox.cli.exit_codes import ExitCode
 from pillarbox.config import RelayConfig
-from pillarbox.telemetry.server import ListenAddress, _pages
+from pillarbox.telemetry.server import ListenAddress, relay_routes
 from tests.paths import ROOT
 
 FOLDER = ROOT / "deploy"
@@ -24,7 +24,7 @@ DOCUMENTS: list[dict[str, Any]] = list(yaml.safe_load_all((FOLDER / "kubernetes.
 DEPLOYMENT = next(one for one in DOCUMENTS if one["kind"] == "Deployment")
 POD = DEPLOYMENT["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
-PATHS = set(_pages(None, None))  # type: ignore[arg-type]
+PATHS = set(relay_routes(None))  # type: ignore[arg-type]
 
 
 def check_command(words: list[str]) -> dict[str, str]:

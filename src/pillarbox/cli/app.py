@@ -146,9 +146,9 @@ def _global_options(
 def _load_application(path: str) -> Application:
     """Import the `Pillarbox` object at `module:attribute` and return its settings and consumers."""
     from pillarbox.application import Pillarbox
-    from pillarbox.config.named import load_named
+    from pillarbox.config.import_path import import_object
 
-    pillarbox = load_named(path)
+    pillarbox = import_object(path)
     if not isinstance(pillarbox, Pillarbox):
         raise ObjectImportError(f"{path} is a {type(pillarbox).__name__}, not a Pillarbox.")
     return Application(pillarbox._command_settings(path), lambda: pillarbox.consumers)

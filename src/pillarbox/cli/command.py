@@ -21,7 +21,7 @@ from pillarbox.logs import get_logger
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
-    from pillarbox.config import Config, Loaded
+    from pillarbox.config import Config, LoadedConfig
     from pillarbox.consumer import Consumer
     from pillarbox.db.transactions import Transactions
 
@@ -105,7 +105,7 @@ class CommandContext:
         self.database: str | None = values.get("database")
         self.outbox: str | None = values.get("outbox")
 
-    def load(self) -> Loaded:
+    def load(self) -> LoadedConfig:
         """Merge the configuration file, environment and options. Also configure logging and log any warnings."""
         from pillarbox.cli.logs import configure_logging
         from pillarbox.config import load
@@ -130,19 +130,19 @@ class CommandContext:
         Raises:
             ConfigError: Several outboxes are configured and the options do not select one (PB-001).
         """
-        from pillarbox.config import of_outbox, only_outbox
+        from pillarbox.config import config_for_only_outbox, config_for_outbox
 
         config = self.load().config
         if self.outbox is not None:
-            return of_outbox(config, self.outbox)
-        return only_outbox(config) if require_outbox and self.database is None else config
+            return config_for_outbox(config, self.outbox)
+        return config_for_only_outbox(config) if require_outbox and self.database is None else config
 
     def settings_by_outbox(self) -> dict[str, Config]:
         """Return the settings of every configured outbox by name, or only of the outbox that the options select."""
-        from pillarbox.config.outboxes import each_outbox
+        from pillarbox.config import config_by_outbox
 
         if self.outbox is None and self.database is None:
-            return each_outbox(self.load().config)
+            return config_by_outbox(self.load().config)
         return {self.outbox or "outbox": self.settings()}
 
     def open_outbox(self) -> AbstractContextManager[Transactions]:

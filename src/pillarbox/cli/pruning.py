@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from pillarbox.cli.signals import run_until_signaled
 from pillarbox.config import Config
-from pillarbox.config.named import load_named
+from pillarbox.config.import_path import import_object
 from pillarbox.errors import ObjectImportError, PillarboxError, PruneLockedError
 from pillarbox.logs import get_logger
 from pillarbox.relay_factory import open_pruning_engine, prune_rules
@@ -32,7 +32,7 @@ def load_archive_function(path: str | None) -> Callable[..., object] | None:
     """
     if path is None or ":" not in path:
         return None
-    function = load_named(path)
+    function = import_object(path)
     if not callable(function):
         raise ObjectImportError(f"{path} is a {type(function).__name__}, not a function.")
     return function

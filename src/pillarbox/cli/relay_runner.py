@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pillarbox.cli.pruning import BackgroundPruner
-from pillarbox.config import Config, of_outbox
+from pillarbox.config import Config, config_for_outbox
 from pillarbox.db.listen_notify import listening
 from pillarbox.db.naming import check_prefix
 from pillarbox.errors import ConfigError, PillarboxError
@@ -31,8 +31,7 @@ from pillarbox.relay_factory import (
     open_tables,
 )
 from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
-from pillarbox.telemetry.metrics import NO_COUNTERS
-from pillarbox.telemetry.snapshot import Snapshot
+from pillarbox.telemetry.metrics import NON_COUNTER_STATS, RelaySnapshot
 
 if TYPE_CHECKING:
     from pillarbox.relay import Relay
@@ -72,7 +71,7 @@ def plan_relays(config: Config, *, ignore_outboxes: bool = False) -> list[Planne
     for name in config.outboxes:
         suffix = f".{name}"
         relay_id = base_id[: _MAX_RELAY_ID_LENGTH - len(suffix)] + suffix
-        relays.append(PlannedRelay(name, relay_id, _validate(name, of_outbox(config, name))))
+        relays.append(PlannedRelay(name, relay_id, _validate(name, config_for_outbox(config, name))))
     _reject_shared_tables(relays)
     return relays
 
@@ -163,12 +162,12 @@ class RelayRunner:
         if (relay := self._relay) is not None:
             relay.stop()
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> RelaySnapshot:
         """Return the relay's current counters and health."""
         relay = self._relay
         # Between restarts, the relay is live but not ready: restarting the whole process would not help.
         health = Health(True, False, (self._not_running_reason,)) if relay is None else relay.health()
-        return Snapshot(self.plan.outbox, self.plan.relay_id, self.counters(), health, self._backoff.restarts)
+        return RelaySnapshot(self.plan.outbox, self.plan.relay_id, self.counters(), health)
 
     def counters(self) -> dict[str, int]:
         """Return the totals since the process started."""
@@ -176,6 +175,7 @@ class RelayRunner:
             totals = Counter(self._previous_counters)
             if self._relay is not None:
                 totals.update(_read_counters(self._relay))
+        totals["restarts"] += self._backoff.restarts
         if self.plan.config.retention.by_relay:
             totals["pruned"] = self._pruner.removed
         return dict(totals)
@@ -226,7 +226,7 @@ class RelayRunner:
 
 
 def _read_counters(relay: Relay) -> dict[str, int]:
-    return {name: value for name, value in relay.stats.as_dict().items() if name not in NO_COUNTERS}
+    return {name: value for name, value in relay.stats.as_dict().items() if name not in NON_COUNTER_STATS}
 
 
 class RelayGroup:
@@ -264,7 +264,7 @@ class RelayGroup:
         for runner in self._runners:
             runner.stop()
 
-    def snapshots(self) -> Sequence[Snapshot]:
+    def snapshots(self) -> Sequence[RelaySnapshot]:
         return [runner.snapshot() for runner in self._runners]
 
     def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:

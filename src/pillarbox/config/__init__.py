@@ -1,25 +1,38 @@
-"""The command line's settings: one frozen tree, filled from file, environment and flags, in this order.
+"""The settings of the command line, merged from the configuration file, the environment and the options.
 
-Only the command line reads it. Library objects (Outbox, Relay, Consumer, …) know nothing but their arguments.
+Library classes such as `Outbox`, `Relay` and `Consumer` never read these settings. They only use their arguments.
 """
 
-from pillarbox.config.loading import Loaded, keys, load
-from pillarbox.config.models import FLAGS, Config, KeepTime, LogConfig, OutboxConfig, Rate, RelayConfig, variable
-from pillarbox.config.outboxes import alone, of_outbox, only_outbox
+from pillarbox.config.loading import LoadedConfig, load, setting_keys
+from pillarbox.config.models import (
+    FLAGS,
+    Config,
+    Duration,
+    LogConfig,
+    OutboxConfig,
+    Rate,
+    RelayConfig,
+    config_by_outbox,
+    config_for_only_outbox,
+    config_for_outbox,
+    environment_variable,
+    restrict_to_outbox,
+)
 
 __all__ = [
     "FLAGS",
     "Config",
-    "KeepTime",
-    "Loaded",
+    "Duration",
+    "LoadedConfig",
     "LogConfig",
     "OutboxConfig",
     "Rate",
     "RelayConfig",
-    "alone",
-    "keys",
+    "config_by_outbox",
+    "config_for_only_outbox",
+    "config_for_outbox",
+    "environment_variable",
     "load",
-    "of_outbox",
-    "only_outbox",
-    "variable",
+    "restrict_to_outbox",
+    "setting_keys",
 ]

@@ -1,39 +1,53 @@
-"""File < environment < flags, merged into one checked tree that knows where each value came from.
+"""Loading the settings from the configuration file, the environment and the command-line options.
 
-A name that is no setting is refused in the file. In the environment it may be somebody else's: a warning tells of it.
+An unknown key in the file is an error. An unknown `PILLARBOX_*` variable only causes a warning, because it may belong
+to another program.
 """
 
 from __future__ import annotations
 
 import difflib
+import os
+import stat
+import sys
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl
 
 from pydantic import BaseModel, ValidationError
 
-from pillarbox.config.models import (
-    FILE_NAME,
-    FILE_VARIABLE,
-    FLAGS,
-    NOT_SETTINGS,
-    PREFIX,
-    REMOVED,
-    Config,
-    OutboxConfig,
-    variable,
-)
-from pillarbox.config.trust import check_owner, check_runs_no_code
-from pillarbox.errors import ConfigError
+from pillarbox.config.import_path import is_import_path
+from pillarbox.config.models import ENV_PREFIX, FLAGS, Config, OutboxConfig, environment_variable
+from pillarbox.errors import ConfigError, UntrustedConfigFileError
 from pillarbox.masking import MASK, mask_url, mask_whole_url
 
-_APPLICATION: Final = "the application's settings"
+_FILE_NAME: Final = "pillarbox.toml"
+_FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
+_APPLICATION_SOURCE: Final = "the application's settings"
+
+# Prefixes of environment variables that other parts of Pillarbox read. They are not settings, but cause no warning.
+_OTHER_VARIABLES: Final = (
+    _FILE_VARIABLE,
+    "PILLARBOX_APP",
+    "PILLARBOX_RUN_RELAY",
+    "PILLARBOX_TEST_",
+    "PILLARBOX_REQUIRE_SERVICES",
+)
+
+# With these options, librdkafka loads a shared library or runs a shell command.
+_KAFKA_CODE_OPTIONS: Final = frozenset(
+    {
+        *("plugin.library.paths", "ssl.engine.location", "ssl.providers", "sasl.kerberos.kinit.cmd"),
+        *("sasl.kerberos.principal", "sasl.kerberos.keytab"),  # Inserted into the default kinit command, unescaped.
+    }
+)
 
 
 class Setting(NamedTuple):
-    """One value, where it came from, and whether it may be shown as it is."""
+    """A setting's dotted key, its value with secrets masked, and the source of that value."""
 
     key: str
     value: object
@@ -41,26 +55,27 @@ class Setting(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
-    """The tree with its history. ``warnings`` are sentences for the user."""
+class LoadedConfig:
+    """The result of `load`.
+
+    Attributes:
+        config: The validated settings.
+        sources: The source of each setting that does not have its default, by dotted key.
+        warnings: Messages about unknown environment variables.
+        file: The configuration file that was read, if any.
+    """
 
     config: Config
-    origins: Mapping[str, str]
+    sources: Mapping[str, str]
     warnings: tuple[str, ...]
     file: Path | None
 
     def settings(self) -> list[Setting]:
-        """Every setting in the order of the tree. URLs show only the parts that are known to be safe."""
+        """Return all settings in the order of their definition, with secrets masked."""
         return [
-            Setting(key, _masked(key, value), self.origins.get(key, "default"))
-            for key, value in _flat(self.config.model_dump())
+            Setting(key, _mask(key, value), self.sources.get(key, "default"))
+            for key, value in _flatten(self.config.model_dump())
         ]
-
-
-def _masked(key: str, value: object) -> object:
-    if key.rpartition(".")[2] in ("database", "broker") and value is not None:
-        return mask_whole_url(value) if isinstance(value, str) else MASK
-    return mask_url(value) if isinstance(value, str) else value
 
 
 def load(
@@ -70,61 +85,82 @@ def load(
     file: Path | None = None,
     folder: Path | None = None,
     application: Mapping[str, Any] | None = None,
-) -> Loaded:
-    """Merge file < environment < flags into one checked tree.
+) -> LoadedConfig:
+    """Merge and validate the settings. From lowest to highest priority: file, environment, application, flags.
 
-    ``flags`` has dotted keys (``relay.batch``); a None is a flag that was not given. The file is ``file``, else
-    the one that ``PILLARBOX_CONFIG`` names, else ``pillarbox.toml`` in ``folder`` (default: the working directory).
-    ``application`` is a tree like the file's, from the application that runs the command; only flags win over it.
-    Raises ConfigError (PB-001) for unknown keys and unusable values, DeadlineTooLongError (PB-030), and
-    UntrustedConfigFileError (PB-150) for a file in ``folder`` that another user controls or that would run code.
+    Args:
+        flags: Command-line options by dotted key, such as `relay.batch`. A value of None is ignored.
+        environ: The environment variables.
+        file: The configuration file. Defaults to `PILLARBOX_CONFIG`, and then to `pillarbox.toml` in `folder`.
+        folder: Where to look for `pillarbox.toml`. Defaults to the working directory.
+        application: The host application's settings, in the same structure as the file.
+
+    Raises:
+        ConfigError: A key is unknown or a value is invalid (PB-001).
+        DeadlineTooLongError: The broker deadline is too long for the lease (PB-030).
+        UntrustedConfigFileError: The file found in `folder` is controlled by another user or would run code (PB-150).
     """
-    named = file or (Path(environ[FILE_VARIABLE]) if environ.get(FILE_VARIABLE) else None)
-    path = named or _find_file(folder or Path())
-    given = {key: value for key, value in flags.items() if value is not None}
-    _check_keys(application or {}, Config, _APPLICATION)
+    explicit_path = file or (Path(environ[_FILE_VARIABLE]) if environ.get(_FILE_VARIABLE) else None)
+    path = explicit_path or _find_file(folder or Path())
+    file_source = f"file {path}"
+    _check_keys(application or {}, Config, _APPLICATION_SOURCE)
     layers: list[tuple[str, Mapping[str, Any]]] = [
-        (f"file {path}", _read_file(path) if path else {}),
+        (file_source, _read_file(path) if path else {}),
         ("environment", _read_environment(environ)),
-        (_APPLICATION, application or {}),
-        ("flag", _nested(given)),
+        (_APPLICATION_SOURCE, application or {}),
+        ("flag", _nest({key: value for key, value in flags.items() if value is not None})),
     ]
     merged: dict[str, Any] = {}
-    origins: dict[str, str] = {}
+    sources: dict[str, str] = {}
     for name, layer in layers:
         _merge(merged, layer)
-        origins.update({key: _origin(name, key) for key, _ in _flat(layer)})
-    if path and not named:
-        check_runs_no_code(path, {key: value for key, value in _flat(merged) if origins.get(key) == f"file {path}"})
-    return Loaded(_validated(merged, origins), origins, tuple(_unknown_names(environ)), path)
+        sources.update({key: _describe_source(name, key) for key, _ in _flatten(layer)})
+    if path and not explicit_path:
+        _check_runs_no_code(path, {key: value for key, value in _flatten(merged) if sources.get(key) == file_source})
+    return LoadedConfig(_validate(merged, sources), sources, tuple(_warn_about_unknown_variables(environ)), path)
 
 
-def _validated(merged: dict[str, Any], origins: Mapping[str, str]) -> Config:
+def setting_keys() -> list[str]:
+    """Return the dotted key of every setting."""
+    return [key for key, _ in _flatten(Config().model_dump())]
+
+
+def _validate(values: dict[str, Any], sources: Mapping[str, str]) -> Config:
     try:
-        return Config(**merged)
+        return Config(**values)
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         key = ".".join(str(part) for part in first["loc"])
-        said = first["msg"].removeprefix("Value error, ")
-        shown = "" if isinstance(first["input"], Mapping) else f" (got {_masked(key, first['input'])!r})"
-        raise ConfigError(f"{key}, from {origins.get(key, 'several settings together')}: {said}{shown}.") from error
+        source = f" from {sources[key]}" if key in sources else ""
+        problem = first["msg"].removeprefix("Value error, ")
+        value = "" if isinstance(first["input"], Mapping) else f" (got {_mask(key, first['input'])!r})"
+        raise ConfigError(f"Invalid setting `{key}`{source}: {problem}{value}.") from error
 
 
-def _origin(layer: str, key: str) -> str:
-    return {"environment": f"environment {variable(key)}", "flag": f"flag {FLAGS.get(key, key)}"}.get(layer, layer)
+def _describe_source(layer: str, key: str) -> str:
+    if layer == "environment":
+        return f"environment {environment_variable(key)}"
+    return f"flag {FLAGS.get(key, key)}" if layer == "flag" else layer
 
 
-def _merge(into: dict[str, Any], layer: Mapping[str, Any]) -> None:
+def _mask(key: str, value: object) -> object:
+    if key.rpartition(".")[2] in ("database", "broker") and value is not None:
+        return mask_whole_url(value) if isinstance(value, str) else MASK
+    return mask_url(value) if isinstance(value, str) else value
+
+
+def _merge(target: dict[str, Any], layer: Mapping[str, Any]) -> None:
     for name, value in layer.items():
         if isinstance(value, Mapping):
-            _merge(into.setdefault(name, {}), value)
+            _merge(target.setdefault(name, {}), value)
         else:
-            into[name] = value
+            target[name] = value
 
 
-def _nested(given: Mapping[str, object], separator: str = ".") -> dict[str, Any]:
+def _nest(values: Mapping[str, object], separator: str = ".") -> dict[str, Any]:
+    """Convert `{"a.b": 1}` to `{"a": {"b": 1}}`."""
     tree: dict[str, Any] = {}
-    for key, value in given.items():
+    for key, value in values.items():
         *sections, name = key.split(separator)
         level = tree
         for section in sections:
@@ -133,107 +169,152 @@ def _nested(given: Mapping[str, object], separator: str = ".") -> dict[str, Any]
     return tree
 
 
-# Sources ----------------------------------------------------------------------------------------------------------
+def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in tree.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{name}.")
+        else:
+            yield prefix + name, value
 
 
-def keys() -> list[str]:
-    """The dotted name of every setting."""
-    return [key for key, _ in _flat(Config().model_dump())]
+def _suggest(name: str, known_names: list[str]) -> str:
+    matches = difflib.get_close_matches(name if name.startswith(ENV_PREFIX) else name.lower(), known_names, n=1)
+    return f"Did you mean `{matches[0]}`?" if matches else "Remove it."
+
+
+# The environment
+
+
+def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
+    known = {environment_variable(key).lower() for key in setting_keys()}
+    values = {
+        name[len(ENV_PREFIX) :].lower(): value.strip()  # A value that came from a secret file may end with a newline.
+        for name, value in environ.items()
+        if value.strip() and (name.lower() in known or _is_outbox_variable(name))
+    }
+    return _nest(values, "__")
+
+
+def _is_outbox_variable(name: str) -> bool:
+    """Return whether the name configures one of `[outboxes]`, as `PILLARBOX_OUTBOXES__SHOP__DATABASE` does."""
+    prefix, _, setting = name.upper().rpartition("__")
+    return prefix.startswith(environment_variable("outboxes") + "__") and setting.lower() in OutboxConfig.model_fields
+
+
+def _warn_about_unknown_variables(environ: Mapping[str, str]) -> Iterator[str]:
+    known = [environment_variable(key) for key in setting_keys()]
+    ignored_prefixes = (*_OTHER_VARIABLES, *_kubernetes_service_prefixes(environ))
+    for name in sorted(environ):
+        is_known = name in known or name.startswith(ignored_prefixes) or _is_outbox_variable(name)
+        if name.startswith(ENV_PREFIX) and not is_known:
+            yield f"Unknown environment variable `{name}` is ignored. {_suggest(name, known)}"
+
+
+def _kubernetes_service_prefixes(environ: Mapping[str, str]) -> Iterator[str]:
+    """Yield the prefixes of the variables that Kubernetes sets for each Service, such as one named `pillarbox-relay`."""
+    for name in environ:
+        service, separator, _ = name.partition("_SERVICE_HOST")
+        if separator:
+            yield from (f"{service}_SERVICE_", f"{service}_PORT")
+
+
+# The configuration file
 
 
 def _find_file(folder: Path) -> Path | None:
-    path = folder / FILE_NAME
+    path = folder / _FILE_NAME
     if not path.is_file():
         return None
-    check_owner(path)
+    _check_owner(path)
     return path
 
 
 def _read_file(path: Path) -> dict[str, Any]:
     try:
-        found = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+        values = tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise ConfigError(
             f"The configuration file {path} cannot be read: {error.strerror}.",
-            fix="Correct the path, or its permissions.",
+            fix="Check the path and the file's permissions.",
         ) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}.", fix="Correct the file at that place.") from error
-    _check_keys(found, Config, path)
-    return found
+        raise ConfigError(f"{path} is not valid TOML: {error}.", fix="Fix the syntax at that position.") from error
+    _check_keys(values, Config, path)
+    return values
 
 
-def _read_environment(environ: Mapping[str, str]) -> dict[str, Any]:
-    known = {variable(key).lower() for key in keys()}
-    given = {
-        name[len(PREFIX) :].lower(): value.strip()  # what was made from a file ends with a newline
-        for name, value in environ.items()
-        if value.strip() and (name.lower() in known or _is_of_outbox(name))
-    }
-    return _nested(given, "__")
-
-
-def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
-    known = [variable(key) for key in keys()]
-    others = (*NOT_SETTINGS, *_of_kubernetes(environ))
-    for name in sorted(environ):
-        ours = name in known or name.startswith(others) or _is_of_outbox(name)
-        if name.startswith(PREFIX) and not ours:
-            yield f"{name} is no setting and has no effect. {_advice(name, known)}"
-
-
-def _of_kubernetes(environ: Mapping[str, str]) -> Iterator[str]:
-    """How the variables begin that each container gets for each Service, one called ``pillarbox-relay`` as well."""
-    for name in environ:
-        service, found, _ = name.partition("_SERVICE_HOST")
-        if found:
-            yield from (f"{service}_SERVICE_", f"{service}_PORT")
-
-
-def _flat(tree: Mapping[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in tree.items():
-        if isinstance(value, Mapping):
-            yield from _flat(value, f"{above}{name}.")
-        else:
-            yield above + name, value
-
-
-def _check_keys(found: Mapping[str, Any], model: type[BaseModel], path: Path | str, above: str = "") -> None:
-    own = [above + name for name in model.model_fields]
-    for name, value in found.items():
-        key = above + name
-        if key == "outboxes" and isinstance(value, Mapping):
-            _check_outboxes(value, path)
-            continue
+def _check_keys(values: Mapping[str, Any], model: type[BaseModel], source: Path | str, prefix: str = "") -> None:
+    """Raise `ConfigError` for a key that `model` does not define, and for a value in place of a table."""
+    for name, value in values.items():
+        key = prefix + name
         if name not in model.model_fields:
-            raise ConfigError(f"{key} in {path} is no setting.", fix=_advice(key, [*keys(), *own]))
-        section = type(model.model_fields[name].default)
-        if issubclass(section, BaseModel):
-            if not isinstance(value, Mapping):
-                raise ConfigError(
-                    f"{key} in {path} is a table, not a value.", fix=f"Write [{key}] and its settings below it."
-                )
-            _check_keys(value, section, path, key + ".")
+            known = [*setting_keys(), *(prefix + field for field in model.model_fields)]
+            raise ConfigError(f"Unknown setting `{key}` in {source}.", fix=_suggest(key, known))
+        if key == "outboxes" and isinstance(value, Mapping):
+            for outbox, settings in value.items():
+                _check_table(settings, OutboxConfig, source, f"outboxes.{outbox}")
+        elif issubclass(section := type(model.model_fields[name].default), BaseModel):
+            _check_table(value, section, source, key)
 
 
-def _check_outboxes(found: Mapping[str, Any], path: Path | str) -> None:
-    for name, value in found.items():
-        if not isinstance(value, Mapping):
-            raise ConfigError(
-                f"outboxes.{name} in {path} is a table, not a value.", fix=f"Write [outboxes.{name}] and its settings."
+def _check_table(value: object, model: type[BaseModel], source: Path | str, key: str) -> None:
+    if not isinstance(value, Mapping):
+        raise ConfigError(f"`{key}` in {source} must be a table.", fix=f"Put its settings below a line [{key}].")
+    _check_keys(value, model, source, f"{key}.")
+
+
+# Security checks for a file that was found in the working directory, rather than specified by the user
+
+
+def _check_owner(path: Path) -> None:
+    """Reject a file that a user other than the current user or root can change.
+
+    Even without running code, such a file could send events, or the contents of a password file, to another server.
+    """
+    if sys.platform == "win32":  # os.stat() reports no owner on Windows.
+        return
+    target = path.stat()
+    for owner in (path.lstat().st_uid, target.st_uid):
+        if owner not in (0, os.geteuid()):
+            raise UntrustedConfigFileError(f"{path.absolute()} is owned by another user (UID {owner}).")
+    if target.st_mode & stat.S_IWOTH or (target.st_mode & stat.S_IWGRP and not _is_private_group(target.st_gid)):
+        raise UntrustedConfigFileError(
+            f"{path.absolute()} can be written by other users (mode {stat.S_IMODE(target.st_mode):o}).",
+            fix=f"Check its contents, then run `chmod go-w {path}`, or pass --config {path}.",
+        )
+
+
+def _is_private_group(gid: int) -> bool:
+    """Return whether the group contains only the current user.
+
+    Many Linux systems give each user such a group, and make new files writable for it.
+    """
+    import grp
+    import pwd
+
+    try:
+        user, group = pwd.getpwuid(os.geteuid()), grp.getgrgid(gid)
+    except KeyError:  # Containers often run with IDs that have no name.
+        return False
+    return gid == user.pw_gid and group.gr_name == user.pw_name and set(group.gr_mem) <= {user.pw_name}
+
+
+def _check_runs_no_code(path: Path, settings: Mapping[str, object]) -> None:
+    """Reject settings that would run code, even if the current user owns the file.
+
+    Ownership proves nothing here, because the files of a cloned repository or an unpacked archive belong to the user.
+    """
+    for key, value in settings.items():
+        if isinstance(value, str) and _runs_code(key.rpartition(".")[2], value.strip()):
+            raise UntrustedConfigFileError(
+                f"The setting {key} in {path.absolute()} would run code. A configuration file that is only found in"
+                " the working directory is not allowed to do that."
             )
-        _check_keys(value, OutboxConfig, path, f"outboxes.{name}.")
 
 
-def _is_of_outbox(name: str) -> bool:
-    """``PILLARBOX_OUTBOXES__SHOP__DATABASE``"""
-    above, _, last = name.upper().rpartition("__")
-    return above.startswith(variable("outboxes") + "__") and last in ("DATABASE", "BROKER", "TABLE_PREFIX")
-
-
-def _advice(name: str, known: list[str]) -> str:
-    removed = {spelled: what for key, what in REMOVED.items() for spelled in (key, variable(key))}
-    if name in removed:
-        return removed[name]
-    close = difflib.get_close_matches(name if name.startswith(PREFIX) else name.lower(), known, n=1)
-    return f"Did you mean {close[0]}?" if close else "Remove it."
+def _runs_code(name: str, value: str) -> bool:
+    if name == "broker":
+        options = {option.strip() for option, _ in parse_qsl(value.partition("?")[2])}
+        is_object = is_import_path(value) and not value.startswith(("embedded:", "memory:"))
+        return is_object or not options.isdisjoint(_KAFKA_CODE_OPTIONS)
+    return (name == "database" and is_import_path(value)) or (name == "archive" and ":" in value)

@@ -1,4 +1,4 @@
-"""The settings: what they are called in file, environment and options, their defaults, and what each value may be."""
+"""The settings: their names, defaults and valid values, and how to select one of several outboxes."""
 
 from __future__ import annotations
 
@@ -7,24 +7,11 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from pillarbox.errors import DeadlineTooLongError
+from pillarbox.errors import ConfigError, DeadlineTooLongError
 
-# Names ------------------------------------------------------------------------------------------------------------
+ENV_PREFIX: Final = "PILLARBOX_"
 
-PREFIX: Final = "PILLARBOX_"
-FILE_NAME: Final = "pillarbox.toml"
-FILE_VARIABLE: Final = "PILLARBOX_CONFIG"
-NOT_SETTINGS: Final = (
-    FILE_VARIABLE,
-    "PILLARBOX_APP",
-    "PILLARBOX_RUN_RELAY",
-    "PILLARBOX_TEST_",
-    "PILLARBOX_REQUIRE_SERVICES",
-)
-"""Names (or beginnings) that other parts own: no warning about them."""
-
-OUTBOX_NAME: Final = r"^[a-z0-9][a-z0-9_-]{0,19}$"
-"""What an outbox may be called under ``[outboxes]``: it becomes part of relay ids and metrics."""
+_OUTBOX_NAME_PATTERN: Final = r"^[a-z0-9][a-z0-9_-]{0,19}$"  # The name becomes part of relay IDs and metric labels.
 
 FLAGS: Final = {
     "database": "--database",
@@ -47,21 +34,13 @@ FLAGS: Final = {
     "log.level": "--log-level",
     "log.json_lines": "--log-json",
 }
-"""The settings that have an option, and its name. The others live in the file and the environment only."""
-
-REMOVED: Final = {
-    "relay.ownership": "Remove it: a relay owns partitions now, and each key keeps its order. "
-    "For events that need no order there is Event(..., ordered=False).",
-}
-"""Settings of earlier releases, and what to do instead."""
+"""The command-line option of each setting that has one. All other settings come from the file or the environment."""
 
 
-def variable(key: str) -> str:
-    """The environment variable of a setting: ``relay.batch`` is ``PILLARBOX_RELAY__BATCH``."""
-    return PREFIX + key.upper().replace(".", "__")
+def environment_variable(key: str) -> str:
+    """Return the environment variable of a setting, such as `PILLARBOX_RELAY__BATCH` for `relay.batch`."""
+    return ENV_PREFIX + key.upper().replace(".", "__")
 
-
-# Values -----------------------------------------------------------------------------------------------------------
 
 Seconds = Annotated[float, Field(gt=0, le=86_400, allow_inf_nan=False)]
 Level = Annotated[
@@ -69,32 +48,32 @@ Level = Annotated[
 ]
 
 
-_UNITS: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
-def _duration(value: object) -> object:
-    """``"7d"`` as seconds; numbers, and what is no duration, as they are."""
-    if isinstance(value, str) and (found := re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([smhdw])\s*", value)):
-        return float(found[1]) * _UNITS[found[2]]
+def _parse_duration(value: object) -> object:
+    """Convert a string such as `"7d"` to seconds. Any other value is left for Pydantic to validate."""
+    if isinstance(value, str) and (match := re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([smhdw])\s*", value)):
+        return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
     return value
 
 
-def _rate(value: object) -> object:
-    """``"500/s"`` as 500."""
+def _parse_rate(value: object) -> object:
+    """Remove the unit from a string such as `"500/s"`."""
     return value.strip().removesuffix("/s") if isinstance(value, str) else value
 
 
-KeepTime = Annotated[float, Field(ge=0, le=100 * 366 * 86_400, allow_inf_nan=False), BeforeValidator(_duration)]
-Rate = Annotated[float, Field(ge=0, allow_inf_nan=False), BeforeValidator(_rate)]
+Duration = Annotated[float, Field(ge=0, le=100 * 366 * 86_400, allow_inf_nan=False), BeforeValidator(_parse_duration)]
+Rate = Annotated[float, Field(ge=0, allow_inf_nan=False), BeforeValidator(_parse_rate)]
 
 
 class _Section(BaseModel):
-    # Unknown keys: refused by `_check_keys` for the file (with a suggestion), warned about for the environment.
+    # `loading.py` handles unknown keys, so that it can suggest the correct name.
     model_config = ConfigDict(frozen=True, extra="ignore", hide_input_in_errors=True)
 
 
 class RetryConfig(_Section):
-    """When a failed event is tried again."""
+    """The `[relay.retry]` section: the backoff and limits for failed events."""
 
     base: Seconds = 1.0
     cap: Seconds = 60.0
@@ -103,14 +82,14 @@ class RetryConfig(_Section):
     jitter: bool = True
 
     @model_validator(mode="after")
-    def _in_order(self) -> Self:
+    def _check_delays(self) -> Self:
         if self.base > self.cap:
-            raise ValueError(f"base ({self.base:g}) is above cap ({self.cap:g})")
+            raise ValueError(f"base ({self.base:g}) must not be greater than cap ({self.cap:g})")
         return self
 
 
 class RelayConfig(_Section):
-    """How the relay owns, reads and publishes. All times in seconds."""
+    """The `[relay]` section. All durations are in seconds."""
 
     id: Annotated[str, Field(min_length=1, max_length=64, pattern=r"^[!-~]+$")] | None = None
     on_failure: Literal["hold", "skip"] = "hold"
@@ -131,22 +110,22 @@ class RelayConfig(_Section):
     retry: RetryConfig = RetryConfig()
 
     @model_validator(mode="after")
-    def _times_fit(self) -> Self:
+    def _check_timing(self) -> Self:
         if self.broker_deadline >= self.lease / 2:
             raise DeadlineTooLongError(
-                f"The broker deadline of {self.broker_deadline:g} s does not fit the lease of {self.lease:g} s."
+                f"The broker deadline ({self.broker_deadline:g} s) must be less than half the lease ({self.lease:g} s)."
             )
         if self.poll_min > self.poll_max:
-            raise ValueError(f"poll_min ({self.poll_min:g}) is above poll_max ({self.poll_max:g})")
+            raise ValueError(f"poll_min ({self.poll_min:g}) must not be greater than poll_max ({self.poll_max:g})")
         return self
 
 
 class RetentionConfig(_Section):
-    """How long finished events stay. Keep times are seconds, or a number with s, m, h, d or w."""
+    """The `[retention]` section. A duration is a number of seconds, or a number followed by s, m, h, d or w."""
 
     by_relay: bool = False
-    keep: KeepTime = 604_800.0
-    keep_dead: KeepTime | None = None
+    keep: Duration = 604_800.0
+    keep_dead: Duration | None = None
     rate: Rate = 0.0
     batch: Annotated[int, Field(ge=1, le=10_000)] = 500
     interval: Seconds = 60.0
@@ -155,8 +134,7 @@ class RetentionConfig(_Section):
 
 
 class OutboxConfig(_Section):
-    """One of several outboxes that a relay process serves. Without a broker or a table prefix of its own it uses the
-    common one."""
+    """An `[outboxes.NAME]` section. `broker` and `table_prefix` default to the top-level settings."""
 
     database: Annotated[str, Field(min_length=1, repr=False)]
     broker: str | None = Field(default=None, repr=False)
@@ -164,19 +142,89 @@ class OutboxConfig(_Section):
 
 
 class LogConfig(_Section):
-    """What the command line logs, on stderr."""
+    """The `[log]` section: the level and format of the command line's logs."""
 
     level: Level = "info"
     json_lines: bool = False
 
 
 class Config(_Section):
-    """Every setting of the command line."""
+    """All settings, in the same structure as `pillarbox.toml`. `docs/configuration.md` describes each setting.
+
+    Args:
+        database: The URL of the outbox's database.
+        broker: The URL of the broker.
+        table_prefix: The prefix of the outbox's table names. Defaults to no prefix.
+        outboxes: Several outboxes by name, each with its own `database`, and optionally `broker` and `table_prefix`.
+        relay: The settings of the `[relay]` section.
+        retention: The settings of the `[retention]` section.
+        log: The settings of the `[log]` section.
+
+    Example:
+        >>> config = Config(database="postgresql://app@db/shop", broker="kafka://kafka:9092")
+        >>> config.relay.lease
+        60.0
+    """
 
     database: str | None = Field(default=None, repr=False)
     broker: str | None = Field(default=None, repr=False)
     table_prefix: str = ""
-    outboxes: dict[Annotated[str, Field(pattern=OUTBOX_NAME)], OutboxConfig] = {}
+    outboxes: dict[Annotated[str, Field(pattern=_OUTBOX_NAME_PATTERN)], OutboxConfig] = {}
     relay: RelayConfig = RelayConfig()
     retention: RetentionConfig = RetentionConfig()
     log: LogConfig = LogConfig()
+
+
+def config_for_outbox(config: Config, name: str) -> Config:
+    """Return the settings with the database, broker and table prefix of `[outboxes.NAME]` moved to the top level.
+
+    Raises:
+        ConfigError: No outbox has this name (PB-001).
+    """
+    outbox = _get_outbox(config, name)
+    table_prefix = config.table_prefix if outbox.table_prefix is None else outbox.table_prefix
+    broker = outbox.broker or config.broker
+    return config.model_copy(
+        update={"database": outbox.database, "broker": broker, "table_prefix": table_prefix, "outboxes": {}}
+    )
+
+
+def config_for_only_outbox(config: Config) -> Config:
+    """Return the settings of the top-level database if there is one, and otherwise those of the only named outbox.
+
+    Raises:
+        ConfigError: There are several named outboxes and no top-level database (PB-001).
+    """
+    if config.database or not config.outboxes:
+        return config
+    if len(config.outboxes) > 1:
+        raise ConfigError("Several outboxes are configured, but this command works on one.", fix=_outbox_hint(config))
+    return config_for_outbox(config, *config.outboxes)
+
+
+def config_by_outbox(config: Config) -> dict[str, Config]:
+    """Return the settings of every outbox by name.
+
+    The top-level database is included under the name `outbox`, unless a named outbox uses the same database.
+    """
+    named = {name: config_for_outbox(config, name) for name in config.outboxes}
+    if named and config.database in (None, *(outbox.database for outbox in named.values())):
+        return named
+    return {"outbox": config, **named}
+
+
+def restrict_to_outbox(config: Config, name: str) -> Config:
+    """Remove all other outboxes from `[outboxes]`. Unlike `config_for_outbox`, this keeps the outbox's name."""
+    return config.model_copy(update={"outboxes": {name: _get_outbox(config, name)}})
+
+
+def _get_outbox(config: Config, name: str) -> OutboxConfig:
+    if name not in config.outboxes:
+        raise ConfigError(f"There is no outbox {name!r} in the settings.", fix=_outbox_hint(config))
+    return config.outboxes[name]
+
+
+def _outbox_hint(config: Config) -> str:
+    if not config.outboxes:
+        return "Remove --outbox, because no [outboxes] are configured."
+    return f"Choose one with --outbox: {', '.join(sorted(config.outboxes))}."

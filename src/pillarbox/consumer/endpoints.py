@@ -14,8 +14,8 @@ from pillarbox.errors import DatabaseBusyError, PillarboxError
 from pillarbox.inbox.sql.effect_admin import in_doubt
 from pillarbox.inbox.sql.effects import IN_DOUBT
 from pillarbox.relay.health import Health
-from pillarbox.telemetry.consumers import ConsumerPages
-from pillarbox.telemetry.server import ListenAddress, serving_pages
+from pillarbox.telemetry.metrics import ConsumerCollector
+from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 
 PACE: Final = 5.0
 """Seconds between two looks at the database."""
@@ -31,9 +31,9 @@ def serving(address: ListenAddress, consumer: Consumer) -> Iterator[ListenAddres
     Raises ListenError (PB-080), MissingDependencyError (PB-003), InvalidUrlError (PB-002).
     """
     probe = _Probe(consumer)
-    pages = ConsumerPages(consumer.name, consumer.stats.as_dict, probe.health)
-    with serving_pages(address, pages.by_path) as bound:
-        runtime_of(consumer).instruments.timed = pages.timed
+    collector = ConsumerCollector(consumer.name, consumer.stats.as_dict, probe.health)
+    with serve(address, consumer_routes(collector)) as bound:
+        runtime_of(consumer).instruments.timed = collector.observe_duration
         threading.Thread(target=probe.run, name="pillarbox-inbox-probe", daemon=True).start()
         try:
             yield bound

@@ -23,14 +23,13 @@ class Instruments:
     def apply(self, inbox: InboxConnection, events: Sequence[Prepared]) -> Results | Failed | DatabaseAway:
         """See :func:`.apply_events`."""
         began = time.perf_counter()
-        found = self._in_span(inbox, events) if tracing.is_on() else apply_events(inbox, self.consumer, events)
+        found = self._in_span(inbox, events) if tracing.is_enabled() else apply_events(inbox, self.consumer, events)
         if self.timed is not None:
             self.timed(time.perf_counter() - began)
         return found
 
     def _in_span(self, inbox: InboxConnection, events: Sequence[Prepared]) -> Results | Failed | DatabaseAway:
-        from pillarbox.tracing.conventions import mark_failed
-        from pillarbox.tracing.processing import processing
+        from pillarbox.tracing.spans import mark_failed, processing
 
         with processing(self.scheme, self.consumer, [event.calls[0][1] for event in events]) as span:
             found = apply_events(inbox, self.consumer, events)

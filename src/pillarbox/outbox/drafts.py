@@ -55,8 +55,8 @@ class Drafter:
         message = to_message(
             event, first, event_id=new_id, occurred_at=self._clock.now(), max_payload_bytes=self._max_payload_bytes
         )
-        if tracing.is_on():
-            from pillarbox.tracing.propagation import with_current_trace
+        if tracing.is_enabled():
+            from pillarbox.tracing.spans import with_current_trace
 
             message = with_current_trace(message, event.headers or {})
         return Draft(event.id or new_id, message, other_destinations, event.ordered)

@@ -17,7 +17,7 @@ from pillarbox.events.partitions import UNORDERED
 from pillarbox.relay.batch import Batch, key_hashes_of, messages_of
 
 if TYPE_CHECKING:
-    from pillarbox.tracing.sending import SendSpans
+    from pillarbox.tracing.spans import SendSpans
 
 DEPTH: Final = 2
 """Batches handed over at once: one on its way, one that follows without a pause."""
@@ -156,7 +156,7 @@ class Sender:
         if outcomes is not None:
             self._begun.popleft()
             self._note_pace(len(outcomes), (time.time_ns() - began) / 1e9)
-            if tracing.is_on():
+            if tracing.is_enabled():
                 self._spans.record(messages_of(batch.send), outcomes, began)
             self._heard_at = time.monotonic()
             with self._news:
@@ -169,6 +169,6 @@ class Sender:
 
     @cached_property
     def _spans(self) -> SendSpans:
-        from pillarbox.tracing.sending import SendSpans
+        from pillarbox.tracing.spans import SendSpans
 
         return SendSpans(self._publisher.capabilities.scheme)

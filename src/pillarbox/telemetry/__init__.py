@@ -1,1 +1,1 @@
-"""What a running relay shows to the outside: health, readiness and metrics over HTTP."""
+"""Prometheus metrics, and the health and readiness endpoints of relays and consumers."""

@@ -1,97 +1,104 @@
-"""How many events wait, for the metrics: counted only when asked, and so rarely that no database feels it."""
+"""A cache of an outbox's backlog statistics, which keeps metric scrapes from putting load on the database."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.outages import MAX_RETRY_DELAY, OutageTracker
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
-from pillarbox.ops.facts import Backlog, Finding
+
+if TYPE_CHECKING:
+    from pillarbox.ops.facts import Backlog, Finding
 
 log = get_logger("pillarbox.telemetry")
 
-PACE: Final = 5.0
-"""Seconds between two looks, at least."""
+_MIN_INTERVAL: Final = 5.0  # seconds
 
-SHARE: Final = 20
-"""A look that took t seconds is not repeated before SHARE * t: at most a twentieth of one connection's time."""
+_INTERVAL_FACTOR: Final = 20
+"""The interval is at least this many times the query's duration, so the query uses at most 5% of one connection."""
 
 
 class BacklogReading(NamedTuple):
-    """The last look: its figures (None: there was none yet that worked), their age, its length, and the failures."""
+    """The cached statistics of one outbox.
+
+    Attributes:
+        backlog: The result of the last successful query, or None if no query has succeeded yet.
+        age: The number of seconds since that query.
+        duration: How many seconds the last query took.
+        errors: The total number of failed queries.
+        findings: The problems that the last query detected.
+    """
 
     backlog: Backlog | None
     age: float
-    took: float
+    duration: float
     errors: int
     findings: Sequence[Finding] = ()
 
 
 class BacklogCache:
-    """``latest()`` answers at once with what is known, and has a new look taken when that is old.
+    """Returns the last known statistics immediately, and refreshes them in the background when they are stale.
 
-    Before the first look it waits up to ``patience`` seconds. A failed look leaves the figures, whose age then grows.
+    If a refresh fails, the previous statistics are kept, and their age keeps growing.
     """
 
     def __init__(
-        self, look: Callable[[], Backlog], *, pace: float = PACE, patience: float = 2.0, clock: Clock | None = None
+        self, query: Callable[[], Backlog], *, first_query_timeout: float = 2.0, clock: Clock | None = None
     ) -> None:
-        self._look = look
-        self._pace = pace
-        self._patience = patience
+        self._query = query
+        self._first_query_timeout = first_query_timeout
         self._clock = clock or SystemClock()
         self._lock = threading.Lock()
-        self._busy = False
-        self._done = threading.Event()
+        self._refreshing = False
+        self._first_query_done = threading.Event()
         self._backlog: Backlog | None = None
-        self._looked_at = self._clock.monotonic()
-        self._next_at = self._looked_at
-        self._took = 0.0
+        self._updated_at = self._next_refresh_at = self._clock.monotonic()
+        self._duration = 0.0
         self._errors = 0
         self._findings: Sequence[Finding] = ()
-        self._waiting = OutageTracker(log, "the look at the backlog", "the database", self._clock.monotonic)
+        self._outage = OutageTracker(log, "the backlog query", "the database", self._clock.monotonic)
 
     def latest(self, *, wait: bool = True) -> BacklogReading:
-        """What is known now. Starts a look when it is time for one; at most one is under way."""
-        self._start_if_due()
+        """Return the cached statistics. With `wait`, block briefly if the first query has not finished yet."""
+        self._start_refresh_if_due()
         if wait:
-            self._done.wait(self._patience)
-        return BacklogReading(
-            self._backlog, self._clock.monotonic() - self._looked_at, self._took, self._errors, self._findings
-        )
+            self._first_query_done.wait(self._first_query_timeout)
+        age = self._clock.monotonic() - self._updated_at
+        return BacklogReading(self._backlog, age, self._duration, self._errors, self._findings)
 
-    def _start_if_due(self) -> None:
+    def _start_refresh_if_due(self) -> None:
         with self._lock:
-            if self._busy or self._clock.monotonic() < self._next_at:
+            if self._refreshing or self._clock.monotonic() < self._next_refresh_at:
                 return
-            self._busy = True
-        threading.Thread(target=self._take, name="pillarbox-backlog", daemon=True).start()
+            self._refreshing = True
+        threading.Thread(target=self._refresh, name="pillarbox-backlog", daemon=True).start()
 
-    def _take(self) -> None:
-        began, errors = self._clock.monotonic(), self._errors
+    def _refresh(self) -> None:
+        started_at, previous_errors = self._clock.monotonic(), self._errors
         try:
-            found = self._look()
+            backlog = self._query()
         except PillarboxError as error:
             self._errors += 1
-            self._waiting.record_failure(error, 0.0)
+            self._outage.record_failure(error, 0.0)
         else:
-            self._findings = found.findings
-            if found.findings and not found.states:  # they say why there are no figures
+            self._findings = backlog.findings
+            if backlog.findings and not backlog.states:  # The findings explain why there are no counts.
                 self._errors += 1
-                self._waiting.record_failure(" ".join(found.findings[0].evidence), 0.0)
+                self._outage.record_failure(" ".join(backlog.findings[0].evidence), 0.0)
             else:
-                self._backlog, self._looked_at = found, self._clock.monotonic()
-                self._waiting.record_success()
+                self._backlog, self._updated_at = backlog, self._clock.monotonic()
+                self._outage.record_success()
         finally:
-            self._took = self._clock.monotonic() - began
-            interval = SHARE * self._took
-            if self._errors > errors:  # a timeout is no measure of work, and the alert must end with the outage
-                interval = min(interval, self._took + MAX_RETRY_DELAY)
-            self._next_at = began + max(self._pace, interval)
-            self._done.set()
+            self._duration = self._clock.monotonic() - started_at
+            interval = _INTERVAL_FACTOR * self._duration
+            if self._errors > previous_errors:
+                # A timeout does not indicate load on the database, and alerts should clear soon after an outage.
+                interval = min(interval, self._duration + MAX_RETRY_DELAY)
+            self._next_refresh_at = started_at + max(_MIN_INTERVAL, interval)
+            self._first_query_done.set()
             with self._lock:
-                self._busy = False
+                self._refreshing = False

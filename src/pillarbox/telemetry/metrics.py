@@ -1,165 +1,154 @@
-"""Every metric by name, and its way from snapshots and backlogs to Prometheus' text, by its own client library.
+"""The Prometheus metrics of relays, outboxes and consumers. `docs/metrics.md` documents each metric.
 
-``docs/metrics.md`` has a line for each.
+`prometheus_client` is an optional dependency, so this module imports it lazily.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from pillarbox.errors import MissingDependencyError
+from pillarbox.relay.health import Health
 from pillarbox.telemetry.backlog import BacklogReading
-from pillarbox.telemetry.snapshot import Observed, Snapshot
 
 if TYPE_CHECKING:
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+    from prometheus_client.core import Metric
     from prometheus_client.registry import Collector
 
-    Family = CounterMetricFamily | GaugeMetricFamily
-
-RELAY_COUNTERS: Final[Mapping[str, str]] = {
-    "claimed": "Deliveries taken up for sending",
-    "sent": "Deliveries the broker confirmed and the relay recorded",
-    "retried": "Failed sends that were charged and will be tried again",
-    "held": "Deliveries parked behind an earlier one of their key",
-    "skipped": "Failed deliveries that later ones of their key did not wait for, by the policy skip",
-    "dead": "Deliveries given up",
-    "unknown": "Sends without an answer",
-    "lost": "Outcomes refused by the database, because another relay owns the work now",
-    "unrecorded": "Outcomes that could not be written in time; these deliveries go out again",
-    "came_due": "Deliveries whose wait ended",
-    "outages": "Times that the broker or a destination went away",
-    "database_errors": "Database calls that failed",
-    "restarts": "Times that a relay began anew after an error that nobody expected",
-    "renewed": "Leases renewed",
-    "vanished": "Deliveries that were gone from the database when they were settled",
-    "stragglers": "Deliveries found below the mark where reading begins",
-    "acquired": "Partitions taken",
-    "released": "Partitions given up in order",
-    "partitions_lost": "Partitions found to be another relay's",
-    "pruned": "Finished events removed (with retention.by_relay)",
-    "crashes_seen": "Partitions taken over from a relay that ended with deliveries on their way",
+RELAY_COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
+    "claimed": ("claimed", "Deliveries passed to the publisher"),
+    "sent": ("sent", "Deliveries that the broker confirmed and the relay recorded"),
+    "retried": ("retried", "Failed attempts that will be retried"),
+    "held": ("held", "Deliveries parked behind an earlier event with the same key"),
+    "skipped": ("skipped", "Failed deliveries that did not block later events, because on_failure is skip"),
+    "dead": ("dead_letters", "Deliveries that became dead letters"),
+    "unknown": ("unconfirmed", "Deliveries that the broker neither confirmed nor rejected"),
+    "lost": ("fenced", "Outcomes that were not recorded, because another relay had taken over the partition"),
+    "unrecorded": ("unrecorded", "Outcomes that could not be recorded in time; these deliveries are published again"),
+    "came_due": ("due_wakeups", "Times that scheduled events or retries of a partition became ready"),
+    "outages": ("outages", "Outages of the broker or of a destination"),
+    "database_errors": ("database_errors", "Failed database calls"),
+    "restarts": ("restarts", "Restarts of the relay after an error"),
+    "renewed": ("lease_renewals", "Lease renewals"),
+    "vanished": ("missing_rows", "Deliveries whose rows had been deleted by another program before they were settled"),
+    "stragglers": ("below_watermark", "Times that a ready delivery was found below the low watermark"),
+    "acquired": ("partitions_acquired", "Partitions acquired"),
+    "released": ("partitions_released", "Partitions released"),
+    "partitions_lost": ("partitions_lost", "Partitions lost to another relay"),
+    "crashes_seen": ("crash_recoveries", "Partitions taken over from a relay that crashed with deliveries in flight"),
+    "pruned": ("pruned", "Events deleted by the relay's background pruner (retention.by_relay)"),
 }
-"""Attribute of the relay's counters -> help. Exported as ``pillarbox_relay_<name>_total``."""
+"""The name and help text for each of a relay's counters, exported as `pillarbox_relay_<name>_total`."""
 
-NO_COUNTERS: Final = frozenset({"partitions"})
-"""What relays keep among their counters though it goes up and down; the gauges show it."""
+NON_COUNTER_STATS: Final = frozenset({"partitions"})
+"""The fields of `RelayStats` that can decrease. A gauge exports them instead."""
 
 RELAY_GAUGES: Final[Mapping[str, str]] = {
-    "live": "1 while the loop moves",
-    "ready": "1 while the relay delivers: loop, database, broker and a share of the work",
-    "broker_reachable": "0 while the breaker is open",
-    "database_reachable": "0 while the database does not answer",
-    "partitions_owned": "Partitions this relay owns",
-    "partitions_entitled": "Its fair share of the partitions",
-    "held_keys": "Keys and destinations whose later events it holds back",
+    "live": "1 while the relay's loop is making progress",
+    "ready": "1 while the relay is live and can reach the database and the broker",
+    "broker_reachable": "0 while the broker is unavailable",
+    "database_reachable": "0 while the database is unavailable",
+    "partitions_owned": "Partitions that this relay owns",
+    "partitions_entitled": "This relay's fair share of the partitions",
+    "held_keys": "Keys and destinations that are on hold in this relay's partitions",
 }
-"""Exported as ``pillarbox_relay_<name>``."""
+"""Exported as `pillarbox_relay_<name>`."""
 
 OUTBOX_GAUGES: Final[Mapping[str, str]] = {
-    "deliveries": "Deliveries that are not sent, by state",
-    "oldest_seconds": "Age of the oldest delivery that is neither sent nor given up; 0 when none waits",
-    "holds": "Keys and destinations whose later events wait, by reason",
-    "destination_waiting": "Deliveries that could have been sent, by destination",
-    "destination_oldest_seconds": "Age of the oldest of them",
-    "finding": "2 while a finding of this cause is critical, 1 for a warning, 0.5 for a notice",
-    "finding_events": "Events that the findings of this cause affect",
-    "relays": "Relays that live, by the database",
+    "deliveries": "Unpublished deliveries, by state",
+    "oldest_seconds": "Age of the oldest delivery that is waiting to be published, or 0 if there is none",
+    "holds": "Keys and destinations that are on hold, by reason",
+    "destination_waiting": "Deliveries that are waiting to be published, by destination",
+    "destination_oldest_seconds": "Age of the oldest waiting delivery, by destination",
+    "finding": "Severity of a finding, by cause: 2 is critical, 1 is a warning and 0.5 is a notice",
+    "finding_events": "Events affected by the findings, by cause",
+    "relays": "Running relays, according to the database",
     "partitions_unowned": "Partitions that no relay owns",
-    "log_retained_bytes": "Log that the server has to keep for the relay; 0 with polling",
-    "log_position_age_seconds": "Since the position in the log was last stored; 0 with polling",
-    "look_age_seconds": "How old these figures are",
-    "look_duration_seconds": "How long the database took to give them",
+    "log_retained_bytes": "Transaction log that the server retains for the relay; 0 with polling",
+    "log_position_age_seconds": "Time since the log position was last saved; 0 with polling",
+    "refresh_age_seconds": "Time since the outbox metrics were last read from the database",
+    "refresh_duration_seconds": "Duration of the last query for the outbox metrics",
 }
-"""Exported as ``pillarbox_outbox_<name>``."""
+"""Exported as `pillarbox_outbox_<name>`."""
 
 CONSUMER_COUNTERS: Final[Mapping[str, str]] = {
     "received": "Messages that the broker delivered",
     "applied": "Events whose handlers ran and committed",
-    "duplicates": "Events that the inbox had already",
-    "unhandled": "Events that were skipped for want of a handler",
-    "skipped": "Messages that were skipped as foreign or too new",
-    "dropped": "Events dropped by on_error",
-    "dead": "Messages set aside as dead letters",
-    "revoked": "Messages that the broker took back",
-    "acknowledged": "Messages that the broker was told are finished",
-    "retried": "Failed attempts that are tried again",
-    "database_unavailable": "Waits for the database",
-    "broker_errors": "Calls to the broker that failed",
-    "batches_split": "Batches that failed and were applied event by event",
-    "timeouts": "Handlers that were interrupted",
+    "duplicates": "Events that were already in the inbox",
+    "unhandled": "Events that were skipped because they have no handler",
+    "skipped": "Messages that were skipped because they are malformed or have a newer version",
+    "dropped": "Events that were dropped by an on_error rule",
+    "dead": "Messages that became dead letters",
+    "revoked": "Unfinished messages that the broker revoked and will redeliver",
+    "acknowledged": "Messages acknowledged to the broker",
+    "retried": "Failed attempts that will be retried",
+    "database_unavailable": "Times that the consumer waited for an unavailable database",
+    "broker_errors": "Failed broker calls",
+    "batches_split": "Batches that failed and were processed again one event at a time",
+    "timeouts": "Handlers that were interrupted by a timeout",
 }
-"""Exported as ``pillarbox_consumer_<name>_total``."""
+"""Exported as `pillarbox_consumer_<name>_total`."""
 
 CONSUMER_GAUGES: Final[Mapping[str, str]] = {
-    "live": "1 while the loop moves",
-    "ready": "1 while it has its database and its broker",
-    "paused": "1 while it is paused",
-    "buffered": "Messages fetched and not finished",
-    "lag_seconds": "Age of the oldest event in hand, since it occurred; 0 with none",
-    "effects_in_doubt": "Calls to the outside in doubt for over a minute, counted up to 1,000",
+    "live": "1 while the consumer's loop is making progress",
+    "ready": "1 while the consumer can reach the database and the broker",
+    "paused": "1 while the consumer is paused",
+    "buffered": "Messages that are fetched but not finished",
+    "lag_seconds": "Time since the oldest buffered event occurred, or 0 if there is none",
+    "effects_in_doubt": "External effects whose outcome has been unknown for over a minute, counted up to 1,000",
 }
-"""Exported as ``pillarbox_consumer_<name>``."""
+"""Exported as `pillarbox_consumer_<name>`."""
 
-OTHERS: Final[Mapping[str, str]] = {
-    "pillarbox_consumer_handler_seconds": "Length of a transaction: marks, handlers and commit",
-    "pillarbox_outbox_look_errors_total": "Looks at the backlog that failed",
-    "pillarbox_relay_restarts_total": "Times that a relay was started again after it had failed",
-    "pillarbox_build_info": "1, with the version as label",
+_HANDLER_SECONDS: Final = "pillarbox_consumer_handler_seconds"
+_REFRESH_ERRORS: Final = "pillarbox_outbox_refresh_errors_total"
+_BUILD_INFO: Final = "pillarbox_build_info"
+
+_HANDLER_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+_DELIVERY_STATES: Final = ("READY", "RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
+_HOLD_REASONS: Final = ("backoff", "dead", "outage", "drain")
+_SEVERITY_VALUES: Final = {"critical": 2.0, "warning": 1.0, "notice": 0.5}
+
+# The outbox gauges that have a second label in addition to `outbox`.
+_SECOND_LABELS: Final = {
+    "deliveries": "state",
+    "holds": "reason",
+    "destination_waiting": "destination",
+    "destination_oldest_seconds": "destination",
+    "finding": "cause",
+    "finding_events": "cause",
 }
 
-STATES: Final = ("READY", "RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
-HOLDS: Final = ("backoff", "dead", "outage", "drain")
+Renderer = Callable[[str], tuple[bytes, str]]
+"""Takes an HTTP `Accept` header, and returns the metrics and their content type."""
+
+_Samples = Iterable[tuple[Sequence[str], float]]
 
 
-def names() -> list[str]:
-    """The full name of every metric."""
+def metric_names() -> list[str]:
+    """Return the full name of every metric."""
     return [
-        *(f"pillarbox_relay_{name}_total" for name in RELAY_COUNTERS),
+        *(f"pillarbox_relay_{name}_total" for name, _ in RELAY_COUNTERS.values()),
         *(f"pillarbox_relay_{name}" for name in RELAY_GAUGES),
         *(f"pillarbox_outbox_{name}" for name in OUTBOX_GAUGES),
         *(f"pillarbox_consumer_{name}_total" for name in CONSUMER_COUNTERS),
         *(f"pillarbox_consumer_{name}" for name in CONSUMER_GAUGES),
-        *OTHERS,
+        *(_HANDLER_SECONDS, _REFRESH_ERRORS, _BUILD_INFO),
     ]
 
 
-# Exposition -------------------------------------------------------------------------------------------------------
+def make_renderer(collector: Collector) -> Renderer:
+    """Return a renderer for the collector's metrics and the standard process metrics.
 
-_RELAY = ("outbox",)
-_BY: dict[str, tuple[str, tuple[str, ...]]] = {
-    "deliveries": ("state", STATES),
-    "holds": ("reason", HOLDS),
-    "destination_waiting": ("destination", ()),
-    "destination_oldest_seconds": ("destination", ()),
-    "finding": ("cause", ()),
-    "finding_events": ("cause", ()),
-}
-_SEVERITY: Final = {"critical": 2.0, "warning": 1.0, "notice": 0.5}
+    Raises:
+        MissingDependencyError: `prometheus_client` is not installed (PB-003).
+    """
+    _require_prometheus_client()
+    from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
+    from prometheus_client.exposition import choose_encoder
 
-
-Render = Callable[[str], tuple[bytes, str]]
-"""Renders the metrics for an ``Accept`` header: the body, and its content type."""
-
-
-def make_renderer(observed: Observed) -> Render:
-    """The renderer. MissingDependencyError (PB-003) when prometheus_client is not installed."""
-    return renderer_of(_Collector(observed))
-
-
-def renderer_of(collector: Collector) -> Render:
-    """The same for any collector, with the metrics of the process."""
-    try:
-        from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector
-        from prometheus_client.exposition import choose_encoder
-    except ModuleNotFoundError as error:
-        raise MissingDependencyError(
-            "The metrics need the package 'prometheus_client', which is not installed.",
-            fix="pip install 'pillarbox[metrics]'",
-        ) from error
     registry = CollectorRegistry()
     registry.register(collector)
     ProcessCollector(registry=registry)
@@ -172,109 +161,162 @@ def renderer_of(collector: Collector) -> Render:
     return render
 
 
-class _Collector:
-    def __init__(self, observed: Observed) -> None:
-        self._observed = observed
+class RelaySnapshot(NamedTuple):
+    """The counters and health of one relay at one moment.
 
-    def describe(self) -> list[Metric]:
-        return []  # else registering would collect once, before there is anything
+    Attributes:
+        outbox: The name of the relay's outbox under `[outboxes]`, or `default`.
+        relay: The relay's ID.
+        counters: The totals since the process started, by their names in `RelayStats`.
+        health: The relay's liveness and readiness.
+    """
 
-    def collect(self) -> Iterator[Family]:
-        yield build_info()
-        snapshots = self._observed.snapshots()
-        yield from _relay_counters(snapshots)
-        yield from _relay_gauges(snapshots)
-        yield from _outboxes(self._observed.backlogs())
-
-
-def build_info() -> Family:
-    """The version."""
-    return _gauge("pillarbox_build_info", OTHERS["pillarbox_build_info"], ["version"], [([version("pillarbox")], 1)])
+    outbox: str
+    relay: str
+    counters: Mapping[str, int]
+    health: Health
 
 
-def _relay_counters(snapshots: Sequence[Snapshot]) -> Iterator[Family]:
-    for name in dict.fromkeys(name for snapshot in snapshots for name in snapshot.counters if name not in NO_COUNTERS):
-        yield _counter(
-            f"pillarbox_relay_{name}",
-            RELAY_COUNTERS.get(name, name),
-            _RELAY,
-            [(_labels(s), s.counters[name]) for s in snapshots if name in s.counters],
-        )
-    restarts = "pillarbox_relay_restarts"
-    yield _counter(restarts, OTHERS[f"{restarts}_total"], _RELAY, [(_labels(s), s.restarts) for s in snapshots])
+class RelayMonitor(Protocol):
+    """The source of a process's relay and outbox metrics. Neither method may block on the database or the broker."""
+
+    def snapshots(self) -> Sequence[RelaySnapshot]:
+        """Return a snapshot of every relay that should be running."""
+        ...
+
+    def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:
+        """Return the cached statistics by outbox name. With `wait`, block briefly for the very first query."""
+        ...
 
 
-def _relay_gauges(snapshots: Sequence[Snapshot]) -> Iterator[Family]:
+class RelayCollector:
+    """A `prometheus_client` collector for the relay and outbox metrics."""
+
+    def __init__(self, monitor: RelayMonitor) -> None:
+        self._monitor = monitor
+
+    def collect(self) -> Iterator[Metric]:
+        yield _build_info()
+        yield from _relay_metrics(self._monitor.snapshots())
+        yield from _outbox_metrics(self._monitor.backlogs())
+
+
+class ConsumerCollector:
+    """A `prometheus_client` collector for one consumer. `counters` and `health` must not block.
+
+    Attributes:
+        observe_duration: Records the duration of one transaction, in seconds.
+    """
+
+    def __init__(self, name: str, counters: Callable[[], Mapping[str, int]], health: Callable[[], Health]) -> None:
+        _require_prometheus_client()
+        from prometheus_client import Histogram
+
+        self.name = name
+        self.health = health
+        self._counters = counters
+        help_text = "Duration of a transaction, including the inbox records, the handlers and the commit"
+        self._durations = Histogram(_HANDLER_SECONDS, help_text, ["consumer"], buckets=_HANDLER_BUCKETS, registry=None)
+        self.observe_duration = self._durations.labels(name).observe
+
+    def collect(self) -> Iterator[Metric]:
+        values = {**self._counters(), **_health_values(self.health())}
+        for build, help_texts in ((_counter, CONSUMER_COUNTERS), (_gauge, CONSUMER_GAUGES)):
+            for name, help_text in help_texts.items():
+                if name in values:
+                    yield build(f"pillarbox_consumer_{name}", help_text, ["consumer"], [([self.name], values[name])])
+        yield from self._durations.collect()
+        yield _build_info()
+
+
+def _relay_metrics(snapshots: Sequence[RelaySnapshot]) -> Iterator[Metric]:
+    for field, (name, help_text) in RELAY_COUNTERS.items():
+        if totals := [([relay.outbox], relay.counters[field]) for relay in snapshots if field in relay.counters]:
+            yield _counter(f"pillarbox_relay_{name}", help_text, ["outbox"], totals)
+    gauges = {relay.outbox: _health_values(relay.health) for relay in snapshots}
     for name, help_text in RELAY_GAUGES.items():
-        values = [(_labels(s), _gauge_of(s, name)) for s in snapshots]
-        yield _gauge(f"pillarbox_relay_{name}", help_text, _RELAY, [(at, v) for at, v in values if v is not None])
+        samples = [([outbox], values[name]) for outbox, values in gauges.items() if name in values]
+        yield _gauge(f"pillarbox_relay_{name}", help_text, ["outbox"], samples)
 
 
-def _gauge_of(snapshot: Snapshot, name: str) -> float | None:
-    value = {"live": snapshot.health.live, "ready": snapshot.health.ready}.get(name, snapshot.health.details.get(name))
-    return float(value) if isinstance(value, (bool, int, float)) else None
+def _health_values(health: Health) -> dict[str, float]:
+    """Return the numeric fields of a health report. A value that is not known yet is omitted."""
+    values = {**health.details, "live": health.live, "ready": health.ready}
+    return {name: float(value) for name, value in values.items() if isinstance(value, int | float)}
 
 
-def _outboxes(backlogs: Mapping[str, BacklogReading]) -> Iterator[Family]:
+def _outbox_metrics(readings: Mapping[str, BacklogReading]) -> Iterator[Metric]:
+    gauges = {outbox: _outbox_values(reading) for outbox, reading in readings.items()}
     for name, help_text in OUTBOX_GAUGES.items():
-        by, known = _BY.get(name, ("", ()))
-        found = [
-            ([outbox, *([key] if by else [])], value)
-            for outbox, seen in backlogs.items()
-            for key, value in _figures(seen, known).get(name, {}).items()
+        labels = ["outbox", _SECOND_LABELS[name]] if name in _SECOND_LABELS else ["outbox"]
+        samples = [
+            ([outbox, label][: len(labels)], value)
+            for outbox, values in gauges.items()
+            for label, value in values.get(name, {}).items()
         ]
-        yield _gauge(f"pillarbox_outbox_{name}", help_text, ["outbox", *([by] if by else [])], found)
-    errors = "pillarbox_outbox_look_errors"
-    yield _counter(errors, OTHERS[f"{errors}_total"], ["outbox"], [([o], s.errors) for o, s in backlogs.items()])
+        yield _gauge(f"pillarbox_outbox_{name}", help_text, labels, samples)
+    errors = [([outbox], reading.errors) for outbox, reading in readings.items()]
+    yield _counter(_REFRESH_ERRORS, "Failed queries for the outbox metrics", ["outbox"], errors)
 
 
-def _figures(seen: BacklogReading, known: Sequence[str]) -> Mapping[str, Mapping[str, float]]:
-    """Gauge -> (label or nothing) -> value. Nothing at all before the first look: no figure is not zero."""
-    events: Counter[str] = Counter()
-    for one in seen.findings:
-        events[one.cause] += one.events or 0
-    gravest = {one.cause: _SEVERITY[one.severity] for one in reversed(seen.findings)}
-    findings: dict[str, Mapping[str, float]] = {"finding": gravest, "finding_events": events}
-    found = seen.backlog
-    if found is None:
+def _outbox_values(reading: BacklogReading) -> Mapping[str, Mapping[str, float]]:
+    """Return the values of each gauge, keyed by its second label, or by "" if it has none.
+
+    Until a query has succeeded, the counts are omitted, because zeros would look like an empty outbox.
+    """
+    affected_events: Counter[str] = Counter()
+    for finding in reading.findings:
+        affected_events[finding.cause] += finding.events or 0
+    # The findings are sorted with the most severe first, so that one wins if several have the same cause.
+    severities = {finding.cause: _SEVERITY_VALUES[finding.severity] for finding in reversed(reading.findings)}
+    findings: dict[str, Mapping[str, float]] = {"finding": severities, "finding_events": affected_events}
+    if (backlog := reading.backlog) is None:
         return findings
-    empty = dict.fromkeys(known, 0)
     return {
         **findings,
-        "destination_waiting": {one.name: one.waiting for one in found.destinations},
-        "destination_oldest_seconds": {one.name: one.oldest_age for one in found.destinations},
-        "deliveries": empty | dict(found.states),
-        "holds": empty | dict(found.holds),
-        "oldest_seconds": {"": found.oldest_age or 0.0},
-        "relays": {"": found.relays},
-        "partitions_unowned": {"": found.unowned},
-        "log_retained_bytes": {"": found.log.behind if found.log else 0},
-        "log_position_age_seconds": {"": found.log.age if found.log else 0},
-        "look_age_seconds": {"": seen.age},
-        "look_duration_seconds": {"": seen.took},
+        "destination_waiting": {destination.name: destination.waiting for destination in backlog.destinations},
+        "destination_oldest_seconds": {
+            destination.name: destination.oldest_age for destination in backlog.destinations
+        },
+        "deliveries": dict.fromkeys(_DELIVERY_STATES, 0) | dict(backlog.states),
+        "holds": dict.fromkeys(_HOLD_REASONS, 0) | dict(backlog.holds),
+        "oldest_seconds": {"": backlog.oldest_age or 0.0},
+        "relays": {"": backlog.relays},
+        "partitions_unowned": {"": backlog.unowned},
+        "log_retained_bytes": {"": backlog.log.behind if backlog.log else 0},
+        "log_position_age_seconds": {"": backlog.log.age if backlog.log else 0},
+        "refresh_age_seconds": {"": reading.age},
+        "refresh_duration_seconds": {"": reading.duration},
     }
 
 
-def _labels(snapshot: Snapshot) -> list[str]:
-    return [snapshot.outbox]
+def _build_info() -> Metric:
+    return _gauge(_BUILD_INFO, "Always 1, with the version as a label", ["version"], [([version("pillarbox")], 1)])
 
 
-Values = Sequence[tuple[Sequence[str], float]]
-
-
-def _gauge(name: str, help_text: str, labels: Sequence[str], values: Values) -> Family:
+def _gauge(name: str, help_text: str, labels: Sequence[str], samples: _Samples) -> Metric:
     from prometheus_client.core import GaugeMetricFamily
 
-    return _filled(GaugeMetricFamily(name, help_text, labels=labels), values)
+    family = GaugeMetricFamily(name, help_text, labels=labels)
+    for label_values, value in samples:
+        family.add_metric(label_values, value)
+    return family
 
 
-def _counter(name: str, help_text: str, labels: Sequence[str], values: Values) -> Family:
+def _counter(name: str, help_text: str, labels: Sequence[str], samples: _Samples) -> Metric:
     from prometheus_client.core import CounterMetricFamily
 
-    return _filled(CounterMetricFamily(name, help_text, labels=labels), values)
-
-
-def _filled(family: Family, values: Values) -> Family:
-    for labels, value in values:
-        family.add_metric(labels, value)
+    family = CounterMetricFamily(name, help_text, labels=labels)
+    for label_values, value in samples:
+        family.add_metric(label_values, value)
     return family
+
+
+def _require_prometheus_client() -> None:
+    try:
+        import prometheus_client  # noqa: F401
+    except ModuleNotFoundError as error:
+        raise MissingDependencyError(
+            "The metrics need the package 'prometheus_client', which is not installed.",
+            fix="pip install 'pillarbox[metrics]'",
+        ) from error

@@ -1,4 +1,4 @@
-"""A small HTTP server for probes and scrapers: /health, /ready, /metrics. Nothing else, and no thread without bound."""
+"""A small HTTP server for `/health`, `/ready` and `/metrics`, with limits on threads, connections and request time."""
 
 from __future__ import annotations
 
@@ -7,74 +7,130 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any, Final, NamedTuple
 
 from pillarbox.errors import ConfigError, ListenError
 from pillarbox.logs import get_logger
-from pillarbox.telemetry.metrics import Render, make_renderer
-from pillarbox.telemetry.snapshot import Observed, Snapshot
+from pillarbox.telemetry.metrics import ConsumerCollector, RelayCollector, RelayMonitor, Renderer, make_renderer
 
 log = get_logger("pillarbox.telemetry")
 
-DEADLINE: Final = 5.0
-"""Seconds in which a request must be read and answered, from when its turn comes; then its connection is cut."""
+REQUEST_TIMEOUT: Final = 5.0
+"""A connection is closed if its request is not finished this many seconds after a worker started reading it."""
 
 WORKERS: Final = 4
-MOST: Final = 32
-"""Connections at a time; more are cut at once."""
+
+MAX_CONNECTIONS: Final = 32
+"""Further connections are closed immediately."""
 
 
-class Answer(NamedTuple):
-    """Status, content type, body."""
+class Response(NamedTuple):
+    """An HTTP response."""
 
     status: int
     content_type: str
     body: bytes
 
 
+Routes = Mapping[str, Callable[[str], Response]]
+"""The handler of each path. A handler receives the request's `Accept` header."""
+
+
 class ListenAddress(NamedTuple):
-    """Where to listen. Port 0 lets the system choose."""
+    """A host and port to listen on. With port 0, the operating system chooses a free port."""
 
     host: str
     port: int
 
     @classmethod
-    def parse(cls, given: str) -> ListenAddress:
-        """``127.0.0.1:9464``, ``[::1]:9464``, ``:9464`` (every address). ConfigError (PB-001) for anything else.
+    def parse(cls, text: str) -> ListenAddress:
+        """Parse `127.0.0.1:9464`, `[::1]:9464`, or `:9464` for all interfaces. Raise `ConfigError` otherwise.
 
         >>> ListenAddress.parse("127.0.0.1:9464")
         ListenAddress(host='127.0.0.1', port=9464)
         """
-        host, colon, port = given.rpartition(":")
-        bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-        is_port = port.isascii() and port.isdecimal() and int(port) <= 65_535
-        if not colon or not is_port or (":" in host and bare == host):
-            raise ConfigError(f"{given!r} is no address to listen on.", fix="Write host:port, as in 127.0.0.1:9464.")
-        return cls(bare, int(port))
+        host, colon, port = text.rpartition(":")
+        is_bracketed = host.startswith("[") and host.endswith("]")
+        is_valid_port = port.isascii() and port.isdecimal() and int(port) <= 65_535
+        if not colon or not is_valid_port or (":" in host and not is_bracketed):
+            raise ConfigError(f"{text!r} is not a valid listen address.", fix="Use host:port, such as 127.0.0.1:9464.")
+        return cls(host[1:-1] if is_bracketed else host, int(port))
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def serving(address: ListenAddress, observed: Observed) -> AbstractContextManager[ListenAddress]:
-    """Answer on ``address`` for the length of the block; gives the address with its true port.
+def relay_routes(monitor: RelayMonitor) -> Routes:
+    """Return the endpoints of a process that runs relays. A probe succeeds only if it succeeds for every relay."""
 
-    Raises ListenError (PB-080), and MissingDependencyError (PB-003) without prometheus_client.
-    """
-    return serving_pages(address, _pages(observed, make_renderer(observed)))
+    def probe(field: str, **details: object) -> Response:
+        snapshots = monitor.snapshots()
+        relays = [
+            {"relay": relay, "outbox": outbox, **health._asdict(), "restarts": counters.get("restarts", 0)}
+            for outbox, relay, counters, health in snapshots
+        ]
+        return _probe_response(all(relay[field] for relay in relays), relays=relays, **details)
+
+    return {
+        "/health": lambda _accept: probe("live"),
+        "/ready": lambda _accept: probe("ready", findings=_list_findings(monitor)),
+        "/metrics": _metrics_handler(make_renderer(RelayCollector(monitor))),
+    }
+
+
+def consumer_routes(collector: ConsumerCollector) -> Routes:
+    """Return the endpoints of a consumer."""
+
+    def probe(field: str) -> Response:
+        health = collector.health()._asdict()
+        return _probe_response(health[field], consumer=collector.name, **health)
+
+    return {
+        "/health": lambda _accept: probe("live"),
+        "/ready": lambda _accept: probe("ready"),
+        "/metrics": _metrics_handler(make_renderer(collector)),
+    }
+
+
+def _list_findings(monitor: RelayMonitor) -> list[dict[str, Any]]:
+    """List the cached findings. They do not affect readiness, because a dead letter must not block a rolling update."""
+    if any(relay.health.details.get("moved_seconds_ago") is None for relay in monitor.snapshots()):
+        return []  # A relay is still starting, so a query would wrongly report that no relay is running.
+    return [
+        {"outbox": outbox, **{name: getattr(finding, name) for name in ("cause", "severity", "title", "since")}}
+        for outbox, reading in monitor.backlogs(wait=False).items()
+        for finding in reading.findings
+    ]
+
+
+def _probe_response(ok: bool, **details: object) -> Response:
+    body = json.dumps({"ok": ok, **details}, default=str) + "\n"
+    return Response(200 if ok else 503, "application/json; charset=utf-8", body.encode())
+
+
+def _metrics_handler(render: Renderer) -> Callable[[str], Response]:
+    def handle(accept: str) -> Response:
+        body, content_type = render(accept)
+        return Response(200, content_type, body)
+
+    return handle
 
 
 @contextmanager
-def serving_pages(address: ListenAddress, pages: dict[str, Page]) -> Iterator[ListenAddress]:
-    """The same for any pages, by path."""
+def serve(address: ListenAddress, routes: Routes) -> Iterator[ListenAddress]:
+    """Serve the routes in background threads until the `with` block ends. Yield the address with its actual port.
+
+    Raises:
+        ListenError: The address cannot be resolved or is in use (PB-080).
+    """
     try:
-        server = _Server(address, pages)
-    except OSError as error:  # also what name resolution raises
-        raise ListenError(f"{address} cannot be listened on: {error.strerror or error}.") from error
+        server = _Server(address, routes)
+    except OSError as error:
+        raise ListenError(f"Cannot listen on {address}: {error.strerror or error}.") from error
     thread = threading.Thread(target=server.serve_forever, args=(0.5,), name="pillarbox-http", daemon=True)
     thread.start()
     bound = ListenAddress(address.host, server.server_address[1])
@@ -82,150 +138,99 @@ def serving_pages(address: ListenAddress, pages: dict[str, Page]) -> Iterator[Li
     try:
         yield bound
     finally:
-        server.end()
-        thread.join(DEADLINE)
-
-
-# Pages ------------------------------------------------------------------------------------------------------------
-
-
-Page = Callable[[str], Answer]
-
-
-def metrics_page(render: Render) -> Page:
-    """In the format that is asked for."""
-
-    def metrics(accept: str) -> Answer:
-        body, content_type = render(accept)
-        return Answer(200, content_type, body)
-
-    return metrics
-
-
-def _pages(observed: Observed, render: Render) -> dict[str, Page]:
-    return {
-        "/health": lambda _accept: _verdict(observed.snapshots(), lambda one: one.health.live),
-        "/ready": lambda _accept: _verdict(
-            observed.snapshots(), lambda one: one.health.ready, findings=_findings(observed)
-        ),
-        "/metrics": metrics_page(render),
-    }
-
-
-def _findings(observed: Observed) -> list[dict[str, Any]]:
-    """Of the last look. They do not decide readiness: no dead letter may hold up a rolling update."""
-    if any(one.health.details.get("moved_seconds_ago") is None for one in observed.snapshots()):
-        return []  # a look now would miss the relay that is just starting
-    return [
-        {"outbox": name, "cause": one.cause, "severity": one.severity, "title": one.title, "since": one.since}
-        for name, seen in observed.backlogs(wait=False).items()
-        for one in seen.findings
-    ]
-
-
-def _verdict(snapshots: Sequence[Snapshot], is_well: Callable[[Snapshot], bool], **more: object) -> Answer:
-    """200 when it holds of every relay, else 503; the body says why."""
-    well = all(map(is_well, snapshots))
-    relays = [{"relay": s.relay, "outbox": s.outbox, **s.health._asdict(), "restarts": s.restarts} for s in snapshots]
-    return verdict_of(well, relays=relays, **more)
-
-
-def verdict_of(well: bool, **why: object) -> Answer:
-    """200 or 503, with the reasons as JSON."""
-    body = json.dumps({"ok": well, **why}, default=str) + "\n"
-    return Answer(200 if well else 503, "application/json; charset=utf-8", body.encode())
-
-
-# Serving ----------------------------------------------------------------------------------------------------------
+        server.stop()
+        thread.join(REQUEST_TIMEOUT)
 
 
 class _Server(HTTPServer):
-    request_queue_size = MOST
+    request_queue_size = MAX_CONNECTIONS
 
-    def __init__(self, address: ListenAddress, pages: dict[str, Page]) -> None:
+    def __init__(self, address: ListenAddress, routes: Routes) -> None:
         if ":" in address.host:
             self.address_family = socket.AF_INET6
-        self.pages = pages
+        self.routes = routes
         self._lock = threading.Lock()
-        self._open: dict[socket.socket, float | None] = {}  # since when it is served, None while it waits
+        # When a worker started serving each open connection, or None while the connection is queued.
+        self._connections: dict[socket.socket, float | None] = {}
         super().__init__((address.host, address.port), _Handler)
         self._workers = ThreadPoolExecutor(WORKERS, thread_name_prefix="pillarbox-http")
 
     def server_bind(self) -> None:
-        # HTTPServer would ask the name service for its own name, without deadline.
+        # Skip HTTPServer.server_bind(), which does a DNS lookup of the host's name without a timeout.
         super(HTTPServer, self).server_bind()
 
     def process_request(self, request: Any, client_address: Any) -> None:
         with self._lock:
-            if len(self._open) < MOST:
-                self._open[request] = None
+            if len(self._connections) < MAX_CONNECTIONS:
+                self._connections[request] = None
                 self._workers.submit(self._serve, request, client_address)
                 return
         self.shutdown_request(request)
 
     def _serve(self, request: socket.socket, client_address: Any) -> None:
         with self._lock:
-            self._open[request] = time.monotonic()
+            self._connections[request] = time.monotonic()
         try:
             self.finish_request(request, client_address)
-        except OSError as error:  # the client went away, or its time was up
-            log.debug("a request on %s was not answered: %s", client_address, error)
+        except OSError as error:  # The client disconnected, or the request timed out.
+            log.debug("could not respond to %s: %s", client_address, error)
         except Exception:
             log.exception("a request failed")
         finally:
             with self._lock:
-                self._open.pop(request, None)
+                self._connections.pop(request, None)
             self.shutdown_request(request)
 
     def service_actions(self) -> None:
-        """Twice a second: cut what is older than the deadline, however busily it trickles."""
+        """Close connections that have exceeded the timeout, even if the client is still sending data slowly."""
+        cutoff = time.monotonic() - REQUEST_TIMEOUT
         with self._lock:
-            now = time.monotonic()
-            late = [one for one, since in self._open.items() if since is not None and now - since > DEADLINE]
-        for request in late:
-            _cut(request)
+            expired = [request for request, since in self._connections.items() if since is not None and since < cutoff]
+        for request in expired:
+            _disconnect(request)
 
-    def end(self) -> None:
-        """Stop listening and cut what is open."""
+    def stop(self) -> None:
+        """Stop listening and close all open connections."""
         self.shutdown()
         self.server_close()
         with self._lock:
-            still = list(self._open)
-        for request in still:
-            _cut(request)
+            open_requests = list(self._connections)
+        for request in open_requests:
+            _disconnect(request)
         self._workers.shutdown(wait=False, cancel_futures=True)
 
 
-def _cut(request: socket.socket) -> None:
-    with contextlib.suppress(OSError):  # it ended by itself meanwhile
+def _disconnect(request: socket.socket) -> None:
+    with contextlib.suppress(OSError):  # The connection may already be closed.
         request.shutdown(socket.SHUT_RDWR)
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: _Server
-    timeout = DEADLINE
+    timeout = REQUEST_TIMEOUT
     server_version = "pillarbox"
     sys_version = ""
 
     def do_GET(self) -> None:
-        self._answer(with_body=True)
+        self._respond(with_body=True)
 
     def do_HEAD(self) -> None:
-        self._answer(with_body=False)
+        self._respond(with_body=False)
 
-    def _answer(self, *, with_body: bool) -> None:
-        page = self.server.pages.get(self.path.partition("?")[0])
-        known = ", ".join(self.server.pages)
-        missing = Answer(404, "text/plain; charset=utf-8", f"There are {known}.\n".encode())
-        answer = page(self.headers.get("Accept") or "") if page else missing
-        self.send_response(answer.status)
-        self.send_header("Content-Type", answer.content_type)
-        self.send_header("Content-Length", str(len(answer.body)))
+    def _respond(self, *, with_body: bool) -> None:
+        if handler := self.server.routes.get(self.path.partition("?")[0]):
+            response = handler(self.headers.get("Accept") or "")
+        else:
+            message = f"Not found. Available paths: {', '.join(self.server.routes)}.\n"
+            response = Response(404, "text/plain; charset=utf-8", message.encode())
+        self.send_response(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.body)))
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
         if with_body:
-            self.wfile.write(answer.body)
+            self.wfile.write(response.body)
 
     def log_message(self, template: str, *values: Any) -> None:
-        """Probes come every few seconds: not worth a line at any level but debug."""
+        """Log requests at DEBUG level only, because probes arrive every few seconds."""
         log.debug(template, *values)

@@ -1,14 +1,15 @@
-"""OpenTelemetry: one trace from the request to the handler. On wherever the process has a tracer provider.
+"""OpenTelemetry tracing, which links a request to the handlers of its events.
 
-This file imports nothing of OpenTelemetry; the others do, and are imported only once :func:`is_on` says so.
+Tracing is enabled in any process that has a tracer provider. This module does not import OpenTelemetry. `spans.py`
+does, so callers import it only after `is_enabled` has returned True.
 """
 
 import sys
 
 
-def is_on() -> bool:
-    """Whether somebody has set a tracer provider. Asked each time: servers set theirs after the fork."""
+def is_enabled() -> bool:
+    """Return whether a tracer provider is set. The result is not cached, because servers set theirs after forking."""
     trace = sys.modules.get("opentelemetry.trace")
-    if trace is None or not hasattr(trace, "get_tracer_provider"):  # another thread is importing it
+    if trace is None or not hasattr(trace, "get_tracer_provider"):  # Another thread may still be importing it.
         return False
     return type(trace.get_tracer_provider()) not in (trace.ProxyTracerProvider, trace.NoOpTracerProvider)

@@ -13,8 +13,8 @@ from pillarbox.errors import ConfigError, ListenError
 from pillarbox.relay.health import Health
 from pillarbox.telemetry import server
 from pillarbox.telemetry.backlog import BacklogReading
-from pillarbox.telemetry.server import ListenAddress, serving
-from pillarbox.telemetry.snapshot import Snapshot
+from pillarbox.telemetry.metrics import RelaySnapshot
+from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
 ANY = ListenAddress("127.0.0.1", 0)
 
@@ -23,8 +23,8 @@ class Shown:
     def __init__(self, health: Health) -> None:
         self.health = health
 
-    def snapshots(self) -> list[Snapshot]:
-        return [Snapshot("default", "r1", {"sent": 3}, self.health)]
+    def snapshots(self) -> list[RelaySnapshot]:
+        return [RelaySnapshot("default", "r1", {"sent": 3}, self.health)]
 
     def backlogs(self, *, wait: bool = True) -> dict[str, BacklogReading]:
         return {}
@@ -37,7 +37,7 @@ def shown() -> Shown:
 
 @pytest.fixture
 def address(shown: Shown) -> Iterator[ListenAddress]:
-    with serving(ANY, shown) as bound:
+    with serve(ANY, relay_routes(shown)) as bound:
         yield bound
 
 
@@ -77,7 +77,7 @@ def test_anything_else_is_refused(address: ListenAddress, method: str, path: str
 
 def test_clients_that_trickle_are_cut_and_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch, shown: Shown) -> None:
     monkeypatch.setattr(server, "DEADLINE", 1.0)
-    with serving(ANY, shown) as bound:
+    with serve(ANY, relay_routes(shown)) as bound:
         slow = [socket.create_connection(bound, timeout=10) for _ in range(server.WORKERS)]
         for one in slow:
             one.sendall(b"GET /health HTTP/1.1\r\n")
@@ -91,7 +91,7 @@ def test_clients_that_trickle_are_cut_and_do_not_keep_others_out(monkeypatch: py
 
 def test_a_flood_of_connections_costs_no_threads(address: ListenAddress) -> None:
     before = threading.active_count()
-    flood = [socket.create_connection(address, timeout=10) for _ in range(3 * server.MOST)]
+    flood = [socket.create_connection(address, timeout=10) for _ in range(3 * server.MAX_CONNECTIONS)]
     assert threading.active_count() <= before + server.WORKERS
     for one in flood:
         one.close()
@@ -106,13 +106,13 @@ def test_a_flood_of_connections_costs_no_threads(address: ListenAddress) -> None
 
 def test_a_port_that_is_taken_is_said_with_its_code(address: ListenAddress, shown: Shown) -> None:
     with pytest.raises(ListenError, match=rf"127.0.0.1:{address.port} cannot be listened on: Address already in use"):
-        serving(address, shown).__enter__()
+        serve(address, relay_routes(shown)).__enter__()
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no-such-host.invalid"])
 def test_an_address_of_another_machine_is_said_with_its_code(shown: Shown, host: str) -> None:
     with pytest.raises(ListenError):
-        serving(ListenAddress(host, 0), shown).__enter__()
+        serve(ListenAddress(host, 0), relay_routes(shown)).__enter__()
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
 from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
-from pillarbox.tracing.sending import BATCHES, EVENTS, SendSpans
+from pillarbox.tracing.spans import MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
 from pillarbox_lab.conformance.publisher_world import message
 from tests.acceptance.events import Shop
 
@@ -180,7 +180,10 @@ def test_a_relays_spans_and_links_are_bounded_by_the_second(spans: Spans) -> Non
         for _ in range(30):
             relay.record([traced()] * 500, [Confirmed()] * 500, 1)
         found = spans.get_finished_spans()
-        assert (len(found), sum(one.parent is not None for one in found)) == (EVENTS + BATCHES, EVENTS)
+        assert (len(found), sum(one.parent is not None for one in found)) == (
+            MAX_EVENT_SPANS + MAX_BATCH_SPANS,
+            MAX_EVENT_SPANS,
+        )
         assert sum(len(one.links) + one.dropped_links for one in found) == 128
 
 
@@ -201,7 +204,7 @@ def test_a_broken_span_processor_holds_no_event_up(spans: Spans, shop: Shop, cap
     trace.get_tracer_provider().add_span_processor(Broken())
     relay = relay_for(shop.database, shop.broker)
     relay.run(until_empty=True)
-    assert (relay.stats.sent, caplog.messages.count("spans are lost")) == (3, 1)
+    assert (relay.stats.sent, caplog.messages.count("failed to record spans")) == (3, 1)
 
 
 def test_off_nothing_is_imported_and_kafkas_instrumented_classes_are_not_used(shop: Shop) -> None:

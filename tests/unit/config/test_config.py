@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from pillarbox.config import Config, Loaded, keys, load, variable
+from pillarbox.config import Config, LoadedConfig, environment_variable, load, setting_keys
 from pillarbox.errors import ConfigError, DeadlineTooLongError
 from pillarbox.relay import RelaySettings
 from pillarbox.relay_factory import new_relay_id, relay_settings
 from pillarbox.retry import RetryPolicy
 
 
-def read(folder: Path, text: str = "", **environ: str) -> Loaded:
+def read(folder: Path, text: str = "", **environ: str) -> LoadedConfig:
     if text:
         (folder / "pillarbox.toml").write_text(text, encoding="utf-8")
     return load({}, environ, folder=folder)
@@ -49,15 +49,15 @@ def test_the_file_may_be_named_by_argument_or_environment(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("[relay]\nbacth = 5", "relay.bacth in .* is no setting.*Did you mean relay.batch"),
-        ("databse = 'x'", "databse .* is no setting.*Did you mean database"),
-        ("[zebra]\nx = 1", "zebra .* is no setting"),
-        ("relay = 5", "relay .* is a table"),
-        ("[relay]\nbatch = 'many'", r"relay.batch, from file .*got 'many'"),
-        ("[relay]\nbatch = 0", "relay.batch, from file .*greater than or equal to 1"),
-        ("[relay]\npoll_min = 3.0", "poll_min .* is above poll_max"),
-        ("[relay.retry]\nbase = 70.0", "base .* is above cap"),
-        ("[log]\nlevel = 'loud'", "log.level, from file .*'debug', 'info'"),
+        ("[relay]\nbacth = 5", "Unknown setting `relay.bacth` in .*Did you mean `relay.batch`"),
+        ("databse = 'x'", "Unknown setting `databse` .*Did you mean `database`"),
+        ("[zebra]\nx = 1", "Unknown setting `zebra`"),
+        ("relay = 5", "`relay` .* must be a table"),
+        ("[relay]\nbatch = 'many'", r"`relay.batch` from file .*got 'many'"),
+        ("[relay]\nbatch = 0", "`relay.batch` from file .*greater than or equal to 1"),
+        ("[relay]\npoll_min = 3.0", "poll_min .* must not be greater than poll_max"),
+        ("[relay.retry]\nbase = 70.0", "base .* must not be greater than cap"),
+        ("[log]\nlevel = 'loud'", "`log.level` from file .*'debug', 'info'"),
         ("database =", "not valid TOML"),
     ],
 )
@@ -125,8 +125,8 @@ def test_every_setting_can_be_given_in_the_environment(tmp_path: Path) -> None:
         "retention.minimal_row_image": "true",
         "relay.max_bytes": "1048576",
     }
-    rest = dict.fromkeys(set(keys()) - set(texts), "7")
-    loaded = read(tmp_path, **{variable(key): text for key, text in (texts | rest).items()})
+    rest = dict.fromkeys(set(setting_keys()) - set(texts), "7")
+    loaded = read(tmp_path, **{environment_variable(key): text for key, text in (texts | rest).items()})
     assert loaded.warnings == ()
     assert {s.source.split()[0] for s in loaded.settings()} == {"environment"}
 
@@ -135,11 +135,3 @@ def test_relay_ids_are_unique_and_fit_their_column() -> None:
     made = {new_relay_id() for _ in range(100)}
     assert len(made) == 100
     assert all(len(name) <= 64 and name.isascii() for name in made)
-
-
-def test_a_setting_of_an_earlier_release_is_told_with_what_to_do_instead(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"relay.ownership in .* is no setting.*ordered=False"):
-        read(tmp_path, "[relay]\nownership = 'row'")
-    (tmp_path / "pillarbox.toml").unlink()
-    (warning,) = read(tmp_path, PILLARBOX_RELAY__OWNERSHIP="partition").warnings
-    assert "Remove it: a relay owns partitions now" in warning

@@ -9,7 +9,7 @@ import typer
 
 from pillarbox.cli.app import make_app
 from pillarbox.ops.diagnose import CAUSES, runbook, runbooks
-from pillarbox.telemetry.metrics import names
+from pillarbox.telemetry.metrics import metric_names
 from tests.prometheus import DEPLOY, assert_rings, promtool
 
 
@@ -29,7 +29,7 @@ def test_each_cause_that_needs_a_person_rings_one_alert(tmp_path: Path) -> None:
 @pytest.mark.integration  # downloads promtool
 def test_the_board_asks_in_valid_promql_for_metrics_that_exist(tmp_path: Path) -> None:
     text = (DEPLOY / "grafana.json").read_text().replace("$__rate_interval", "1m")
-    assert set(re.findall(r"pillarbox_\w+", text)) <= set(names())
+    assert set(re.findall(r"pillarbox_\w+", text)) <= set(metric_names())
     queries = [target["expr"] for panel in json.loads(text)["panels"] for target in panel["targets"]]
     rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries)]
     (tmp_path / "board.yaml").write_text(json.dumps({"groups": [{"name": "board", "rules": rules}]}))

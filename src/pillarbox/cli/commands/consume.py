@@ -83,7 +83,7 @@ def _load_consumer(name: str | None, application: Application | None) -> Consume
 
     The name may be None if the application has exactly one consumer.
     """
-    from pillarbox.config.named import load_named
+    from pillarbox.config.import_path import import_object
     from pillarbox.consumer import Consumer
 
     if application is not None and ":" not in (name or ""):
@@ -99,7 +99,7 @@ def _load_consumer(name: str | None, application: Application | None) -> Consume
         )
     if name is None:
         raise typer.BadParameter("specify which consumer to run", param_hint="MODULE:CONSUMER")
-    consumer = load_named(name)
+    consumer = import_object(name)
     if not isinstance(consumer, Consumer):
         raise ObjectImportError(f"{name} is a {type(consumer).__name__}, not a Consumer.")
     return consumer

@@ -14,7 +14,7 @@ from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
     from pillarbox.telemetry.backlog import BacklogCache, BacklogReading
-    from pillarbox.telemetry.snapshot import Snapshot
+    from pillarbox.telemetry.metrics import RelaySnapshot
 
 log = get_logger("pillarbox.telemetry")
 
@@ -71,19 +71,19 @@ def metrics(
     only reads from the database.
     """
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.config import of_outbox
+    from pillarbox.config import config_for_outbox
     from pillarbox.relay_factory import look_at
     from pillarbox.telemetry.backlog import BacklogCache
-    from pillarbox.telemetry.server import ListenAddress, serving
+    from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
     config = context.load().config
     names = [context.outbox] if context.outbox else [] if context.database else [*config.outboxes]
-    outboxes = {name: of_outbox(config, name) for name in names} or {"default": config}
+    outboxes = {name: config_for_outbox(config, name) for name in names} or {"default": config}
     queries = {name: partial(look_at, settings, inbox or ()) for name, settings in outboxes.items()}
     for query in queries.values():
         query()  # Fail at startup on errors that a retry cannot fix.
     exporter = _Exporter({name: BacklogCache(query) for name, query in queries.items()})
-    with serving(ListenAddress.parse(http), exporter):
+    with serve(ListenAddress.parse(http), relay_routes(exporter)):
         run_until_signaled(exporter.run, exporter.stopping.set, timeout=5.0)
 
 
@@ -94,7 +94,7 @@ class _Exporter:
         self._caches = caches
         self.stopping = threading.Event()
 
-    def snapshots(self) -> Sequence[Snapshot]:
+    def snapshots(self) -> Sequence[RelaySnapshot]:
         return ()
 
     def backlogs(self, *, wait: bool = True) -> Mapping[str, BacklogReading]:

@@ -147,14 +147,14 @@ def _prune_inbox(
     from pydantic import PositiveInt
 
     from pillarbox.cli.pruning import run_pruner
-    from pillarbox.config import KeepTime, Rate
+    from pillarbox.config import Duration, Rate
     from pillarbox.retention.inbox_pruner import InboxPruner, InboxPruneSettings
 
     # The [retention] settings apply to the outbox only, so take these options out before the settings are loaded.
     keep, batch, rate = (context.values.pop(f"retention__{name}") for name in ("keep", "batch", "rate"))
     rules = InboxPruneSettings(
-        _parse_option(KeepTime, keep or "30d", "--keep"),
-        _parse_option(KeepTime, redelivery_window, "--redelivery-window"),
+        _parse_option(Duration, keep or "30d", "--keep"),
+        _parse_option(Duration, redelivery_window, "--redelivery-window"),
         consumer,
         batch=_parse_option(PositiveInt, 500 if batch is None else batch, "--batch"),
         rate=_parse_option(Rate, rate or "0", "--rate"),

@@ -114,10 +114,10 @@ def reconcile(
 
 def _outboxes_to_read(context: CommandContext) -> dict[str, Config]:
     """Return the selected outbox first. The others follow, so that their events are not reported as ghost messages."""
-    from pillarbox.config.outboxes import each_outbox
+    from pillarbox.config import config_by_outbox
 
     selected = context.settings()
-    configured = {} if context.database else each_outbox(context.load().config)
+    configured = {} if context.database else config_by_outbox(context.load().config)
     others = {name: settings for name, settings in configured.items() if settings != selected}
     return {context.outbox or "outbox": selected} | others
 

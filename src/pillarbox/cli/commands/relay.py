@@ -44,17 +44,18 @@ def relay(
         raise typer.BadParameter("requires --until-empty", param_hint="--timeout")
     config = context.load().config
     if context.outbox is not None:
-        from pillarbox.config import alone
+        from pillarbox.config import restrict_to_outbox
 
-        config = alone(config, context.outbox)
+        config = restrict_to_outbox(config, context.outbox)
     from pillarbox.cli.relay_runner import RelayGroup, plan_relays
     from pillarbox.cli.signals import run_until_signaled
-    from pillarbox.telemetry.server import ListenAddress, serving
+    from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
     address = ListenAddress.parse(config.relay.http) if config.relay.http else None
     relays = RelayGroup(plan_relays(config, ignore_outboxes=context.database is not None))
     broker_timeout = BROKER_TIMEOUT if until_empty and timeout is None else None
-    with serving(address, relays) if address else nullcontext(), _stop_after(timeout, relays.stop) as timed_out:
+    http_server = serve(address, relay_routes(relays)) if address else nullcontext()
+    with http_server, _stop_after(timeout, relays.stop) as timed_out:
         work = partial(relays.run, until_empty=until_empty, broker_timeout=broker_timeout)
         run_until_signaled(work, relays.stop, config.relay.stop_deadline)
     report = relays.report(count_remaining=until_empty)

@@ -30,7 +30,7 @@ class Checks(TestCase):
             ({"BROKER": "memory:", "ROUTES": {"a": ""}}, "pillarbox.PB-014"),
             ({"BROKER": "memory:", "DATABASES": "default"}, "Use a value of type list"),
             ({"BROKER": "memory:", "DATABASES": ["main"]}, "no database 'main'"),
-            ({"BROKER": "memory:", "RELAY": {"leese": 5}}, "Did you mean relay.lease?"),
+            ({"BROKER": "memory:", "RELAY": {"leese": 5}}, "Did you mean `relay.lease`?"),
         ]:
             with override_settings(PILLARBOX=given):
                 assert words in said(), said()
