@@ -2,7 +2,7 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 tests:
-  - name: all is well
+  - name: a healthy outbox fires no alert
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}
@@ -11,7 +11,7 @@ tests:
       - expr: &rang group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[30m]))
         eval_time: 30m
         exp_samples: []
-  - name: the last relay dies, and watch tells
+  - name: the last relay crashes, and `pillarbox metrics` reports it
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x20 0x100}
@@ -20,7 +20,7 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxWithoutRelay"}', value: 1}]
-  - name: the last relay dies, and nobody tells
+  - name: the last relay crashes, and nothing else exports metrics
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x20 stale}
@@ -29,14 +29,14 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxMetricsMissing"}', value: 1}]
-  - name: nobody has ever told
+  - name: no metrics were ever scraped
     interval: 15s
     input_series: []
     promql_expr_test:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxMetricsMissing"}', value: 1}]
-  - name: a rolling update, with a minute without any relay, is silent
+  - name: a rolling update, with a minute without any relay, fires no alert
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_relays{outbox="shop",instance="a"}', values: 2x20 stale _x5 2x95}
@@ -83,7 +83,7 @@ tests:
       - expr: *rang
         eval_time: 30m
         exp_samples: [{labels: '{alertname="OutboxOrphans"}', value: 1}]
-  - name: the figures are old
+  - name: the metrics are stale
     interval: 15s
     input_series:
       - {series: 'pillarbox_outbox_relays{outbox="shop"}', values: 1x120}

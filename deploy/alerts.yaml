@@ -1,5 +1,6 @@
-# Prometheus alerts; docs/metrics.md has the metrics. Load it by `rule_files`, and scrape one `pillarbox metrics` beside the
-# relays: it goes on telling when they are all dead. After a change: promtool test rules alerts.test.yaml
+# Prometheus alerts for the metrics in docs/metrics.md. Add this file to `rule_files`. In addition to the relays, scrape one
+# `pillarbox metrics` process, which keeps reporting when no relay is running.
+# After a change, run: promtool test rules alerts.test.yaml
 groups:
   - name: pillarbox
     rules:
@@ -15,7 +16,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: Events of outbox {{ $labels.outbox }} are taken up by no relay
+          summary: No relay is publishing the events of outbox {{ $labels.outbox }}
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxBlocked
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"broker-unavailable|wrong-broker|access-denied|database-unavailable|lock|log-lost|log-unreadable|cdc-skipped"})
@@ -29,13 +30,13 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: A destination of outbox {{ $labels.outbox }} refuses its events
+          summary: A destination of outbox {{ $labels.outbox }} rejects its events
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxCrashLoop
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"crash-loop"})
         labels: {severity: page}
         annotations:
-          summary: Relays of outbox {{ $labels.outbox }} keep dying while they send
+          summary: Relays of outbox {{ $labels.outbox }} keep crashing while they publish
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxOrphans
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"orphans"})
@@ -66,14 +67,14 @@ groups:
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"dead-letters"})
         labels: {severity: ticket}
         annotations:
-          summary: Events of outbox {{ $labels.outbox }} were given up
+          summary: Outbox {{ $labels.outbox }} has dead letters
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxConsumerNeedsAction
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"consumer-dead-letters|effects-in-doubt"})
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: A consumer of outbox {{ $labels.outbox }} waits for a decision
+          summary: A consumer of outbox {{ $labels.outbox }} has dead letters or effects that need an operator
           runbook: pillarbox runbook {{ $labels.cause }}
       - alert: OutboxPartiallyReadable
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"partial-view"})
@@ -82,8 +83,8 @@ groups:
         annotations:
           summary: A part of outbox {{ $labels.outbox }} cannot be read
           runbook: pillarbox runbook {{ $labels.cause }}
-      # A dead relay takes its figures with it, and no comparison rings on what is not there. So: who was seen within a
-      # week and is not now; and, for a Prometheus that has never seen any, nobody at all.
+      # When a relay crashes, its metrics disappear, and the alerts above cannot fire. This alert fires for an outbox that
+      # was seen within the last week but is missing now, and also if Prometheus has never seen any outbox.
       - alert: OutboxMetricsMissing
         expr: |
           max by (outbox) (max_over_time(pillarbox_outbox_relays[7d])) unless max by (outbox) (pillarbox_outbox_relays)
@@ -91,7 +92,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: No relay of outbox {{ $labels.outbox }} answers Prometheus any more
+          summary: Prometheus receives no metrics for outbox {{ $labels.outbox }}
       - alert: OutboxMetricsStale
         expr: max by (outbox) (pillarbox_outbox_refresh_age_seconds) > 300
         labels: {severity: page}
@@ -101,5 +102,5 @@ groups:
         expr: max by (outbox, cause) (pillarbox_outbox_finding{cause=~"log-retention|log-incomplete|log-recovered|log-failover"}) >= 1
         labels: {severity: ticket}
         annotations:
-          summary: The database's log of outbox {{ $labels.outbox }} needs a look ({{ $labels.cause }})
+          summary: The transaction log of outbox {{ $labels.outbox }} needs attention ({{ $labels.cause }})
           runbook: pillarbox runbook {{ $labels.cause }}

@@ -66,7 +66,7 @@ def test_a_thread_that_a_handler_left_does_not_keep_the_process(cli: Cli, shop: 
         consumer.process.send_signal(signal.SIGTERM)
         ended = consumer.ended()
     assert ended.code == 0
-    ended.says("still run and are left: left", "applied 1")
+    ended.says("are still running: left", "applied 1")
 
 
 def test_wrong_usage_ends_it_with_a_sentence(cli: Cli) -> None:

@@ -33,7 +33,7 @@ def test_effects_in_doubt_are_listed_shown_and_resolved_for_the_record(shop: Sho
     done = inline.run(
         "effects", "resolve", effect_id, "--done", '{"id": 7}', "--by", "bert", "--reason", "asked them", env=shop.env
     )
-    assert (done.code, "let event e-1 come again" in done.out) == (0, True)
+    assert (done.code, "Now replay event e-1" in done.out) == (0, True)
     shown = inline.run("effects", "show", effect_id, "--json", env=shop.env).json
     assert (shown["effect"]["state"], shown["answer"]) == ("done", '{"id": 7}')
     assert [(one["resolved_by"], one["reason"], one["verdict"]) for one in shown["resolutions"]] == [

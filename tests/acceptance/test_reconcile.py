@@ -146,7 +146,7 @@ def test_a_place_that_is_away_is_named_nothing_is_guessed_and_it_is_asked_again(
     away = log.rename(log.with_name("away"))
     partial_answer = world.run("reconcile", "--out", "found")
     assert (partial_answer.code, world.lines("found")) == (4, [])
-    assert "NO ANSWER: topic orders" in partial_answer.out
+    assert "UNAVAILABLE: topic orders" in partial_answer.out
     away.rename(log)
     world.run("reconcile", "--out", "found", "--resume", "--since", "2h").says("PB-078", "other options")
     assert world.run("reconcile", "--out", "found", "--resume", "--json").json["read"] == {"outbox": 3, "broker": 3}

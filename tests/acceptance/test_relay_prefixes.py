@@ -162,7 +162,7 @@ def test_without_a_name_the_common_database_is_meant_or_the_only_outbox(inline: 
     named = ("--database", shop.database, "--table-prefix", "one_")
     assert inline.run("status", "--json", *named).json["waiting"] == 2
     (inline.folder / "pillarbox.toml").unlink()
-    inline.run("status", "--outbox", "one").says("There are no [outboxes] at all")
+    inline.run("status", "--outbox", "one").says("no [outboxes] are configured")
 
 
 def test_an_outbox_without_a_prefix_of_its_own_has_the_common_one(inline: Inline, shop: Shop) -> None:

@@ -30,7 +30,7 @@ def test_a_signal_ends_the_relay_with_everything_settled_or_given_back(cli: Cli,
         relay.process.send_signal(number)
         ended = relay.ended()
     assert ended.code == 0, ended.err
-    ended.says("finishing what is in flight", "ended")
+    ended.says("finishing the work in flight", "stopped")
     assert shop.rows("SELECT COUNT(*) FROM outbox_partition WHERE owner <> ''") == [(0,)]
     sent = ended.json["sent"]
     assert shop.rows("SELECT COUNT(*) FROM outbox_receipt") == [(sent,)]

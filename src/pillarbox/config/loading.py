@@ -211,7 +211,7 @@ def _warn_about_unknown_variables(environ: Mapping[str, str]) -> Iterator[str]:
 
 
 def _kubernetes_service_prefixes(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield the prefixes of the variables that Kubernetes sets for each Service, such as one named `pillarbox-relay`."""
+    """Yield the prefixes of the variables that Kubernetes sets for each Service, such as `pillarbox-relay`."""
     for name in environ:
         service, separator, _ = name.partition("_SERVICE_HOST")
         if separator:

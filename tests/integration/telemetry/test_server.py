@@ -105,7 +105,7 @@ def test_a_flood_of_connections_costs_no_threads(address: ListenAddress) -> None
 
 
 def test_a_port_that_is_taken_is_said_with_its_code(address: ListenAddress, shown: Shown) -> None:
-    with pytest.raises(ListenError, match=rf"127.0.0.1:{address.port} cannot be listened on: Address already in use"):
+    with pytest.raises(ListenError, match=rf"Cannot listen on 127.0.0.1:{address.port}: Address already in use"):
         serve(address, relay_routes(shown)).__enter__()
 
 
