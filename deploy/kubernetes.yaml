@@ -54,7 +54,7 @@ spec:
             - secretRef: {name: pillarbox}
           ports:
             - {name: http, containerPort: 9464}
-          # A broker or database that is away fails /ready, never /health: a restart would not bring it back.
+          # A broker or database that is unavailable fails /ready, never /health: a restart would not bring it back.
           livenessProbe:
             httpGet: {path: /health, port: http}
             periodSeconds: 10

@@ -333,11 +333,11 @@ def dialect_name(database: Database) -> str:
 def _needed(value: str | None, key: str, example: str) -> str:
     if value:
         return value
-    from pillarbox.config import variable
+    from pillarbox.config import environment_variable
 
     raise ConfigError(
         f"No {key} is given.",
-        fix=f"Set {variable(key)}={example}, or `{key} = …` in pillarbox.toml, or pass --{key}.",
+        fix=f"Set {environment_variable(key)}={example}, or `{key} = …` in pillarbox.toml, or pass --{key}.",
     )
 
 

@@ -31,7 +31,7 @@ from opentelemetry.trace import (
 )
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from pillarbox.brokers.outcomes import Confirmed, Outcome, Withheld
+from pillarbox.brokers.publishing import Confirmed, Outcome, Withheld
 from pillarbox.events.limits import MAX_HEADERS_BYTES
 from pillarbox.events.message import Message
 from pillarbox.logs import get_logger
