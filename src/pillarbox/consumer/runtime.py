@@ -100,7 +100,7 @@ class ConsumerRuntime:
         def on_connected() -> None:
             nonlocal has_connected
             has_connected = True
-            self._outage.over()
+            self._outage.record_success()
             on_ready()
 
         while True:
@@ -112,7 +112,7 @@ class ConsumerRuntime:
                 expected = retry_on_start and isinstance(error, PillarboxError)
                 if not (has_connected or expected) or not is_transient(error):
                     raise
-                retry_at = time.monotonic() + self._outage.pause(error, _MIN_RECONNECT_SECONDS)
+                retry_at = time.monotonic() + self._outage.record_failure(error, _MIN_RECONNECT_SECONDS)
             while time.monotonic() < retry_at and not self.stop_flag.is_set():
                 time.sleep(POLL_SECONDS)
             if self.stop_flag.is_set():
