@@ -83,7 +83,7 @@ def test_a_port_that_is_taken_ends_it_before_it_touches_anything(cli: Cli, shop:
 def test_what_is_no_address_is_refused(cli: Cli, shop: Shop, given: str) -> None:
     ended = cli.run("relay", "--http", given, env=shop.env)
     assert ended.code == 3
-    ended.says("PB-001", "no address to listen on")
+    ended.says("PB-001", "not a valid listen address")
 
 
 @pytest.mark.parametrize("given", ["-1", "0", "nan", "inf", "soon"])

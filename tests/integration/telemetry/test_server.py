@@ -76,7 +76,7 @@ def test_anything_else_is_refused(address: ListenAddress, method: str, path: str
 
 
 def test_clients_that_trickle_are_cut_and_do_not_keep_others_out(monkeypatch: pytest.MonkeyPatch, shown: Shown) -> None:
-    monkeypatch.setattr(server, "DEADLINE", 1.0)
+    monkeypatch.setattr(server, "REQUEST_TIMEOUT", 1.0)
     with serve(ANY, relay_routes(shown)) as bound:
         slow = [socket.create_connection(bound, timeout=10) for _ in range(server.WORKERS)]
         for one in slow:

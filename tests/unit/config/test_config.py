@@ -74,7 +74,7 @@ def test_a_broker_deadline_of_half_the_lease_is_refused(tmp_path: Path) -> None:
 def test_unknown_environment_names_are_warned_about_and_have_no_effect(tmp_path: Path) -> None:
     loaded = read(tmp_path, PILLARBOX_RELAY__BACTH="5", PILLARBOX_TEST_MYSQL="x", PILLARBOX_CONFIG="", HOME="/x")
     assert loaded.warnings == (
-        "PILLARBOX_RELAY__BACTH is no setting and has no effect. Did you mean PILLARBOX_RELAY__BATCH?",
+        "Unknown environment variable `PILLARBOX_RELAY__BACTH` is ignored. Did you mean `PILLARBOX_RELAY__BATCH`?",
     )
     assert loaded.config == Config()
 
