@@ -13,9 +13,8 @@ from typing import Any
 
 from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.brokers.nats.connection import Connection, connect
-from pillarbox.brokers.nats.headers import read
-from pillarbox.brokers.nats.own_streams import DEAD_STREAM, RETRY_STREAM
-from pillarbox.brokers.nats.url import parse_nats_url
+from pillarbox.brokers.nats.headers import unescape_headers
+from pillarbox.brokers.nats.url import DEAD_STREAM, RETRY_STREAM, parse_nats_url
 from pillarbox_lab.conformance.publisher_world import Arrived
 from pillarbox_lab.ports import free_port
 from services.nats import PORT, Nats, answers, program
@@ -36,8 +35,8 @@ class Streams:
     def api(self, subject: str, question: object = None) -> dict[str, Any]:
         """JetStream's answer, which may hold an ``error``."""
         if self._connection is None or self._connection.ended.is_set():
-            self._connection = self._loop.ask(connect(self._parsed, "tests", first=0, seconds=10), 20)
-        return self._loop.ask(self._connection.ask(subject, question, 10), 20)
+            self._connection = self._loop.run(connect(self._parsed, "tests", first=0, seconds=10), 20)
+        return self._loop.run(self._connection.api_request(subject, question, 10), 20)
 
     def make(self, *subjects: str, name: str | None = None, **config: Any) -> str:
         """A new stream; returns its name. It has the one subject of that name, or these, ``{}`` standing for it."""
@@ -65,7 +64,7 @@ class Streams:
         """All of a stream, or of one of its subjects, in order."""
         self.api("INFO")
         assert self._connection is not None
-        return self._loop.ask(_read_all(self._connection, stream, subject), 60)
+        return self._loop.run(_read_all(self._connection, stream, subject), 60)
 
     def publish(self, subject: str, body: bytes) -> None:
         """A message that no outbox wrote, kept by its stream."""
@@ -75,7 +74,7 @@ class Streams:
 
         self.api("INFO")
         assert self._connection is not None
-        assert "seq" in json.loads(self._loop.ask(send(self._connection), 20))
+        assert "seq" in json.loads(self._loop.run(send(self._connection), 20))
 
     def close(self) -> None:
         """Delete what was made, and what consumers keep beside it."""
@@ -86,7 +85,7 @@ class Streams:
                 if durable.partition("@")[2].startswith(name):
                     self.api(f"CONSUMER.DELETE.{RETRY_STREAM}.{durable}")
             self.api(f"STREAM.PURGE.{DEAD_STREAM}", {"filter": f"pillarbox.dead.*.{name}"})
-        self._loop.stop(self._connection.farewell() if self._connection else None)
+        self._loop.stop(self._connection.shut_down() if self._connection else None)
 
 
 async def _read_all(connection: Connection, stream: str, subject: str | None) -> list[Arrived]:
@@ -94,7 +93,7 @@ async def _read_all(connection: Connection, stream: str, subject: str | None) ->
     config = {"ack_policy": "none", "deliver_policy": "all", "mem_storage": True, "inactive_threshold": 5_000_000_000}
     if subject is not None:
         config["filter_subject"] = subject
-    made = await connection.ask(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config}, 10)
+    made = await connection.api_request(f"CONSUMER.CREATE.{stream}", {"stream_name": stream, "config": config}, 10)
     waiting = int(made["num_pending"])
     if not waiting:
         return []
@@ -105,7 +104,7 @@ async def _read_all(connection: Connection, stream: str, subject: str | None) ->
     found = []
     for _ in range(waiting):
         message = await subscription.next_msg(20)
-        headers = read(message.headers)
+        headers = unescape_headers(message.headers)
         key = headers.pop("key", None)
         found.append(Arrived(headers, message.data, key, None, message.metadata.sequence.stream))
     await subscription.unsubscribe()

@@ -7,8 +7,8 @@ import sqlite3
 from collections.abc import Sequence
 
 from bench.raw.loop import Position, Row
+from pillarbox.brokers.embedded.file import parse_embedded_url
 from pillarbox.brokers.embedded.log import EmbeddedLog
-from pillarbox.brokers.embedded.url import parse_embedded_url
 from pillarbox.brokers.ordering import partition_of_key
 
 INSERT = "INSERT INTO record (partition_id, position, key, headers, body) VALUES (?, ?, ?, ?, ?)"

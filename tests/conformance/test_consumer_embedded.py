@@ -7,8 +7,7 @@ from uuid import uuid4
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.brokers.embedded.log import EmbeddedLog
-from pillarbox.brokers.embedded.records import NewRecord
+from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.consumer.engine import consumer_engine
 from pillarbox.db.migrations.install import install

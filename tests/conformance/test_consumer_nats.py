@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 from sqlalchemy import Engine
 
-from pillarbox.brokers.nats.own_streams import DEAD_STREAM, dead_subject, durable_of
+from pillarbox.brokers.nats.url import DEAD_STREAM, dead_letter_subject, durable_name
 from pillarbox.brokers.publishing import Confirmed
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.events.message import KEY, Message
@@ -39,12 +39,12 @@ class Nats:
         source, consumer = name.removesuffix(".dead").rsplit(".", 1)
         until = time.monotonic() + 10
         while True:
-            found = self.streams.messages(DEAD_STREAM, dead_subject(source, consumer))
+            found = self.streams.messages(DEAD_STREAM, dead_letter_subject(source, consumer))
             if len(found) >= at_least or time.monotonic() > until:
                 return [DeadCopy(one.key, _with_key(one), one.body) for one in found]
 
     def unacknowledged(self, source: str, consumer: str) -> int:
-        info = self.streams.api(f"CONSUMER.INFO.{source}.{durable_of(consumer, source)}")
+        info = self.streams.api(f"CONSUMER.INFO.{source}.{durable_name(consumer, source)}")
         return int(info["num_pending"] + info["num_ack_pending"])
 
 

@@ -33,7 +33,7 @@ from pillarbox.events.message import Message
 
 if TYPE_CHECKING:
     from pillarbox.brokers.kafka.topics import TopicReplication
-    from pillarbox.brokers.rabbitmq.inspection import DestinationFacts
+    from pillarbox.brokers.rabbitmq.inspection import DestinationInfo
 
 __all__ = [
     "Broker",
@@ -94,7 +94,7 @@ def inspect_kafka_topics(url: str, topics: Iterable[str], *, deadline: float = 1
 
 def inspect_rabbitmq_destinations(
     url: str, destinations: Sequence[Destination], *, deadline: float = 10.0
-) -> list[DestinationFacts]:
+) -> list[DestinationInfo]:
     """Report which RabbitMQ queues each destination routes to, and how those queues could lose messages.
 
     Args:

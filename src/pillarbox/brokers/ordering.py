@@ -1,31 +1,44 @@
-"""A batch of messages with their outcomes, and what keeps its order: the messages of one ordering key."""
+"""Keeps messages with the same ordering key in order while a batch is published. Shared by all publishers.
+
+The rule is always the same: after a message that is not confirmed, no later message of its key may be sent. A publisher
+chooses the strategy that suits its client:
+
+* :func:`publish_one_by_one` sends one message at a time.
+* :class:`ChainedBatch` has one message per key in flight, and handles one batch at a time (RabbitMQ).
+* :class:`SendQueue` has one message per key in flight, and lets batches overlap (NATS).
+* :class:`BlockedKeys` only tracks the failed keys, for clients that preserve the order themselves (Kafka).
+"""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from asyncio import TimerHandle
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from pillarbox.brokers.publishing import Confirmed, Outcome, Unavailable, Unknown, Withheld
 from pillarbox.events.message import Message
 
 OrderingKey = tuple[str, str]
-"""Destination and key."""
+"""A destination and a message key."""
 
-OUT_OF_TIME: Final = Withheld("not sent: all before it was confirmed, but the time for this call was over")
-"""Nobody's fault, neither the message's nor the destination's: it goes with the next call."""
+INTERNAL_TIMEOUT_FRACTION: Final = 0.95
+"""A connection's thread abandons a batch shortly before the caller does, so that each outcome has a precise reason."""
 
-_SILENCE: Final = Unknown("no answer came for it in time", destination_healthy=False)
+STOP_SENDING_FRACTION: Final = 0.7
+"""After this part of its timeout, a batch that is making progress sends nothing new and only awaits confirmations."""
+
+OUT_OF_TIME: Final = Withheld("not sent: all earlier messages were confirmed, but the publish call ran out of time")
+"""Neither the message nor the destination is at fault. The relay sends the message in its next call."""
+
+_NO_RESPONSE: Final = Unknown("the broker did not respond in time", destination_healthy=False)
 
 
 class MessageBatch:
-    """The messages of one call of publish, and their outcomes as they come.
-
-    >>> MessageBatch([]).results()
-    []
-    """
+    """The messages of one ``publish`` call, and their outcomes so far."""
 
     __slots__ = ("messages", "outcomes", "unordered")
 
@@ -35,87 +48,53 @@ class MessageBatch:
         self.outcomes: list[Outcome | None] = [None] * len(messages)
 
     def ordering_key(self, index: int) -> OrderingKey | None:
-        """None for a message that waits for no other, and that no other waits for."""
+        """Return the message's ordering key, or None if it is exempt from ordering."""
         message = self.messages[index]
         return None if message.key is None or index in self.unordered else (message.destination, message.key)
 
     def unanswered(self) -> list[int]:
-        """The messages without an outcome."""
+        """Return the indexes of the messages that have no outcome yet."""
         return [index for index, outcome in enumerate(self.outcomes) if outcome is None]
 
     def results(self) -> list[Outcome]:
-        """One outcome per message. What nobody answered for may have been sent."""
-        return [_SILENCE if outcome is None else outcome for outcome in self.outcomes]
+        """Return one outcome per message. A message without an outcome may have been sent, so it is ``Unknown``."""
+        return [_NO_RESPONSE if outcome is None else outcome for outcome in self.outcomes]
 
 
 class AwaitedBatch(MessageBatch):
-    """Written by a connection's thread, and awaited by another. The first outcome of a message stands."""
+    """A batch that a connection's thread completes while another thread waits for ``done``."""
 
-    __slots__ = ("answers", "done", "left")
+    __slots__ = ("done", "pending", "responses")
 
     def __init__(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> None:
         super().__init__(messages, unordered)
-        self.answers = 0  # that the broker gave so far, confirmations and refusals
-        self.left = len(messages)  # without an outcome
+        self.responses = 0  # confirmations and rejections received from the broker
+        self.pending = len(messages)  # messages without an outcome
         self.done = threading.Event()
 
-    def settle(self, index: int, outcome: Outcome) -> bool:
-        """Give the message this outcome; False when it has one already. ``done`` is for the caller to set."""
+    def set_outcome(self, index: int, outcome: Outcome) -> bool:
+        """Set a message's outcome. Return False if it already has one. The caller is responsible for ``done``."""
         if self.outcomes[index] is not None:
             return False
         self.outcomes[index] = outcome
-        self.left -= 1
+        self.pending -= 1
         return True
 
 
 class BlockedKeys(dict[OrderingKey | None, Withheld]):
-    """Ordering keys with a message that was not confirmed, and the outcome of those behind it."""
+    """Maps each ordering key that has an unconfirmed message to the outcome for the key's later messages."""
 
     __slots__ = ()
 
     def block(self, key: OrderingKey | None, message: Message) -> None:
-        """``message`` was not confirmed. The first one of a key is the one that is named."""
+        """Block a key because ``message`` was not confirmed. The outcome names the key's first such message."""
         if key is not None and key not in self:
-            self[key] = withheld(message)
+            self[key] = withheld_behind(message)
 
 
-def withheld(message: Message) -> Withheld:
-    """What the later messages of its key are, when ``message`` was not confirmed."""
+def withheld_behind(message: Message) -> Withheld:
+    """Return the outcome for the messages that follow the unconfirmed ``message`` in its ordering key."""
     return Withheld(f"not sent: it waits for event {message.event_id} of its key, which is not confirmed")
-
-
-# JOINED The partition of a key, as Kafka's Java client and librdkafka's ``murmur2_random`` compute it.
-# JOINED
-# JOINED A key therefore lands on the same partition number in the embedded log and in a Kafka topic of as many
-# partitions. JOINED The algorithm is MurmurHash2 by Austin Appleby (public domain) with the seed of Kafka's
-# ``Utils.murmur2``.
-_SEED = 0x9747B28C
-_M = 0x5BD1E995
-_MASK = 0xFFFFFFFF
-
-
-def murmur2(data: bytes) -> int:
-    """The 32-bit hash of ``data``, unsigned."""
-    length = len(data)
-    h = _SEED ^ length
-    whole = length & ~3
-    for at in range(0, whole, 4):
-        k = int.from_bytes(data[at : at + 4], "little") * _M & _MASK
-        k = (k ^ (k >> 24)) * _M & _MASK
-        h = (h * _M & _MASK) ^ k
-    if whole < length:
-        h = (h ^ int.from_bytes(data[whole:], "little")) * _M & _MASK
-    h = (h ^ (h >> 13)) * _M & _MASK
-    return h ^ (h >> 15)
-
-
-@lru_cache(maxsize=16_384)
-def partition_of_key(key: str, partitions: int) -> int:
-    """The partition, from 0, that ``key`` belongs to."""
-    return (murmur2(key.encode("utf-8")) & 0x7FFFFFFF) % partitions
-
-
-# JOINED Publishing through a client that sends one message at a time, and raises when it cannot.
 
 
 def publish_one_by_one(
@@ -124,21 +103,271 @@ def publish_one_by_one(
     send: Callable[[Message], Outcome],
     seconds: float,
 ) -> list[Outcome]:
-    """``Publisher.publish`` by ``send``, which is not called after ``seconds``. What it raises is an outage."""
-    batch, blocked, end = MessageBatch(messages, unordered), BlockedKeys(), time.monotonic() + seconds
+    """Implement :meth:`Publisher.publish` for a client that sends one message at a time.
+
+    If a message is not confirmed, the later messages with the same ordering key are withheld.
+
+    Args:
+        messages: The messages that were passed to ``publish``.
+        unordered: The indexes that were passed to ``publish``.
+        send: Sends one message and returns its outcome. An exception is treated as an outage: that message becomes
+            :class:`Unknown`, and all remaining messages become :class:`Unavailable`.
+        seconds: The time after which ``send`` is no longer called. The remaining messages are withheld.
+
+    Returns:
+        One outcome per message, in the same order.
+
+    Example:
+        >>> class LoggingPublisher:
+        ...     def publish(self, messages, unordered=()):
+        ...         return publish_one_by_one(messages, unordered, self.send, seconds=5)
+        ...
+        ...     def send(self, message):
+        ...         print(message.event_type, "to", message.destination)
+        ...         return Confirmed()
+    """
+    batch, blocked, deadline_at = MessageBatch(messages, unordered), BlockedKeys(), time.monotonic() + seconds
     outcomes: list[Outcome] = []
     for index, message in enumerate(messages):
         key = batch.ordering_key(index)
         try:
-            outcome = blocked.get(key) or (send(message) if time.monotonic() < end else OUT_OF_TIME)
-        except Exception as error:  # noqa: BLE001 - each transport has errors of its own
-            why = f"{type(error).__name__}: {error}"
+            outcome = blocked.get(key) or (send(message) if time.monotonic() < deadline_at else OUT_OF_TIME)
+        except Exception as error:  # noqa: BLE001 - each client library has its own exception types
+            reason = f"{type(error).__name__}: {error}"
             return [
                 *outcomes,
-                Unknown(why, destination_healthy=False),
-                *[Unavailable(why)] * len(messages[index + 1 :]),
+                Unknown(reason, destination_healthy=False),
+                *[Unavailable(reason)] * len(messages[index + 1 :]),
             ]
         if not isinstance(outcome, Confirmed):
             blocked.block(key, message)
         outcomes.append(outcome)
     return outcomes
+
+
+class ChainedBatch(AwaitedBatch):
+    """A batch in which a message can be sent only after the previous message of its ordering key is confirmed."""
+
+    __slots__ = ("successors",)
+
+    def __init__(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> None:
+        super().__init__(messages, unordered)
+        self.successors: dict[int, int] = {}  # maps an unconfirmed message to the next message of its key
+
+    def ready(self) -> dict[str, list[int]]:
+        """Link the messages of each key. Return the indexes that can be sent immediately, grouped by destination."""
+        ready: dict[str, list[int]] = {}
+        last: dict[OrderingKey, int] = {}
+        for index, message in enumerate(self.messages):
+            key = self.ordering_key(index)
+            if key is not None:
+                previous = last.get(key)
+                last[key] = index
+                if previous is not None:
+                    self.successors[previous] = index
+                    continue
+            ready.setdefault(message.destination, []).append(index)
+        return ready
+
+    def confirm(self, indexes: Iterable[int], outcome: Confirmed) -> list[int]:
+        """Confirm the messages that have no outcome yet. Return their successors, which can now be sent."""
+        outcomes, successors = self.outcomes, self.successors
+        unblocked = []
+        for index in indexes:
+            if outcomes[index] is None:
+                outcomes[index] = outcome
+                self.pending -= 1
+                if successors and index in successors:
+                    unblocked.append(successors.pop(index))
+        self._check_done()
+        return unblocked
+
+    def fail(self, indexes: Iterable[int], outcome: Outcome) -> None:
+        """Set the outcome of the messages that have none yet, and withhold all their successors."""
+        for index in indexes:
+            if self.set_outcome(index, outcome) and index in self.successors:
+                withheld_outcome, successor = withheld_behind(self.messages[index]), self.successors.pop(index, None)
+                while successor is not None:
+                    self.set_outcome(successor, withheld_outcome)
+                    successor = self.successors.pop(successor, None)
+        self._check_done()
+
+    def fail_remaining(self, outcome: Outcome) -> None:
+        """Fail every message that has no outcome yet."""
+        self.fail(range(len(self.messages)), outcome)
+
+    def stop_sending(self, outcome: Outcome) -> None:
+        """Set the outcome of the messages that are waiting for a predecessor. In-flight messages are not affected."""
+        for index in self.successors.values():
+            self.set_outcome(index, outcome)
+        self.successors.clear()
+        self._check_done()
+
+    def _check_done(self) -> None:
+        if self.pending == 0:
+            self.done.set()
+
+
+class QueuedBatch(AwaitedBatch):
+    """A batch in a :class:`SendQueue`."""
+
+    __slots__ = ("blocked", "in_flight", "timers")
+
+    def __init__(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> None:
+        super().__init__(messages, unordered)
+        self.in_flight: set[int] = set()  # messages that were sent and have no response yet
+        self.blocked = BlockedKeys()  # keys that this batch leaves unconfirmed
+        self.timers: list[TimerHandle] = []
+
+    def finish(self) -> None:
+        """Signal completion. Cancel the timers, which would keep all payloads in memory until the deadline."""
+        for timer in self.timers:
+            timer.cancel()
+        self.done.set()
+
+
+class QueuedMessage(NamedTuple):
+    """A reference to one message of a batch."""
+
+    batch: QueuedBatch
+    position: int
+
+    @property
+    def message(self) -> Message:
+        return self.batch.messages[self.position]
+
+    @property
+    def key(self) -> OrderingKey | None:
+        return self.batch.ordering_key(self.position)
+
+
+class SendQueue:
+    """Decides which message to send next, across all batches in flight. It is used by a single thread.
+
+    A message is ready only after the previous message of its ordering key is confirmed, even if that one belongs to an
+    earlier batch. Different keys are sent concurrently. Batches finish in the order in which they were started.
+    """
+
+    def __init__(self) -> None:
+        self.batches: deque[QueuedBatch] = deque()
+        self.ready: deque[QueuedMessage] = deque()
+        # Has an entry for each key with a ready or in-flight message. The value holds the key's later messages.
+        self._waiting: dict[OrderingKey, deque[QueuedMessage]] = {}
+
+    def begin(self, batch: QueuedBatch) -> None:
+        """Add the messages of a batch to the queue."""
+        self.batches.append(batch)
+        for index, message in enumerate(batch.messages):
+            queued, key = QueuedMessage(batch, index), batch.ordering_key(index)
+            if key is None:
+                self.ready.append(queued)
+            elif (blocked := self._blocked_outcome(key)) is not None:
+                batch.set_outcome(index, blocked)
+                batch.blocked.block(key, message)
+            elif key in self._waiting:
+                self._waiting[key].append(queued)
+            else:
+                self._waiting[key] = deque()
+                self.ready.append(queued)
+        self._finish_batches()
+
+    def next_message(self) -> QueuedMessage | None:
+        """Return the next message to send and mark it as in flight. Return None if no message is ready."""
+        while self.ready:
+            queued = self.ready.popleft()
+            if queued.batch.outcomes[queued.position] is None:
+                queued.batch.in_flight.add(queued.position)
+                return queued
+        return None
+
+    def confirm(self, queued: QueuedMessage, outcome: Confirmed) -> None:
+        """Confirm a message, and make the next message of its key ready."""
+        if not self._set_outcome(queued, outcome):
+            return
+        key = queued.key
+        if key is not None and key in self._waiting:
+            if self._waiting[key]:
+                self.ready.append(self._waiting[key].popleft())
+            else:
+                del self._waiting[key]
+        self._finish_batches()
+
+    def fail(self, queued: QueuedMessage, outcome: Outcome) -> None:
+        """Set the outcome of a message that was not confirmed, and withhold the later messages of its key."""
+        if not self._set_outcome(queued, outcome):
+            return
+        key = queued.key
+        if key is not None:
+            queued.batch.blocked.block(key, queued.message)
+            self._withhold(self._waiting.pop(key, ()), queued.message, withheld_behind(queued.message))
+        self._finish_batches()
+
+    def fail_remaining(self, batch: QueuedBatch, outcome: Outcome) -> None:
+        """Fail every message of the batch that has no outcome yet."""
+        for index in batch.unanswered():
+            if batch.outcomes[index] is None:  # an earlier iteration may have withheld it
+                self._drop(QueuedMessage(batch, index), outcome)
+        self._finish_batches()
+
+    def stop_sending(self, batch: QueuedBatch) -> None:
+        """Withhold the batch's unsent messages until the next call. In-flight messages are not affected."""
+        for index in batch.unanswered():
+            if index not in batch.in_flight and batch.outcomes[index] is None:
+                self._drop(QueuedMessage(batch, index), OUT_OF_TIME)
+        self._finish_batches()
+
+    def _drop(self, queued: QueuedMessage, outcome: Outcome) -> None:
+        """Remove a message and the later messages of its key from the queue. Earlier messages are not affected."""
+        waiting = self._waiting.get(queued.key) if queued.key is not None else None
+        if waiting is None or queued not in waiting:
+            self.fail(queued, outcome)
+            return
+        tail: list[QueuedMessage] = []
+        while not tail or tail[-1] != queued:
+            tail.append(waiting.pop())
+        self._withhold(reversed(tail), queued.message, outcome)
+
+    def _withhold(self, messages: Iterable[QueuedMessage], cause: Message, outcome: Outcome) -> None:
+        for queued in messages:
+            self._set_outcome(queued, outcome)
+            queued.batch.blocked.block(queued.key, cause)
+
+    def _blocked_outcome(self, key: OrderingKey) -> Outcome | None:
+        """Return the outcome for a key that an unfinished batch left unconfirmed, which the caller cannot know yet."""
+        return next((batch.blocked[key] for batch in self.batches if key in batch.blocked), None)
+
+    def _set_outcome(self, queued: QueuedMessage, outcome: Outcome) -> bool:
+        queued.batch.in_flight.discard(queued.position)
+        return queued.batch.set_outcome(queued.position, outcome)
+
+    def _finish_batches(self) -> None:
+        while self.batches and not self.batches[0].pending:
+            self.batches.popleft().finish()
+
+
+# Mapping keys to partitions
+
+_SEED = 0x9747B28C
+_M = 0x5BD1E995
+_MASK = 0xFFFFFFFF
+
+
+def murmur2(data: bytes) -> int:
+    """Return the unsigned 32-bit MurmurHash2 (by Austin Appleby, public domain) with the seed that Kafka uses."""
+    length = len(data)
+    h = _SEED ^ length
+    aligned_length = length & ~3
+    for start in range(0, aligned_length, 4):
+        k = int.from_bytes(data[start : start + 4], "little") * _M & _MASK
+        k = (k ^ (k >> 24)) * _M & _MASK
+        h = (h * _M & _MASK) ^ k
+    if aligned_length < length:
+        h = (h ^ int.from_bytes(data[aligned_length:], "little")) * _M & _MASK
+    h = (h ^ (h >> 13)) * _M & _MASK
+    return h ^ (h >> 15)
+
+
+@lru_cache(maxsize=16_384)
+def partition_of_key(key: str, partitions: int) -> int:
+    """Return the key's partition number, as Kafka's Java client and librdkafka's ``murmur2_random`` compute it."""
+    return (murmur2(key.encode("utf-8")) & 0x7FFFFFFF) % partitions

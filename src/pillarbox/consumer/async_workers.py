@@ -57,13 +57,13 @@ class AsyncWorkers(Workers):
             with closing(AsyncInboxConnection(self._engine)) as inbox:
                 return work(inbox)
 
-        return self._loop.ask(greenlet_spawn(with_connection), CHECK_SECONDS)
+        return self._loop.run(greenlet_spawn(with_connection), CHECK_SECONDS)
 
     def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
         self._process = process
         self._watchdog = watchdog
-        queue.listen(lambda: self._loop.tell(self._news.set))
+        queue.listen(lambda: self._loop.call_soon(self._news.set))
         self._tasks = [self._loop.start(self._main()) for _ in range(self._number)]
 
     def interrupt(self) -> None:
@@ -73,7 +73,7 @@ class AsyncWorkers(Workers):
     def stop(self) -> None:
         """Wait a moment for the tasks, and give up those whose handler does not let go."""
         self._queue.close()
-        self._loop.tell(self._news.set)
+        self._loop.call_soon(self._news.set)
         try:
             self._loop.start(self._gather()).result(JOIN_SECONDS)
         except TimeoutError:
@@ -81,7 +81,7 @@ class AsyncWorkers(Workers):
 
     def close(self) -> None:
         try:
-            self._loop.ask(greenlet_spawn(self._engine.sync_engine.dispose), CLOSE_SECONDS)
+            self._loop.run(greenlet_spawn(self._engine.sync_engine.dispose), CLOSE_SECONDS)
         except TimeoutError:
             _log.error("database connections are left open: the event loop is blocked by a handler")
         finally:

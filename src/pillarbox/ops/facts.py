@@ -73,7 +73,7 @@ class PartitionFacts(NamedTuple):
     under_way: bool = False
 
 
-class DestinationFacts(NamedTuple):
+class DestinationInfo(NamedTuple):
     """Deliveries that could have been sent, the age of the oldest in seconds, and the keys seen among them."""
 
     name: str
@@ -169,7 +169,7 @@ class Backlog(NamedTuple):
     oldest_age: float | None
     relays: int
     unowned: int
-    destinations: Sequence[DestinationFacts] = ()
+    destinations: Sequence[DestinationInfo] = ()
     estimated: frozenset[str] = frozenset()
     findings: Sequence[Finding] = ()
     log: LogFacts | None = None

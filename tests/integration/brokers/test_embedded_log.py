@@ -12,10 +12,9 @@ from typing import Any
 
 import pytest
 
-from pillarbox.brokers.embedded.file import explain
-from pillarbox.brokers.embedded.log import EmbeddedLog
+from pillarbox.brokers.embedded.file import translate_error
+from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord, Record
 from pillarbox.brokers.embedded.publisher import EmbeddedPublisher
-from pillarbox.brokers.embedded.records import NewRecord, Record
 from pillarbox.brokers.publishing import Confirmed, Unavailable
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
@@ -268,7 +267,7 @@ def test_a_file_that_may_only_be_read_is_access_refused(path: Path) -> None:
     with pytest.raises(sqlite3.OperationalError) as caught:
         read_only.execute("DELETE FROM topic")
     read_only.close()
-    assert isinstance(explain(caught.value, path), AccessDeniedError)
+    assert isinstance(translate_error(caught.value, path), AccessDeniedError)
 
 
 def test_a_full_disk_holds_events_back_and_loses_none(path: Path) -> None:

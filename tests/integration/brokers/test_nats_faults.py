@@ -132,12 +132,12 @@ def test_a_subject_that_only_plain_subscribers_hear_is_one_without_a_stream(
     shared: OwnNats, publisher: Publisher
 ) -> None:
     loop, parsed = LoopThread("listener"), parse_nats_url(shared.url)
-    listener = loop.ask(connect(parsed, "listener", first=0, seconds=5), 10)
-    loop.ask(listener.subscribe("heard.by.all"), 10)
-    loop.ask(listener.flush(), 10)
+    listener = loop.run(connect(parsed, "listener", first=0, seconds=5), 10)
+    loop.run(listener.subscribe("heard.by.all"), 10)
+    loop.run(listener.flush(), 10)
     with closing(open_publisher(shared.url, deadline=1)) as hasty:
         (outcome,) = hasty.publish([message(Topic("heard.by.all"))])
-    loop.stop(listener.farewell())
+    loop.stop(listener.shut_down())
     assert isinstance(outcome, Rejected)
     assert (outcome.permanent, outcome.destination_wide) == (False, True)
 

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable
-from pillarbox.brokers.rabbitmq.inspection import DestinationFacts, inspect
+from pillarbox.brokers.rabbitmq.inspection import DestinationInfo, inspect
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import open_publisher
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
@@ -187,7 +187,7 @@ def test_PB_005_and_PB_008_an_API_that_is_away_or_refuses_is_told(broker: Rabbit
 # Helpers ------------------------------------------------------------------------------------------------------------
 
 
-def facts(broker: RabbitBroker, *destinations: Destination) -> list[DestinationFacts]:
+def facts(broker: RabbitBroker, *destinations: Destination) -> list[DestinationInfo]:
     return inspect(with_api(broker.direct), destinations)
 
 

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse_header_block import urlsplit
 
 import pika
 import pytest
@@ -18,7 +18,7 @@ from sqlalchemy import Engine
 
 from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterMessage
 from pillarbox.brokers.kafka.reader import readable_headers
-from pillarbox.brokers.nats.headers import parse
+from pillarbox.brokers.nats.headers import parse_header_block
 from pillarbox.brokers.registry import open_dead_letters
 from pillarbox_lab.conformance.consumer_dead_letters import look, send_again
 from pillarbox_lab.conformance.consumer_world import WAIT, ConsumerWorld
@@ -99,7 +99,7 @@ class RawNats(Nats):
             assert b"PONG\r\n" in lines
 
     def has_header(self, dead: DeadLetterMessage, name: bytes, value: bytes) -> bool:
-        return parse(b"\r\n%b: %b" % (name, value)).items() <= dead.handle[0].items()
+        return parse_header_block(b"\r\n%b: %b" % (name, value)).items() <= dead.handle[0].items()
 
 
 @pytest.fixture(params=["rabbitmq", "kafka", "nats"])

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, FailurePolicy, Received
 from pillarbox.brokers.consuming import Source
 from pillarbox.brokers.dead_letters import DeadLetterFilter, replay, select_dead_letters
-from pillarbox.brokers.nats.own_streams import durable_of
+from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.registry import make_source, open_dead_letters
 from pillarbox.consumer.consumer import runtime_of
 from pillarbox.consumer.engine import consumer_engine
@@ -109,7 +109,7 @@ def test_a_consumer_deleted_at_the_server_is_made_again(world: ConsumerWorld, na
     world.send(world.message(1))
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
-        nats.streams.api(f"CONSUMER.DELETE.{world.source}.{durable_of(consumer.name, world.source)}")
+        nats.streams.api(f"CONSUMER.DELETE.{world.source}.{durable_name(consumer.name, world.source)}")
         world.send(world.message(2))
         running.wait_until(lambda: consumer.stats.applied == 2, WAIT)
     assert world.notes() == ["1", "2"]  # the first came again, and its mark was found
@@ -120,7 +120,7 @@ def test_what_was_in_hand_of_a_deleted_stream_acknowledges_nothing_of_the_new_on
     nats: Nats, prefetch: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An acknowledgement names a sequence, and those begin again."""
-    monkeypatch.setattr("pillarbox.brokers.nats.source.LOOK_SECONDS", 0.0)
+    monkeypatch.setattr("pillarbox.brokers.nats.source.DURABLE_CHECK_SECONDS", 0.0)
     world = SourceWorld(nats)
     world.send(*[world.message(n) for n in range(3)])
     with world.member(prefetch=prefetch) as member:
@@ -270,7 +270,7 @@ def test_a_consumer_made_by_somebody_else_that_would_lose_events_is_refused(
     nats: Nats, config: dict[str, object], why: str
 ) -> None:
     name = nats.streams.make()
-    durable = durable_of("stock", name)
+    durable = durable_name("stock", name)
     body = {"stream_name": name, "config": {"durable_name": durable, "name": durable, **config}}
     assert "error" not in nats.streams.api(f"CONSUMER.CREATE.{name}.{durable}", body)
     with pytest.raises(InvalidConsumerError, match=why):

@@ -7,15 +7,21 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from pillarbox.brokers.nats.headers import parse, read, size_of, written
-from pillarbox.brokers.nats.own_streams import dead_subject, durable_of, fitting, retry_subject
-from pillarbox.brokers.nats.queue import NatsBatch, QueuedMessage, SendQueue
-from pillarbox.brokers.nats.unfinished import NatsDelivery, Unfinished
-from pillarbox.brokers.nats.url import parse_nats_url
-from pillarbox.brokers.nats.verdicts import verdict
+from pillarbox.brokers.nats.dead_letters import fit_and_escape_headers
+from pillarbox.brokers.nats.durables import NatsDelivery, UnackedMessages
+from pillarbox.brokers.nats.errors import classify_ack
+from pillarbox.brokers.nats.headers import encoded_size, escape_headers, parse_header_block, unescape_headers
+from pillarbox.brokers.nats.url import (
+    dead_letter_subject,
+    durable_name,
+    parse_nats_url,
+    publish_subject_error,
+    retry_subject,
+    subject_matches,
+)
+from pillarbox.brokers.ordering import QueuedBatch, QueuedMessage, SendQueue
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown, Withheld
 from pillarbox.brokers.registry import may_reach
-from pillarbox.brokers.subjects import takes, why_not
 from pillarbox.errors import InvalidUrlError
 from pillarbox.events.destination import Topic
 from pillarbox_lab.conformance.publisher_world import messages
@@ -30,20 +36,20 @@ text = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(text.filter(bool), text), max_size=5, unique_by=lambda header: header[0]))
 def test_whatever_headers_there_are_come_out_as_they_went_in(headers: list[tuple[str, str]]) -> None:
-    wire = written(headers)
+    wire = escape_headers(headers)
     block = b"NATS/1.0\r\n" + b"".join(f"{name}: {value}\r\n".encode() for name, value in wire.items()) + b"\r\n"
-    assert len(block) == size_of(wire)
-    assert read(parse(block)) == dict(headers)
+    assert len(block) == encoded_size(wire)
+    assert unescape_headers(parse_header_block(block)) == dict(headers)
     assert not [name for name in wire if name.lower().startswith("nats-")]
     assert all(re.fullmatch(r"[!-9;-~]+", name) for name in wire)
 
 
 def test_plain_headers_travel_as_they_are_and_the_servers_own_are_not_ours() -> None:
     plain = [("id", "7"), ("trace", "ünï-☃"), ("empty", "")]
-    assert written(plain) == dict(plain)
-    assert read({"id": "7", "Nats-Msg-Id": "7:orders", "Nats-Stream": "ORDERS"}) == {"id": "7"}
-    assert read(None) == {}
-    assert read({"a%20b": "c%20d"}) == {"a%20b": "c%20d"}  # of a foreign message, which escaped nothing
+    assert escape_headers(plain) == dict(plain)
+    assert unescape_headers({"id": "7", "Nats-Msg-Id": "7:orders", "Nats-Stream": "ORDERS"}) == {"id": "7"}
+    assert unescape_headers(None) == {}
+    assert unescape_headers({"a%20b": "c%20d"}) == {"a%20b": "c%20d"}  # of a foreign message, which escaped nothing
 
 
 # Subjects -------------------------------------------------------------------------------------------------------------
@@ -64,12 +70,12 @@ def test_plain_headers_travel_as_they_are_and_the_servers_own_are_not_ours() -> 
     ],
 )
 def test_a_pattern_takes_what_the_server_would_give_it(pattern: str, subject: str, taken: bool) -> None:
-    assert takes(pattern, subject) is taken
+    assert subject_matches(pattern, subject) is taken
 
 
 @pytest.mark.parametrize("subject", ["", "$SYS.x", "a b", "a\tb", "a\n", "a..b", ".a", "a.", "*", "a.>", "x" * 1_001])
 def test_what_is_no_subject_is_told(subject: str) -> None:
-    assert why_not(subject)
+    assert publish_subject_error(subject)
 
 
 def test_a_consumer_knows_which_subjects_surely_do_not_reach_it() -> None:
@@ -82,11 +88,11 @@ def test_a_consumer_knows_which_subjects_surely_do_not_reach_it() -> None:
 
 @pytest.mark.parametrize("source", ["orders", "orders.eu", "orders.*.paid", "a%b.>", "ü.☃"])
 def test_a_consumers_own_names_are_allowed_at_the_server_and_no_two_are_the_same(source: str) -> None:
-    for subject in (dead_subject(source, "stock.v2"), retry_subject(source, "stock.v2")):
-        assert why_not(subject) is None
-    assert not {".", "*", ">", "/", " "} & set(durable_of("stock.v2", source))
-    assert durable_of("a.b", source) != durable_of("a%2Eb", source)
-    assert len({dead_subject(one, "c") for one in (source, "orders.%2A", "x")}) == 3
+    for subject in (dead_letter_subject(source, "stock.v2"), retry_subject(source, "stock.v2")):
+        assert publish_subject_error(subject) is None
+    assert not {".", "*", ">", "/", " "} & set(durable_name("stock.v2", source))
+    assert durable_name("a.b", source) != durable_name("a%2Eb", source)
+    assert len({dead_letter_subject(one, "c") for one in (source, "orders.%2A", "x")}) == 3
 
 
 # URLs -----------------------------------------------------------------------------------------------------------------
@@ -140,29 +146,29 @@ def test_a_url_that_cannot_be_meant_is_refused(url: str) -> None:
     ],
 )
 def test_each_refusal_has_its_class(error: dict[str, object], kind: type) -> None:
-    outcome = verdict({"error": error}, "orders")
+    outcome = classify_ack({"error": error}, "orders")
     assert type(outcome) is kind
     assert getattr(outcome, "permanent", False) is (error.get("err_code") == 10054)
 
 
 def test_an_answer_that_is_no_acknowledgement_confirms_nothing() -> None:
-    assert isinstance(verdict({}, "orders"), Unknown)
-    assert isinstance(verdict({"error": "?"}, "orders"), Unknown)
+    assert isinstance(classify_ack({}, "orders"), Unknown)
+    assert isinstance(classify_ack({"error": "?"}, "orders"), Unknown)
 
 
 # The queue ------------------------------------------------------------------------------------------------------------
 
 
 def sent(queue: SendQueue) -> list[QueuedMessage]:
-    return list(iter(queue.next_one, None))
+    return list(iter(queue.next_message, None))
 
 
 def test_of_each_key_one_is_under_way_and_the_next_call_stands_behind_it() -> None:
-    queue, first, second = SendQueue(), *(NatsBatch(messages(THERE, 6, keys=3)) for _ in range(2))
+    queue, first, second = SendQueue(), *(QueuedBatch(messages(THERE, 6, keys=3)) for _ in range(2))
     queue.begin(first)
     queue.begin(second)
     under_way = sent(queue)
-    assert [head.at for head in under_way] == [0, 1, 2]
+    assert [head.position for head in under_way] == [0, 1, 2]
     for _ in range(3):
         for head in under_way:
             queue.confirm(head, Confirmed(None, 1))
@@ -177,7 +183,7 @@ def test_of_each_key_one_is_under_way_and_the_next_call_stands_behind_it() -> No
 
 def test_a_failure_takes_its_key_along_in_all_calls_that_do_not_know_of_it_yet() -> None:
     queue = SendQueue()
-    batches = [NatsBatch(messages(THERE, 4, keys=2)) for _ in range(3)]
+    batches = [QueuedBatch(messages(THERE, 4, keys=2)) for _ in range(3)]
     queue.begin(batches[0])
     queue.begin(batches[1])
     bad, good = sent(queue)
@@ -188,35 +194,35 @@ def test_a_failure_takes_its_key_along_in_all_calls_that_do_not_know_of_it_yet()
         assert [type(one) for one in batch.outcomes] == [Withheld, type(None), Withheld, type(None)]
     while good is not None:
         queue.confirm(good, Confirmed(None, 1))
-        good = queue.next_one()  # type: ignore[assignment]
+        good = queue.next_message()  # type: ignore[assignment]
     assert all(batch.done.is_set() for batch in batches)
     assert bad.message.event_id in str(batches[2].outcomes[0])
 
 
 def test_when_time_is_over_what_was_not_sent_says_so_and_what_is_under_way_is_waited_for() -> None:
-    queue, first, second = SendQueue(), *(NatsBatch(messages(THERE, 4, keys=1)) for _ in range(2))
+    queue, first, second = SendQueue(), *(QueuedBatch(messages(THERE, 4, keys=1)) for _ in range(2))
     queue.begin(first)
     queue.begin(second)
     (head,) = sent(queue)
-    queue.send_no_more(first)
+    queue.stop_sending(first)
     assert Counter(type(one) for one in first.outcomes) == {type(None): 1, Withheld: 3}
     assert {type(one) for one in second.outcomes} == {Withheld}
     queue.confirm(head, Confirmed(None, 1))
     assert first.done.is_set()
     assert second.done.is_set()
-    assert queue.next_one() is None
+    assert queue.next_message() is None
 
 
 def test_the_rest_of_a_call_fails_by_what_became_of_it() -> None:
-    queue, batch = SendQueue(), NatsBatch(messages(THERE, 6, keys=3))
+    queue, batch = SendQueue(), QueuedBatch(messages(THERE, 6, keys=3))
     queue.begin(batch)
-    head = queue.next_one()
+    head = queue.next_message()
     assert head is not None
     queue.fail(head, Unknown("?", destination_healthy=False))
-    queue.fail_rest(batch, Unavailable("!"))
+    queue.fail_remaining(batch, Unavailable("!"))
     assert [type(one) for one in batch.outcomes] == [Unknown, Unavailable, Unavailable, Withheld, Withheld, Withheld]
     assert batch.done.is_set()
-    queue.begin(again := NatsBatch(batch.messages))
+    queue.begin(again := QueuedBatch(batch.messages))
     assert len(sent(queue)) == 3
     assert not again.done.is_set()
 
@@ -227,10 +233,10 @@ def test_whatever_happens_nothing_of_a_key_is_confirmed_behind_what_is_not(data:
     queue, batches, under_way = SendQueue(), [], list[QueuedMessage]()
     arrived: list[QueuedMessage] = []
     for _ in range(data.draw(st.integers(1, 4))):
-        batches.append(NatsBatch(messages(THERE, data.draw(st.integers(1, 12)), keys=3)))
+        batches.append(QueuedBatch(messages(THERE, data.draw(st.integers(1, 12)), keys=3)))
         queue.begin(batches[-1])
         for _ in range(data.draw(st.integers(0, 12))):
-            if (head := queue.next_one()) is not None:
+            if (head := queue.next_message()) is not None:
                 under_way.append(head)
             if not under_way:
                 break
@@ -241,8 +247,8 @@ def test_whatever_happens_nothing_of_a_key_is_confirmed_behind_what_is_not(data:
             else:
                 queue.fail(head, Unknown("?", destination_healthy=False))
     for batch in batches:
-        queue.fail_rest(batch, Unavailable("!"))
-    assert all(batch.done.is_set() and batch.left == 0 for batch in batches)
+        queue.fail_remaining(batch, Unavailable("!"))
+    assert all(batch.done.is_set() and batch.pending == 0 for batch in batches)
     known = 0  # what a caller knows of, it sends again: calls that ended before another began
     for key in {head.message.key for head in arrived}:
         for batch in batches[known:]:
@@ -256,20 +262,28 @@ def test_whatever_happens_nothing_of_a_key_is_confirmed_behind_what_is_not(data:
 
 def test_what_the_server_did_not_hear_of_in_time_is_not_held_any_more() -> None:
     now = [0.0]
-    unfinished, one, two = Unfinished(lambda: now[0]), NatsDelivery("S", "d", 2, "r2"), NatsDelivery("S", "d", 1, "r1")
-    unfinished.take(one, 10.0)
-    unfinished.take(two, 10.0)
+    unfinished, one, two = (
+        UnackedMessages(lambda: now[0]),
+        NatsDelivery("S", "d", 2, "r2"),
+        NatsDelivery("S", "d", 1, "r1"),
+    )
+    unfinished.add(one, 10.0)
+    unfinished.add(two, 10.0)
     now[0] = 6.0
     unfinished.extend([one], since=5.0)
     now[0] = 11.0
     assert (unfinished.owns(one), unfinished.owns(two)) == (True, False)
-    assert (unfinished.all(), len(unfinished)) == ([one], 1)
+    assert (unfinished.snapshot(), len(unfinished)) == ([one], 1)
     unfinished.release(one)
     assert not unfinished.owns(one)
 
 
 def test_headers_that_find_no_room_in_a_copy_are_left_out_and_named() -> None:
     headers, added = {"small": "s", "large": "x" * 500}, {"retryAttempts": "1", "retryReason": "y" * 300}
-    assert set(fitting(headers, added, 2_000)) == {*headers, *added}
-    assert set(fitting(headers, added, 600)) == {*headers, "retryAttempts"}
-    assert fitting(headers, added, 300) == {"small": "s", "retryAttempts": "1", "deadLetterLeftOut": "large"}
+    assert set(fit_and_escape_headers(headers, added, 2_000)) == {*headers, *added}
+    assert set(fit_and_escape_headers(headers, added, 600)) == {*headers, "retryAttempts"}
+    assert fit_and_escape_headers(headers, added, 300) == {
+        "small": "s",
+        "retryAttempts": "1",
+        "deadLetterLeftOut": "large",
+    }

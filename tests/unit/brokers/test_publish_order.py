@@ -4,9 +4,8 @@ from collections import Counter
 
 from pillarbox.brokers.kafka.client import PRIMED_SECONDS, PrimedPartitions
 from pillarbox.brokers.memory.publisher import MemoryPublisher
-from pillarbox.brokers.ordering import BlockedKeys, MessageBatch
+from pillarbox.brokers.ordering import BlockedKeys, ChainedBatch, MessageBatch
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown, Withheld
-from pillarbox.brokers.rabbitmq.batch import RabbitBatch
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.publisher_world import message, messages
@@ -36,7 +35,7 @@ def test_a_blocked_key_names_the_first_that_was_not_confirmed() -> None:
 
 
 def test_one_message_of_each_key_is_ready_and_its_confirm_frees_the_next() -> None:
-    batch = RabbitBatch(messages(THERE, 7, keys=3))
+    batch = ChainedBatch(messages(THERE, 7, keys=3))
     assert batch.ready() == {"there": [0, 1, 2]}
     assert batch.confirm([0, 2], Confirmed()) == [3, 5]
     assert batch.confirm([0], Confirmed()) == [], "a second confirm frees nobody"
@@ -47,11 +46,11 @@ def test_one_message_of_each_key_is_ready_and_its_confirm_frees_the_next() -> No
 
 def test_a_failure_withholds_all_that_stand_behind_it() -> None:
     sent = messages(THERE, 7, keys=3)
-    batch = RabbitBatch(sent)
+    batch = ChainedBatch(sent)
     batch.ready()
     batch.confirm([0], Confirmed())
     batch.fail([3], Rejected("no", permanent=False))
-    batch.fail_rest(Unavailable("gone"))
+    batch.fail_remaining(Unavailable("gone"))
     kinds = [type(outcome) for outcome in batch.results()]
     assert kinds == [Confirmed, Unavailable, Unavailable, Rejected, Withheld, Withheld, Withheld]
     waits = [outcome.reason for outcome in batch.results() if isinstance(outcome, Withheld)]
@@ -60,14 +59,14 @@ def test_a_failure_withholds_all_that_stand_behind_it() -> None:
 
 
 def test_messages_without_a_key_are_all_ready() -> None:
-    batch = RabbitBatch([one._replace(key=None) for one in messages(THERE, 3)])
+    batch = ChainedBatch([one._replace(key=None) for one in messages(THERE, 3)])
     assert batch.ready() == {"there": [0, 1, 2]}
     batch.fail([0], Unknown("late", destination_healthy=True))
     assert batch.outcomes[1] is None
 
 
 def test_unordered_messages_of_a_key_are_all_ready_and_nothing_waits_for_them() -> None:
-    batch = RabbitBatch(messages(THERE, 6, keys=1), unordered=[1, 2, 4])
+    batch = ChainedBatch(messages(THERE, 6, keys=1), unordered=[1, 2, 4])
     assert batch.ready() == {"there": [0, 1, 2, 4]}
     batch.fail([1], Rejected("no", permanent=False))
     assert batch.confirm([0], Confirmed()) == [3]

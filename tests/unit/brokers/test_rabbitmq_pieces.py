@@ -15,11 +15,12 @@ from pika.adapters.utils.connection_workflow import (
 )
 from pika.exceptions import AMQPConnectionError, ShortStringTooLong
 
+from pillarbox.brokers.ordering import ChainedBatch
 from pillarbox.brokers.publishing import Confirmed, Unknown
-from pillarbox.brokers.rabbitmq.batch import DeliveryTags, RabbitBatch
-from pillarbox.brokers.rabbitmq.connection import CorkedConnection
-from pillarbox.brokers.rabbitmq.encoding import encoded, publish_frames
-from pillarbox.brokers.rabbitmq.refusals import reason_of
+from pillarbox.brokers.rabbitmq.channel import DeliveryTags
+from pillarbox.brokers.rabbitmq.encoding import encode_properties, publish_frames
+from pillarbox.brokers.rabbitmq.errors import describe_error
+from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
 from pillarbox.events.destination import Topic
 from pillarbox.events.message import KEY, PROPERTIES, AmqpProperties, from_wire, to_headers
 from pillarbox_lab.conformance.publisher_world import message, messages
@@ -62,7 +63,7 @@ def test_properties_are_encoded_as_pika_would(
     )
     if any(len(part.encode()) > 255 for part in (event_type, content_type, *headers)):
         return
-    assert encoded(one) == b"".join(pika.encode())
+    assert encode_properties(one) == b"".join(pika.encode())
 
 
 @pytest.mark.parametrize("size", [0, 1, 91, 92, 93, 184, 185, 1_000])
@@ -90,7 +91,7 @@ def test_an_exchange_without_place_in_a_frame_is_refused_before_anything_is_writ
 def test_what_the_properties_carry_is_the_message_again() -> None:
     one = message(Topic("queue"), headers='{"trace":"ünï"}', key="k", schema_version=9)
     read = BasicProperties()
-    read.decode(encoded(one))
+    read.decode(encode_properties(one))
     assert (read.message_id, read.type, read.delivery_mode) == (one.event_id, one.event_type, 2)
     assert datetime.fromtimestamp(read.timestamp, UTC) == one.occurred_at.replace(microsecond=0)
     assert from_wire(read.headers, one.payload, source="queue", key=None) == one
@@ -100,7 +101,7 @@ def test_an_event_can_bring_properties_and_headers_that_are_no_text() -> None:
     typed = {"id": "other", "retries": -(2**40), "limits": [None, 2.0], "stamps": {"ü": True}}
     own = AmqpProperties("binary", 0, "answers", typed).as_header() | {"correlation_id": "c"}
     one, read = message(Topic("queue"), headers=json.dumps(own)), BasicProperties()
-    read.decode(encoded(one))
+    read.decode(encode_properties(one))
     assert (read.content_encoding, read.priority, read.reply_to, read.correlation_id) == ("binary", 0, "answers", "c")
     assert (read.message_id, read.type, read.delivery_mode) == (one.event_id, one.event_type, 2)
     assert read.headers.items() >= typed.items()
@@ -109,27 +110,27 @@ def test_an_event_can_bring_properties_and_headers_that_are_no_text() -> None:
 
 def test_a_correlation_id_that_is_too_long_for_its_property_is_still_a_header() -> None:
     read = BasicProperties()
-    read.decode(encoded(message(Topic("queue"), headers=json.dumps({"correlation_id": "ü" * 128}))))
+    read.decode(encode_properties(message(Topic("queue"), headers=json.dumps({"correlation_id": "ü" * 128}))))
     assert (read.correlation_id, read.headers["correlation_id"]) == (None, "ü" * 128)
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"priority":256}', '{"colour":1}'])
 def test_unusable_properties_are_refused_before_anything_is_written(text: str) -> None:
     with pytest.raises(ValueError, match=PROPERTIES):
-        encoded(message(Topic("queue"), headers=json.dumps({PROPERTIES: text})))
+        encode_properties(message(Topic("queue"), headers=json.dumps({PROPERTIES: text})))
 
 
 def test_the_first_outcome_of_a_message_stands() -> None:
-    batch = RabbitBatch(messages(Topic("t"), 3))
+    batch = ChainedBatch(messages(Topic("t"), 3))
     batch.confirm((0, 1), Confirmed())
-    batch.fail_rest(Unknown("late", destination_healthy=False))
-    batch.fail_rest(Confirmed())
+    batch.fail_remaining(Unknown("late", destination_healthy=False))
+    batch.fail_remaining(Confirmed())
     assert batch.done.is_set()
     assert [type(outcome) for outcome in batch.results()] == [Confirmed, Confirmed, Unknown]
 
 
 def test_a_batch_that_nobody_answered_is_unknown() -> None:
-    batch = RabbitBatch(messages(Topic("t"), 2))
+    batch = ChainedBatch(messages(Topic("t"), 2))
     assert not batch.done.is_set()
     assert {type(outcome) for outcome in batch.results()} == {Unknown}
 
@@ -152,4 +153,4 @@ def test_the_reason_of_a_failed_connection_is_the_innermost_one() -> None:
     failed = AMQPConnectionWorkflowFailed(
         [AMQPConnectorTransportSetupError(OSError()), AMQPConnectorSocketConnectError(refused)]
     )
-    assert reason_of(AMQPConnectionError(failed)) == "ConnectionRefusedError: [Errno 111] Connection refused"
+    assert describe_error(AMQPConnectionError(failed)) == "ConnectionRefusedError: [Errno 111] Connection refused"

@@ -7,8 +7,8 @@ from pika import BasicProperties
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.kafka.offsets import PartitionTracker
-from pillarbox.brokers.rabbitmq.messages import copy_properties, headers_before_retry
-from pillarbox.brokers.rabbitmq.own_queues import STEPS_MS, Queue, waiting_queue
+from pillarbox.brokers.rabbitmq.dead_letters import DELAY_STEPS_MS, Queue, delay_queue
+from pillarbox.brokers.rabbitmq.encoding import copy_properties, headers_before_retry
 from pillarbox.brokers.retries import DelayedMessages, read_retry_headers
 
 PLACE = ("orders", 0)
@@ -57,11 +57,11 @@ def test_what_was_handed_out_before_a_partition_left_and_came_back_moves_nothing
 @given(st.floats(0, 100_000))
 def test_a_delay_is_never_shorter_than_was_asked_for_up_to_a_day(seconds: float) -> None:
     retry = Queue("orders.stock.retry", {})
-    queue = waiting_queue(retry, seconds, {"x-queue-type": "quorum"})
+    queue = delay_queue(retry, seconds, {"x-queue-type": "quorum"})
     if seconds < 0.03:
         assert queue == retry
     else:
-        assert queue.arguments["x-message-ttl"] >= min(seconds * 1_000, STEPS_MS[-1])
+        assert queue.arguments["x-message-ttl"] >= min(seconds * 1_000, DELAY_STEPS_MS[-1])
         assert queue.arguments["x-dead-letter-routing-key"] == retry.name
         assert queue.arguments["x-queue-type"] == "quorum"
 
@@ -106,4 +106,4 @@ def test_a_copy_goes_to_no_queue_that_the_originals_sender_named() -> None:
 def test_of_a_retry_that_does_not_fit_the_frame_the_reason_goes_first() -> None:
     original = BasicProperties(headers={"id": "1", "large": "x" * 900})
     added = [("retryAttempts", "1"), ("retryReason", "y" * 500)]
-    assert copy_properties(original, added, most=1_000).headers == {**original.headers, "retryAttempts": "1"}
+    assert copy_properties(original, added, max_bytes=1_000).headers == {**original.headers, "retryAttempts": "1"}

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.brokers.embedded.url import parse_embedded_url
+from pillarbox.brokers.embedded.file import parse_embedded_url
 from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
 from pillarbox.brokers.registry import make_publisher, open_publisher, registered_schemes, scheme_of

@@ -12,7 +12,7 @@ from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name, fit_headers
 from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.kafka.reader import readable_headers
-from pillarbox.brokers.rabbitmq.messages import MAX_PROPERTIES, copy_properties, text_headers
+from pillarbox.brokers.rabbitmq.encoding import MAX_PROPERTIES, copy_properties, text_headers
 from pillarbox.consumer.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
 from pillarbox.consumer.handlers import HandlerRegistry, Prepared, Unhandled, prepare
 from pillarbox.errors import DeserializationError

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pillarbox.brokers.embedded.log import EmbeddedLog
-from pillarbox.brokers.embedded.records import NewRecord
-from pillarbox.brokers.embedded.url import parse_embedded_url
+from pillarbox.brokers.embedded.file import parse_embedded_url
+from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord
 from pillarbox.events.destination import Destination
 from pillarbox.faultpoints import reach
 

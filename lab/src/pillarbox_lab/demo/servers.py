@@ -76,7 +76,7 @@ def _nats_stream(url: str, name: str) -> Iterator[DemoBroker]:
     """Create a stream with one subject of the same name. Deduplication is off, so that the demo shows duplicates."""
     from pillarbox.brokers.loop_thread import LoopThread
     from pillarbox.brokers.nats.connection import connect
-    from pillarbox.brokers.nats.headers import parse
+    from pillarbox.brokers.nats.headers import parse_header_block
     from pillarbox.brokers.nats.url import parse_nats_url
 
     loop = LoopThread("pillarbox-demo-nats")
@@ -86,11 +86,11 @@ def _nats_stream(url: str, name: str) -> Iterator[DemoBroker]:
         async def ask() -> dict[str, Any]:
             connection = await connect(parsed, "pillarbox demo", first=0, seconds=_NATS_TIMEOUT)
             try:
-                return await connection.ask(subject, request, _NATS_TIMEOUT)
+                return await connection.api_request(subject, request, _NATS_TIMEOUT)
             finally:
-                await connection.farewell()
+                await connection.shut_down()
 
-        return loop.ask(ask(), 3 * _NATS_TIMEOUT)
+        return loop.run(ask(), 3 * _NATS_TIMEOUT)
 
     def read_event_ids() -> list[str]:
         async def ids() -> list[str]:
@@ -99,15 +99,15 @@ def _nats_stream(url: str, name: str) -> Iterator[DemoBroker]:
             try:
                 while True:
                     request = {"seq": after + 1, "next_by_subj": name}
-                    response = await connection.ask(f"STREAM.MSG.GET.{name}", request, _NATS_TIMEOUT)
+                    response = await connection.api_request(f"STREAM.MSG.GET.{name}", request, _NATS_TIMEOUT)
                     if "message" not in response:
                         return event_ids
                     after = int(response["message"]["seq"])
-                    event_ids.append(parse(base64.b64decode(response["message"]["hdrs"]))["id"])
+                    event_ids.append(parse_header_block(base64.b64decode(response["message"]["hdrs"]))["id"])
             finally:
-                await connection.farewell()
+                await connection.shut_down()
 
-        return loop.ask(ids(), 6 * _NATS_TIMEOUT)
+        return loop.run(ids(), 6 * _NATS_TIMEOUT)
 
     try:
         response = api(

@@ -12,6 +12,7 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
 from pillarbox.brokers.dead_letters import dead_letter_name
+from pillarbox.brokers.rabbitmq.private_pika import underlying_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.retries import retry_name
 from pillarbox.brokers.url import URL_PATTERN
@@ -185,7 +186,7 @@ def _record(queue: str, offset: int, properties: pika.BasicProperties) -> Record
 
 def _properties_of(channel: BlockingChannel) -> dict[str, str]:
     """pika gives the server's greeting to the connection's implementation alone."""
-    said: Mapping[Any, Any] = getattr(channel.connection._impl, "server_properties", None) or {}
+    said: Mapping[Any, Any] = getattr(underlying_connection(channel.connection), "server_properties", None) or {}
     return {_text(name): _text(value) for name, value in said.items() if isinstance(value, (str, bytes))}
 
 

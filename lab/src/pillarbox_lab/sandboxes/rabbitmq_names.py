@@ -16,8 +16,8 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
+from pillarbox.brokers.rabbitmq.errors import describe_error
 from pillarbox.brokers.rabbitmq.inspection import ManagementApi
-from pillarbox.brokers.rabbitmq.refusals import reason_of
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox_lab.sandboxes.claims import MARK, abandoned, base_of, belongs, claimed_here, forget
@@ -99,11 +99,13 @@ def open_channel(parsed: RabbitUrl) -> Iterator[BlockingChannel]:
     try:
         connection = pika.BlockingConnection(list(parsed.nodes))
     except (AMQPError, OSError) as error:
-        raise BrokerUnavailableError(f"RabbitMQ at {parsed.redacted} does not answer: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(
+            f"RabbitMQ at {parsed.redacted} does not answer: {describe_error(error)}."
+        ) from error
     try:
         yield connection.channel()
     except (AMQPError, OSError) as error:
-        raise BrokerUnavailableError(f"RabbitMQ at {parsed.redacted}: {reason_of(error)}.") from error
+        raise BrokerUnavailableError(f"RabbitMQ at {parsed.redacted}: {describe_error(error)}.") from error
     finally:
         with suppress(AMQPError):  # it is lost already
             if connection.is_open:

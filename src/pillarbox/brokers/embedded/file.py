@@ -1,15 +1,17 @@
-"""The SQLite file under the embedded log: opening it, one writer at a time, and its errors in our words."""
+"""The SQLite file of the embedded log: its URL, schema, transactions and errors."""
 
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl, unquote
 
 from pillarbox.errors import (
     AccessDeniedError,
@@ -19,16 +21,59 @@ from pillarbox.errors import (
     UsedAfterForkError,
 )
 
-APPLICATION_ID: Final = 0x50424C47  # "PBLG" in the file's header tells our file from any other SQLite file
+_URL_FIX = "Use embedded:///absolute/path or embedded:relative/path, e.g. embedded:///var/lib/shop/events.log."
+
+
+class EmbeddedUrl(NamedTuple):
+    """The path of the log file, and the number of partitions for new topics (None for the default)."""
+
+    path: Path
+    partitions: int | None = None
+
+
+def parse_embedded_url(url: str) -> EmbeddedUrl:
+    """Parse ``embedded:///absolute/path`` or ``embedded:relative/path``, with an optional ``?partitions=N``."""
+    # urlsplit() is not used, because '#' is an ordinary character in a file name.
+    scheme, _, rest = url.partition(":")
+    if scheme.lower() != "embedded":
+        raise InvalidUrlError(f"{url!r} is not an embedded: URL.", fix=_URL_FIX)
+    encoded_path, _, query = rest.partition("?")
+    if encoded_path.startswith("//"):
+        host, slash, encoded_path = encoded_path[2:].partition("/")
+        if host:
+            raise InvalidUrlError(f"{url!r} has the host {host!r}, but the embedded log is a local file.", fix=_URL_FIX)
+        encoded_path = slash + encoded_path
+    path = unquote(encoded_path)
+    if re.match(r"/[A-Za-z]:[/\\]", path):  # Windows: embedded:///C:/events.log
+        path = path[1:]
+    if not path or path.endswith("/") or "\0" in path:
+        raise InvalidUrlError(f"{url!r} has no file name.", fix=_URL_FIX)
+    return EmbeddedUrl(Path(path), _parse_partitions(url, query))
+
+
+def _parse_partitions(url: str, query: str) -> int | None:
+    partitions: int | None = None
+    for name, value in parse_qsl(query, keep_blank_values=True):
+        if name != "partitions":
+            raise InvalidUrlError(
+                f"{url!r} has an unknown option {name!r}.", fix="The embedded log takes ?partitions=N."
+            )
+        if not (value.isascii() and value.isdecimal()) or not 1 <= int(value) <= 1024:
+            raise InvalidUrlError(f"{url!r}: partitions must be a number from 1 to 1024.", fix="The default is 4.")
+        partitions = int(value)
+    return partitions
+
+
+APPLICATION_ID: Final = 0x50424C47  # "PBLG" in the file header distinguishes a log from other SQLite files
 FORMAT: Final = 1
-_WAIT: Final = "events that were not confirmed wait in the outbox."
-_MODES: Final = "owner and mode of the file and its directory"
+_OUTAGE_NOTE: Final = "events that were not confirmed wait in the outbox."
+_PERMISSIONS: Final = "the owner and mode of the file and its directory"
 
 _TABLES: Final = (
     "CREATE TABLE topic (name TEXT PRIMARY KEY, partitions INTEGER NOT NULL) WITHOUT ROWID",
     "CREATE TABLE topic_partition (id INTEGER PRIMARY KEY, topic TEXT NOT NULL, number INTEGER NOT NULL,"
     " next_offset INTEGER NOT NULL DEFAULT 0, UNIQUE (topic, number))",
-    # A rowid table with an index, not WITHOUT ROWID: bodies may be large, and a clustered index would carry them.
+    # Not WITHOUT ROWID: bodies can be large, and they would be stored in the clustered index.
     "CREATE TABLE record (partition_id INTEGER NOT NULL, position INTEGER NOT NULL, key TEXT, headers TEXT NOT NULL,"
     " body BLOB NOT NULL, PRIMARY KEY (partition_id, position))",
     "CREATE TABLE group_member (group_name TEXT, topic TEXT, member TEXT, alive_until REAL NOT NULL,"
@@ -39,12 +84,12 @@ _TABLES: Final = (
 )
 
 
-class CommitUnknown(BrokerUnavailableError):
-    """Writing the commit failed in the middle: the records may or may not be in the log."""
+class CommitUnknownError(BrokerUnavailableError):
+    """The commit failed while it was being written, so the records may or may not be in the log."""
 
 
 class LogFile:
-    """One connection to the file. Safe between threads (a lock) and processes (SQLite's); not across a fork."""
+    """One connection to the file. Threads can share it, and other processes can open the file. It is not fork-safe."""
 
     def __init__(self, path: Path, *, busy_timeout: float) -> None:
         self.path = path
@@ -54,7 +99,7 @@ class LogFile:
         self._pid = os.getpid()
 
     def open(self) -> sqlite3.Connection:
-        """Open, and create the file and its tables where missing. Does nothing when it is open."""
+        """Return the connection. On first use, open the file, and create it and its tables if necessary."""
         with self._lock:
             if os.getpid() != self._pid:
                 raise UsedAfterForkError(f"The log {self.path} was opened in another process (before a fork).")
@@ -63,7 +108,7 @@ class LogFile:
             return self._connection
 
     def close(self) -> None:
-        """Close; a later call opens again."""
+        """Close the connection. The next call reopens it."""
         with self._lock:
             connection, self._connection = self._connection, None
             if connection is not None and os.getpid() == self._pid:
@@ -76,22 +121,22 @@ class LogFile:
             try:
                 return connection.execute(sql, parameters).fetchall()
             except sqlite3.Error as error:
-                raise explain(error, self.path) from error
+                raise translate_error(error, self.path) from error
 
     @contextmanager
     def write(self) -> Iterator[sqlite3.Connection]:
-        """One write transaction: committed at the end of the block, rolled back when it raises."""
+        """Run a block in a write transaction. Commit at the end, or roll back if the block raises."""
         with self._lock:
             connection = self.open()
             try:
-                connection.execute("BEGIN IMMEDIATE")  # takes the write lock first: no upgrade that could deadlock
+                connection.execute("BEGIN IMMEDIATE")  # upgrading a read lock later could deadlock
                 try:
                     yield connection
                 except BaseException:
                     _roll_back(connection)
                     raise
             except sqlite3.Error as error:
-                raise explain(error, self.path) from error
+                raise translate_error(error, self.path) from error
             self._commit(connection)
 
     def _commit(self, connection: sqlite3.Connection) -> None:
@@ -99,13 +144,13 @@ class LogFile:
             connection.execute("COMMIT")
         except sqlite3.Error as error:
             _roll_back(connection)
-            reason = explain(error, self.path)
-            if _kind(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_READONLY):
-                raise reason from error  # refused before the commit was written
-            raise CommitUnknown(reason.message, fix=reason.how_to_fix) from error
+            reason = translate_error(error, self.path)
+            if _primary_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY, sqlite3.SQLITE_READONLY):
+                raise reason from error  # these errors occur before the commit is written
+            raise CommitUnknownError(reason.message, fix=reason.how_to_fix) from error
 
     def _connect(self) -> sqlite3.Connection:
-        _check_place(self.path)
+        _check_path(self.path)
         connection: sqlite3.Connection | None = None
         try:
             connection = sqlite3.connect(
@@ -115,7 +160,7 @@ class LogFile:
         except sqlite3.Error as error:
             if connection is not None:
                 connection.close()
-            raise explain(error, self.path) from error
+            raise translate_error(error, self.path) from error
         except PillarboxError:
             if connection is not None:
                 connection.close()
@@ -123,50 +168,50 @@ class LogFile:
         return connection
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
-        if not self._is_ours(connection):
+        if not self._is_initialized(connection):
             connection.execute("BEGIN IMMEDIATE")
-            if not self._is_ours(connection):  # another process may have been faster
+            if not self._is_initialized(connection):  # another process may have been faster
                 connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
                 connection.execute(f"PRAGMA user_version = {FORMAT}")
                 for statement in _TABLES:
                     connection.execute(statement)
             connection.execute("COMMIT")
         _use_wal(connection, time.monotonic() + self._busy_timeout)
-        # FULL, not NORMAL: a confirmed record leaves the outbox, so it must survive a power cut and not only a kill.
+        # A confirmed record leaves the outbox, so it must survive a power failure. NORMAL only survives a crash.
         connection.execute("PRAGMA synchronous = FULL")
 
-    def _is_ours(self, connection: sqlite3.Connection) -> bool:
-        # In one statement: between two, another process may make the log.
+    def _is_initialized(self, connection: sqlite3.Connection) -> bool:
+        # Use a single statement, because another process could create the log between two.
         sql = "SELECT *, (SELECT count(*) FROM sqlite_master) FROM pragma_application_id, pragma_user_version"
         application, version, tables = connection.execute(sql).fetchone()
         if application == APPLICATION_ID and version == FORMAT:
             return True
         if application == APPLICATION_ID:
-            message = f"The log {self.path} has format {version}, this release reads {FORMAT}."
+            message = f"The log {self.path} has format {version}, but this release reads format {FORMAT}."
             raise InvalidUrlError(message, fix="Upgrade Pillarbox.")
         if tables or application or version:
             raise InvalidUrlError(
-                f"{self.path} is a SQLite database, but no Pillarbox log.",
-                fix="Give the log a file of its own, apart from the application's database.",
+                f"{self.path} is a SQLite database, but not a Pillarbox log.",
+                fix="Use a separate file for the log, not the application's database.",
             )
         return False
 
 
 def _use_wal(connection: sqlite3.Connection, deadline: float) -> None:
-    # Changing the journal mode needs the file for itself and does not wait for the busy time-out: try again.
+    # Changing the journal mode needs an exclusive lock and ignores the busy timeout, so retry it here.
     while True:
         try:
             connection.execute("PRAGMA journal_mode = WAL")
             return
         except sqlite3.OperationalError as error:
-            if _kind(error) != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
+            if _primary_code(error) != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
                 raise
             time.sleep(0.02)
 
 
-def _check_place(path: Path) -> None:
+def _check_path(path: Path) -> None:
     if path.is_dir():
-        raise InvalidUrlError(f"{path} is a directory; the embedded log is a file.", fix="Name a file in it.")
+        raise InvalidUrlError(f"{path} is a directory, but the embedded log is a file.", fix="Add a file name.")
     if not path.parent.is_dir():
         raise InvalidUrlError(
             f"The directory {path.parent} does not exist.", fix=f"mkdir -p {path.parent}, or correct the path."
@@ -178,20 +223,24 @@ def _roll_back(connection: sqlite3.Connection) -> None:
         connection.execute("ROLLBACK")
 
 
-def _kind(error: sqlite3.Error) -> int:
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF  # the primary code; the upper bits say more precisely where
+def _primary_code(error: sqlite3.Error) -> int:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF  # the upper bits hold the extended result code
 
 
-def explain(error: sqlite3.Error, path: Path) -> PillarboxError:
-    """The Pillarbox error for what SQLite reported, by its code."""
-    match _kind(error):
+def translate_error(error: sqlite3.Error, path: Path) -> PillarboxError:
+    """Convert a SQLite error to a Pillarbox error."""
+    match _primary_code(error):
         case sqlite3.SQLITE_FULL:
-            return BrokerUnavailableError(f"The disk is full: {path} cannot grow.", fix=f"Free space; {_WAIT}")
+            return BrokerUnavailableError(f"The disk is full: {path} cannot grow.", fix=f"Free space; {_OUTAGE_NOTE}")
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
-            return BrokerUnavailableError(f"Another process keeps {path} locked.", fix=f"Find that process; {_WAIT}")
+            return BrokerUnavailableError(
+                f"Another process keeps {path} locked.", fix=f"Find that process; {_OUTAGE_NOTE}"
+            )
         case sqlite3.SQLITE_READONLY | sqlite3.SQLITE_PERM | sqlite3.SQLITE_AUTH | sqlite3.SQLITE_CANTOPEN:
-            return AccessDeniedError(f"{path} cannot be opened for writing: {error}.", fix=f"Check {_MODES}.")
+            return AccessDeniedError(f"{path} cannot be opened for writing: {error}.", fix=f"Check {_PERMISSIONS}.")
         case sqlite3.SQLITE_NOTADB | sqlite3.SQLITE_CORRUPT:
-            return InvalidUrlError(f"{path} is no Pillarbox log, or is damaged: {error}.", fix="Name another file.")
+            return InvalidUrlError(f"{path} is not a Pillarbox log, or is damaged: {error}.", fix="Use another file.")
         case _:
-            return BrokerUnavailableError(f"The log {path} cannot be used: {error}.", fix=f"Check the disk; {_WAIT}")
+            return BrokerUnavailableError(
+                f"The log {path} cannot be used: {error}.", fix=f"Check the disk; {_OUTAGE_NOTE}"
+            )

@@ -1,26 +1,271 @@
-"""The embedded log: topics, partitions, groups and offsets in one SQLite file. For demos, tests and small programs."""
+"""The embedded log: topics, partitions, consumer groups and offsets in one SQLite file."""
 
 from __future__ import annotations
 
 import json
 import sqlite3
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
 from itertools import count
 from os import PathLike
 from pathlib import Path
+from typing import NamedTuple
 from uuid import uuid4
 
 from pillarbox.brokers.embedded.file import LogFile
-from pillarbox.brokers.embedded.groups import GroupMember
-from pillarbox.brokers.embedded.records import NewRecord, Position, Record
 from pillarbox.brokers.ordering import partition_of_key
 from pillarbox.errors import PillarboxError
 from pillarbox.logs import get_logger
 
+
+class NewRecord(NamedTuple):
+    """A record to append. Records with the same key share a partition. A record without a key can go to any."""
+
+    topic: str
+    key: str | None
+    headers: Sequence[tuple[str, str]]
+    body: bytes
+
+
+class Position(NamedTuple):
+    """The position of an appended record."""
+
+    partition: int
+    offset: int
+
+
+class Record(NamedTuple):
+    """A record that was read from the log."""
+
+    topic: str
+    partition: int
+    offset: int
+    key: str | None
+    headers: dict[str, str]
+    body: bytes
+
+
+_log = get_logger("pillarbox.brokers.embedded")
+
+_READ = (
+    "SELECT position, key, headers, body FROM record"
+    " WHERE partition_id = ? AND position >= ? ORDER BY position LIMIT ?"  # one range of record's primary key
+)
+
+_MAX_LEASE_FACTOR = 10  # a lease that ends this many lease durations from now predates a backward clock change
+_PARTITIONS = "SELECT id, number FROM topic_partition WHERE topic = ? ORDER BY number"
+
+
+@dataclass(slots=True)
+class AssignedPartition:
+    """A partition that a member has leased. ``in_flight`` holds the offsets that were read but not committed."""
+
+    topic: str
+    number: int
+    token: int
+    next_offset: int
+    in_flight: set[int] = field(default_factory=set)
+
+
+class GroupMember:
+    """One member of a consumer group.
+
+    Members lease partitions in the file itself, so they can be threads or processes. When a member crashes, others take
+    over its partitions after its lease expires, and resume at the committed offsets. A fencing token prevents a
+    replaced member from committing.
+    """
+
+    def __init__(
+        self, file: LogFile, group: str, member: str, topics: Sequence[str], *, lease: float, now: Callable[[], float]
+    ) -> None:
+        self.topics = tuple(topics)
+        self._file = file
+        self._group = group
+        self._member = member
+        self._lease = lease
+        self._now = now
+        self._lock = threading.RLock()
+        self._assigned: dict[int, AssignedPartition] = {}
+        self._heartbeat_at = 0.0
+        self._rotation = 0
+
+    def read(self, limit: int) -> list[Record]:
+        """Return up to ``limit`` new records from the member's partitions, starting at another partition each time."""
+        with self._lock:
+            if self.heartbeat_due():
+                self.heartbeat()
+            records: list[Record] = []
+            order = sorted(self._assigned)
+            self._rotation += 1
+            for step in range(len(order)):
+                if len(records) >= limit:
+                    break
+                partition_id = order[(self._rotation + step) % len(order)]
+                records.extend(self._read_partition(partition_id, self._assigned[partition_id], limit - len(records)))
+            return records
+
+    def _read_partition(self, partition_id: int, partition: AssignedPartition, limit: int) -> Iterable[Record]:
+        rows = self._file.query(_READ, (partition_id, partition.next_offset, limit))
+        if rows:
+            partition.next_offset = rows[-1][0] + 1
+            partition.in_flight.update(row[0] for row in rows)
+        return [
+            Record(partition.topic, partition.number, offset, key, json.loads(text), body)
+            for offset, key, text, body in rows
+        ]
+
+    def heartbeat_due(self) -> bool:
+        """Return whether it is time to renew the leases. That is also the case after the clock was set back."""
+        return not self._heartbeat_at <= self._now() < self._heartbeat_at + min(1.0, self._lease / 3)
+
+    def heartbeat(self) -> None:
+        """Renew the leases, release partitions above the member's fair share, and claim free partitions."""
+        with self._lock:
+            self._heartbeat_at = self._now()
+            with self._file.write() as db:
+                self._register(db)
+                self._renew(db)
+                for topic in self.topics:
+                    self._balance(db, topic)
+
+    def commit(self, records: Iterable[Record]) -> int:
+        """Mark records as processed, and advance each partition's offset to its first unprocessed record.
+
+        Return the number of partitions that another member has taken over. That member reads their records again.
+        """
+        with self._lock:
+            changed_partitions: dict[int, AssignedPartition] = {}
+            for record in records:
+                for partition_id, partition in self._assigned.items():
+                    if (partition.topic, partition.number) == (record.topic, record.partition):
+                        partition.in_flight.discard(record.offset)
+                        changed_partitions[partition_id] = partition
+            if not changed_partitions:
+                return 0
+            with self._file.write() as db:
+                lost = [
+                    id_ for id_, partition in changed_partitions.items() if not self._commit_offset(db, id_, partition)
+                ]
+            self._forget(lost)
+            return len(lost)
+
+    def owns(self, record: Record) -> bool:
+        """Return whether the record is uncommitted and its partition was still assigned at the last heartbeat."""
+        with self._lock:
+            for partition in self._assigned.values():
+                if (partition.topic, partition.number) == (record.topic, record.partition):
+                    return record.offset in partition.in_flight
+            return False
+
+    def leave(self) -> None:
+        """Release all partitions, so that other members do not have to wait for the leases to expire."""
+        with self._lock, self._file.write() as db:
+            db.execute(
+                "UPDATE group_partition SET owner = NULL, leased_until = 0 WHERE group_name = ? AND owner = ?",
+                (self._group, self._member),
+            )
+            db.execute("DELETE FROM group_member WHERE group_name = ? AND member = ?", (self._group, self._member))
+            self._assigned.clear()
+
+    def _commit_offset(self, db: sqlite3.Connection, partition_id: int, partition: AssignedPartition) -> bool:
+        position = min(partition.in_flight, default=partition.next_offset)
+        changed = db.execute(
+            "UPDATE group_partition SET committed = ?"
+            " WHERE group_name = ? AND partition_id = ? AND owner = ? AND token = ?",
+            (position, self._group, partition_id, self._member, partition.token),
+        )
+        return changed.rowcount == 1
+
+    def _register(self, db: sqlite3.Connection) -> None:
+        until = self._heartbeat_at + self._lease
+        db.executemany(
+            "INSERT INTO group_member (group_name, topic, member, alive_until) VALUES (?, ?, ?, ?)"
+            " ON CONFLICT DO UPDATE SET alive_until = excluded.alive_until",
+            [(self._group, topic, self._member, until) for topic in self.topics],
+        )
+        db.execute(
+            "DELETE FROM group_member WHERE group_name = ? AND (alive_until <= ? OR alive_until > ?)",
+            (self._group, self._heartbeat_at, self._heartbeat_at + _MAX_LEASE_FACTOR * self._lease),
+        )
+
+    def _renew(self, db: sqlite3.Connection) -> None:
+        lost = []
+        for partition_id, partition in self._assigned.items():
+            renewed = db.execute(
+                "UPDATE group_partition SET leased_until = ?"
+                " WHERE group_name = ? AND partition_id = ? AND owner = ? AND token = ?",
+                (self._heartbeat_at + self._lease, self._group, partition_id, self._member, partition.token),
+            )
+            if renewed.rowcount == 0:
+                lost.append(partition_id)
+        self._forget(lost)
+
+    def _balance(self, db: sqlite3.Connection, topic: str) -> None:
+        partitions = db.execute(_PARTITIONS, (topic,)).fetchall()
+        (members,) = db.execute(
+            "SELECT count(*) FROM group_member WHERE group_name = ? AND topic = ?", (self._group, topic)
+        ).fetchone()
+        fair_share = -(-len(partitions) // members)
+        assigned_ids = [id_ for id_, partition in self._assigned.items() if partition.topic == topic]
+        # Release only partitions without in-flight records, because those would be delivered twice.
+        for partition_id in [id_ for id_ in assigned_ids if not self._assigned[id_].in_flight][
+            : max(0, len(assigned_ids) - fair_share)
+        ]:
+            self._release(db, partition_id)
+            assigned_ids.remove(partition_id)
+        for partition_id, number in partitions:
+            if len(assigned_ids) >= fair_share:
+                break
+            if partition_id not in self._assigned and self._claim(db, partition_id, topic, number):
+                assigned_ids.append(partition_id)
+
+    def _release(self, db: sqlite3.Connection, partition_id: int) -> None:
+        db.execute(
+            "UPDATE group_partition SET owner = NULL, leased_until = 0"
+            " WHERE group_name = ? AND partition_id = ? AND owner = ?",
+            (self._group, partition_id, self._member),
+        )
+        del self._assigned[partition_id]
+
+    def _claim(self, db: sqlite3.Connection, partition_id: int, topic: str, number: int) -> bool:
+        db.execute(
+            "INSERT INTO group_partition (group_name, partition_id) VALUES (?, ?) ON CONFLICT DO NOTHING",
+            (self._group, partition_id),
+        )
+        row = db.execute(
+            "UPDATE group_partition SET owner = ?, token = token + 1, leased_until = ?"
+            " WHERE group_name = ? AND partition_id = ?"
+            " AND (owner IS NULL OR owner = ? OR leased_until <= ? OR leased_until > ?) RETURNING token, committed",
+            (
+                self._member,
+                self._heartbeat_at + self._lease,
+                self._group,
+                partition_id,
+                self._member,
+                self._heartbeat_at,
+                self._heartbeat_at + _MAX_LEASE_FACTOR * self._lease,
+            ),
+        ).fetchone()
+        if row is None:
+            return False
+        self._assigned[partition_id] = AssignedPartition(topic, number, token=row[0], next_offset=row[1])
+        return True
+
+    def _forget(self, lost: Iterable[int]) -> None:
+        for partition_id in lost:
+            partition = self._assigned.pop(partition_id)
+            _log.warning(
+                "group %s: partition %s of %s was taken over by another member",
+                self._group,
+                partition.number,
+                partition.topic,
+            )
+
+
 DEFAULT_PARTITIONS = 4
-log = get_logger("pillarbox.brokers.embedded")
 
 _INSERT = "INSERT INTO record (partition_id, position, key, headers, body) VALUES (?, ?, ?, ?, ?)"
 _END = "SELECT next_offset FROM topic_partition WHERE id = ?"
@@ -28,11 +273,11 @@ _IDS = "SELECT id FROM topic_partition WHERE topic = ? ORDER BY number"
 
 
 class EmbeddedLog:
-    """A log that several processes on one machine share.
+    """A log that several processes on one machine can share.
 
-    ``partitions`` is used for topics that do not exist yet. ``lease`` (seconds) is how long the partitions of a killed
-    group member stay blocked. Each instance is one member of each group it reads for. Nothing is opened before the
-    first use. Raises InvalidUrlError, AccessDeniedError or BrokerUnavailableError when the file cannot be used.
+    ``partitions`` applies to new topics. ``lease`` is the number of seconds until the partitions of a crashed group
+    member are reassigned. Each instance is one member of every group that it reads for. The file is opened on first
+    use, which raises InvalidUrlError, AccessDeniedError or BrokerUnavailableError if it is unusable.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder, EmbeddedLog(f"{folder}/events.log") as log:
@@ -57,7 +302,7 @@ class EmbeddedLog:
         self._file = LogFile(self.path, busy_timeout=busy_timeout)
         self._member = uuid4().hex
         self._members: dict[str, GroupMember] = {}
-        self._ids: dict[str, list[int]] = {}  # topic -> partition ids by number; they never change once made
+        self._partition_ids_cache: dict[str, list[int]] = {}  # a topic's partition IDs never change
         self._unkeyed = count()
 
     def __enter__(self) -> EmbeddedLog:
@@ -68,7 +313,7 @@ class EmbeddedLog:
         self.close()
 
     def open(self) -> None:
-        """Open the file now, creating it where missing, so that a bad path shows at once."""
+        """Open or create the file now, so that an invalid path is reported immediately."""
         self._file.open()
 
     def log_id(self) -> str:
@@ -84,36 +329,38 @@ class EmbeddedLog:
             for group in list(self._members):
                 self.leave(group)
         except PillarboxError as error:
-            log.warning("left no group in order, their leases will end by themselves: %s", error)
+            _log.warning("could not leave the consumer groups, so their leases must expire: %s", error)
         finally:
             self._file.close()
 
-    # Writing --------------------------------------------------------------------------------------------------------
+    # Writing
 
     def append(self, records: Sequence[NewRecord]) -> list[Position]:
-        """Append all of them in one transaction, or none; they are on the disk when this returns.
+        """Append the records durably in one transaction, and return their positions in the same order.
 
-        Topics are created on first use. Returns the positions in the same order.
+        Topics are created on first use.
         """
         if not records:
             return []
         with self._file.write() as db:
             ids = {topic: self._partition_ids(db, topic) for topic in {record.topic for record in records}}
-            positions, rows, ends = self._place(db, records, ids)
+            positions, rows, ends = self._assign_positions(db, records, ids)
             db.executemany(_INSERT, rows)
             db.executemany("UPDATE topic_partition SET next_offset = :end WHERE id = :id", ends)
-        self._ids.update(ids)
+        self._partition_ids_cache.update(ids)
         return positions
 
-    def _place(
+    def _assign_positions(
         self, db: sqlite3.Connection, records: Sequence[NewRecord], ids: dict[str, list[int]]
     ) -> tuple[list[Position], list[tuple[int, int, str | None, str, bytes]], list[dict[str, int]]]:
         ends: dict[int, int] = {}
         positions, rows = [], []
         for topic, key, headers, body in records:
-            among = ids[topic]
-            number = next(self._unkeyed) % len(among) if key is None else partition_of_key(key, len(among))
-            partition_id = among[number]
+            partition_ids = ids[topic]
+            number = (
+                next(self._unkeyed) % len(partition_ids) if key is None else partition_of_key(key, len(partition_ids))
+            )
+            partition_id = partition_ids[number]
             offset = ends.get(partition_id)
             if offset is None:
                 (offset,) = db.execute(_END, (partition_id,)).fetchone()
@@ -123,61 +370,63 @@ class EmbeddedLog:
         return positions, rows, [{"id": partition_id, "end": end} for partition_id, end in ends.items()]
 
     def create_topic(self, topic: str, partitions: int | None = None) -> None:
-        """Create a topic with a number of partitions of its own; nothing happens when it exists."""
+        """Create a topic, unless it exists. ``partitions`` overrides the log's default."""
         with self._file.write() as db:
             self._partition_ids(db, topic, partitions)
 
     def _partition_ids(self, db: sqlite3.Connection, topic: str, partitions: int | None = None) -> list[int]:
-        if topic in self._ids:
-            return self._ids[topic]
-        wanted = partitions or self._partitions
-        made = db.execute("INSERT INTO topic (name, partitions) VALUES (?, ?) ON CONFLICT DO NOTHING", (topic, wanted))
-        if made.rowcount == 1:
-            numbers = [(topic, number) for number in range(wanted)]
+        if topic in self._partition_ids_cache:
+            return self._partition_ids_cache[topic]
+        partition_count = partitions or self._partitions
+        inserted = db.execute(
+            "INSERT INTO topic (name, partitions) VALUES (?, ?) ON CONFLICT DO NOTHING", (topic, partition_count)
+        )
+        if inserted.rowcount == 1:
+            numbers = [(topic, number) for number in range(partition_count)]
             db.executemany("INSERT INTO topic_partition (topic, number) VALUES (?, ?)", numbers)
         return [id_ for (id_,) in db.execute(_IDS, (topic,))]
 
-    # Reading in a group ---------------------------------------------------------------------------------------------
+    # Reading in a group
 
     def read(self, group: str, topics: Sequence[str], limit: int, *, timeout: float = 0.0) -> list[Record]:
-        """Up to ``limit`` records that the group has not handed out, waiting at most ``timeout`` seconds for the first.
+        """Return up to ``limit`` new records for the group, waiting at most ``timeout`` seconds for the first.
 
-        Joins the group on the first call; topics that do not exist yet are created. Call it, or :meth:`renew`, more
-        often than the lease, or another member takes over.
+        The first call joins the group and creates missing topics. Call this method or :meth:`renew` before the lease
+        expires, or another member takes over.
         """
         member = self._join(group, topics)
         deadline = time.monotonic() + timeout
-        seen = -1
+        seen_changes = -1
         pause = 0.005
         while True:
-            changes = self._changes()
-            due = member.beat_due()
-            found = member.read(limit) if due or changes != seen else []
-            left = deadline - time.monotonic()
-            if found or left <= 0:
-                return found
-            seen = changes
-            time.sleep(min(pause, left))
+            changes = self._change_counter()
+            due = member.heartbeat_due()
+            records = member.read(limit) if due or changes != seen_changes else []
+            remaining = deadline - time.monotonic()
+            if records or remaining <= 0:
+                return records
+            seen_changes = changes
+            time.sleep(min(pause, remaining))
             pause = min(0.05, pause * 1.5)
 
     def commit(self, group: str, records: Iterable[Record]) -> int:
-        """These records are finished; returns how many partitions had been lost to another member meanwhile."""
+        """Mark records as processed. Return the number of partitions that another member has taken over."""
         member = self._members.get(group)
         return member.commit(records) if member else 0
 
     def owns(self, group: str, record: Record) -> bool:
-        """False once the record's partition was lost to another member: it is read again there."""
+        """Return False if the record is committed, or if another member has taken over its partition."""
         member = self._members.get(group)
         return member is not None and member.owns(record)
 
     def renew(self, group: str) -> None:
-        """Extend the leases during long work; safe from another thread."""
+        """Renew the leases during long processing. Can be called from another thread."""
         member = self._members.get(group)
         if member:
-            member.beat()
+            member.heartbeat()
 
     def leave(self, group: str) -> None:
-        """Leave the group; what was read and not committed comes again elsewhere."""
+        """Leave the group. Uncommitted records are redelivered to another member."""
         member = self._members.pop(group, None)
         if member:
             member.leave()
@@ -187,38 +436,40 @@ class EmbeddedLog:
         if member is None or member.topics != tuple(topics):
             self.leave(group)
             for topic in topics:
-                if topic not in self._ids:
+                if topic not in self._partition_ids_cache:
                     self.create_topic(topic)
             member = GroupMember(self._file, group, self._member, topics, lease=self._lease, now=self._now)
             self._members[group] = member
         return member
 
-    def _changes(self) -> int:
-        # data_version moves only with other connections' commits, total_changes with our own.
+    def _change_counter(self) -> int:
+        # data_version counts only the commits of other connections, and total_changes only those of this one.
         ((version,),) = self._file.query("PRAGMA data_version")
         return int(version) + self._file.open().total_changes
 
-    # Looking --------------------------------------------------------------------------------------------------------
+    # Reading without a group
 
     def topics(self) -> dict[str, int]:
-        """The topics and how many records each has."""
+        """Return the number of records in each topic."""
         return dict(self._file.query("SELECT topic, sum(next_offset) FROM topic_partition GROUP BY topic"))
 
     def records(self, topic: str, *, limit: int = 1_000_000) -> list[Record]:
-        """All records of a topic by partition and offset, outside any group."""
+        """Return a topic's records, ordered by partition and offset."""
         rows = self._file.query(
             "SELECT p.number, r.position, r.key, r.headers, r.body FROM topic_partition p"
             " JOIN record r ON r.partition_id = p.id WHERE p.topic = ? ORDER BY p.number, r.position LIMIT ?",
             (topic, limit),
         )
-        return [Record(topic, number, at, key, json.loads(headers), body) for number, at, key, headers, body in rows]
+        return [
+            Record(topic, number, offset, key, json.loads(headers), body) for number, offset, key, headers, body in rows
+        ]
 
     def ends(self, topic: str) -> dict[int, int]:
-        """The next offset of each partition; empty where there is no such topic."""
+        """Return the next offset of each partition. The result is empty if the topic does not exist."""
         return dict(self._file.query("SELECT number, next_offset FROM topic_partition WHERE topic = ?", (topic,)))
 
     def headers(self, topic: str, partition: int, offsets: range) -> dict[int, dict[str, str]]:
-        """The headers of the records at these offsets, outside any group."""
+        """Return the headers of the records at the given offsets."""
         rows = self._file.query(
             "SELECT r.position, r.headers FROM topic_partition p JOIN record r ON r.partition_id = p.id"
             " WHERE p.topic = ? AND p.number = ? AND r.position >= ? AND r.position < ? ORDER BY r.position",
@@ -227,12 +478,12 @@ class EmbeddedLog:
         return {offset: json.loads(headers) for offset, headers in rows}
 
     def lag(self, group: str) -> dict[str, int]:
-        """Records that the group has not committed, by topic."""
-        found: dict[str, int] = defaultdict(int)
-        for topic, behind in self._file.query(
+        """Return the number of records in each topic that the group has not committed."""
+        lag_by_topic: dict[str, int] = defaultdict(int)
+        for topic, lag in self._file.query(
             "SELECT p.topic, p.next_offset - g.committed FROM group_partition g"
             " JOIN topic_partition p ON p.id = g.partition_id WHERE g.group_name = ?",
             (group,),
         ):
-            found[topic] += behind
-        return dict(found)
+            lag_by_topic[topic] += lag
+        return dict(lag_by_topic)

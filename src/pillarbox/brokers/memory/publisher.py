@@ -1,4 +1,4 @@
-"""The publisher's twin in memory: for tests of relays and of users' code, without a broker."""
+"""A fake publisher, for testing relays and application code without a broker."""
 
 from __future__ import annotations
 
@@ -19,19 +19,27 @@ from pillarbox.brokers.publishing import (
 from pillarbox.events.message import Message
 
 Answer = Callable[[Message], Outcome | None]
-"""Says what happens to a message; None: it is confirmed."""
+"""Returns the outcome for a message, or None to confirm it."""
 
 
 class MemoryPublisher:
-    """Keeps what it is given, in order, in ``arrived``. Safe between threads.
+    """A thread-safe publisher that stores messages in a list.
 
-    ``answer`` decides each message's outcome; what it answers with Unknown has arrived all the same, as on a broker
-    whose answer was lost. While ``down`` is True every message is Unavailable. ``calls`` counts
-    the calls of publish.
+    Args:
+        answer: Called with each message. Returns the message's outcome, or None to confirm it. A message with the
+            outcome ``Unknown`` is still stored, as if the broker's response had been lost. By default, every message is
+            confirmed.
 
-    >>> publisher = MemoryPublisher()
-    >>> publisher.publish([])
-    []
+    Attributes:
+        arrived: The stored messages, in order.
+        down: Set it to True to simulate an outage, in which messages are ``Unavailable``.
+        calls: The number of calls to ``publish``.
+
+    Example:
+        >>> from pillarbox.brokers import Rejected
+        >>> def reject_refunds(message):
+        ...     return Rejected("not allowed", permanent=True) if message.destination == "refunds" else None
+        >>> publisher = MemoryPublisher(reject_refunds)
     """
 
     capabilities = PublisherCapabilities(scheme="memory", positions=True, headers=True)
@@ -46,28 +54,44 @@ class MemoryPublisher:
 
     @classmethod
     def from_url(cls, url: str, *, deadline: float) -> MemoryPublisher:
-        """``memory:`` has nothing to configure; what arrives is gone with the process."""
+        """Create a publisher for the URL ``memory:``, which has no options.
+
+        Args:
+            url: Ignored.
+            deadline: Ignored.
+
+        Returns:
+            A new, empty publisher.
+        """
         return cls()
 
     def open(self) -> None:
-        """Nothing to connect."""
+        """Do nothing, because there is no connection."""
 
     def close(self) -> None:
-        """Nothing to disconnect; ``arrived`` stays readable."""
+        """Do nothing. ``arrived`` remains readable."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """One outcome per message; behind one of a key that is not confirmed, nothing arrives and nobody is asked."""
+        """Store the messages. After a message that is not confirmed, withhold the later messages of its key.
+
+        Args:
+            messages: The messages to publish. ``answer`` is not called for those that are withheld.
+            unordered: The indexes of messages that are exempt from ordering. Defaults to no indexes.
+
+        Returns:
+            One outcome per message, in the same order.
+        """
         batch, blocked = MessageBatch(messages, unordered), BlockedKeys()
         with self._lock:
             self.calls += 1
             for index, message in enumerate(messages):
                 key = batch.ordering_key(index)
-                outcome = batch.outcomes[index] = blocked.get(key) or self._one(message)
+                outcome = batch.outcomes[index] = blocked.get(key) or self._publish_one(message)
                 if not isinstance(outcome, Confirmed):
                     blocked.block(key, message)
         return batch.results()
 
-    def _one(self, message: Message) -> Outcome:
+    def _publish_one(self, message: Message) -> Outcome:
         if self.down:
             return Unavailable("the memory broker is down")
         if not message.destination:

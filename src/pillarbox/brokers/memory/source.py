@@ -1,4 +1,4 @@
-"""A broker in memory, for tests of consumers: every behaviour of a real one that a consumer can notice, on demand."""
+"""A fake broker for testing consumers. It supports redelivery, retries, dead letters and simulated outages."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class MemoryRecord(NamedTuple):
 
 
 class MemoryPosition(NamedTuple):
-    """Where a message stands: the topic that it was read from, and its number there."""
+    """The ``position`` of an IncomingMessage: its topic and index, and for a retry the original's position."""
 
     topic: str
     number: int
@@ -46,133 +46,183 @@ class MemoryPosition(NamedTuple):
 
 
 class MemoryBroker:
-    """Topics in this process. Each consumer name reads a topic from its beginning and shares it between its members.
+    """An in-memory broker. Pass it as ``Consumer(broker=...)``.
 
-    ``away = True`` refuses everything until it is False again; ``dead_letters_unavailable`` refuses only dead letters.
+    Each consumer name reads a topic from the beginning. Consumers with the same name share its messages.
 
-    >>> broker = MemoryBroker()
-    >>> broker.publish("orders", b"{}", {"id": "1", "eventType": "order.created"})
-    >>> len(broker.records("orders"))
-    1
+    Attributes:
+        unavailable: Set it to True to simulate an outage.
+        dead_letters_unavailable: Set it to True to make only the writing of dead letters fail.
+        now: The clock that decides when a retry is due. Defaults to ``time.time``.
+
+    Example:
+        >>> broker = MemoryBroker()
+        >>> broker.publish("orders", b"{}", {"id": "1", "eventType": "order.created"})
+        >>> broker.unacknowledged("orders", consumer="billing")
+        1
     """
 
     def __init__(self) -> None:
         self.unavailable = False
         self.dead_letters_unavailable = False
-        self.now: Callable[[], float] = time.time  # decides when a message that was put back comes again
+        self.now: Callable[[], float] = time.time
         self.changed = threading.Condition(threading.RLock())
         self._topics: dict[str, list[MemoryRecord]] = {}
         self._groups: dict[tuple[str, str], _Group] = {}
 
     def declare(self, name: str) -> None:
-        """Make a topic; publishing does it, too."""
+        """Create a topic, unless it exists. Publishing also creates topics.
+
+        Args:
+            name: The topic name.
+        """
         with self.changed:
             self._topics.setdefault(name, [])
 
     def publish(self, name: str, body: bytes, headers: Mapping[str, str], key: str | None = None) -> None:
-        """Append a message as it would be on the wire."""
+        """Append a raw message to a topic.
+
+        Args:
+            name: The topic name.
+            body: The encoded payload.
+            headers: The message headers.
+            key: The ordering key. Defaults to no key.
+        """
         with self.changed:
             self.declare(name)
             self._topics[name].append(MemoryRecord(key, dict(headers), body))
             self.changed.notify_all()
 
     def send(self, message: Message) -> None:
-        """Append an event as a publisher would."""
+        """Append a message in the form in which a relay would publish it.
+
+        Args:
+            message: The message. Its destination is the topic name.
+        """
         self.publish(message.destination, message.payload, dict(to_headers(message)), message.key)
 
     def records(self, name: str) -> list[MemoryRecord]:
-        """What a topic holds; nothing for a topic that does not exist."""
+        """List the records of a topic.
+
+        Args:
+            name: The topic name.
+
+        Returns:
+            The records in order, or an empty list if the topic does not exist.
+        """
         with self.changed:
             return list(self._topics.get(name, ()))
 
     def unacknowledged(self, name: str, consumer: str) -> int:
-        """How many messages of a topic the consumer has not finished, those included that wait to be tried again."""
+        """Count the messages that a consumer has not acknowledged, including pending retries.
+
+        Args:
+            name: The topic name.
+            consumer: The consumer's name.
+
+        Returns:
+            The number of messages.
+        """
         with self.changed:
             topics = (name, retry_name(name, consumer))
-            return sum(len(self.records(one)) - len(self.group(consumer, one).acknowledged) for one in topics)
+            return sum(len(self.records(topic)) - len(self._group(consumer, topic).acknowledged) for topic in topics)
 
-    def group(self, consumer: str, name: str) -> _Group:
-        """How far a consumer has come on a topic (for the source)."""
+    def _group(self, consumer: str, name: str) -> _Group:
         return self._groups.setdefault((consumer, name), _Group())
 
-    def has(self, name: str) -> bool:
-        """True when the topic exists."""
+    def _has_topic(self, name: str) -> bool:
         return name in self._topics
 
     def source(self, consumer: str, sources: Sequence[str]) -> MemorySource:
-        """A member of ``consumer``, not yet open."""
+        """Create a source without opening it.
+
+        Args:
+            consumer: The consumer's name.
+            sources: The topics to read.
+
+        Returns:
+            The new source.
+        """
         return MemorySource(self, consumer, sources)
 
     def dead_letters(self, consumer: str, source: str) -> MemoryDeadLetters:
-        """What ``consumer`` gave up of ``source``, not yet open."""
+        """Create a dead-letter queue without opening it.
+
+        Args:
+            consumer: The consumer's name.
+            source: The topic that the dead letters came from.
+
+        Returns:
+            The dead-letter queue.
+        """
         return MemoryDeadLetters(self, consumer, source)
 
 
 @dataclass(slots=True)
 class _Group:
-    """``out`` maps a position to the member that has it; ``seen`` were handed out at least once."""
+    """A consumer's progress in one topic. Messages are identified by their index."""
 
-    out: dict[int, MemorySource] = field(default_factory=dict)
-    seen: set[int] = field(default_factory=set)
+    delivered_to: dict[int, MemorySource] = field(default_factory=dict)
+    delivered_before: set[int] = field(default_factory=set)
     acknowledged: set[int] = field(default_factory=set)
 
 
 class MemorySource:
-    """One member of one consumer at a :class:`MemoryBroker`."""
+    """Implements :class:`pillarbox.brokers.Source` for a :class:`MemoryBroker`."""
 
     def __init__(self, broker: MemoryBroker, consumer: str, sources: Sequence[str]) -> None:
         self._broker = broker
         self._consumer = consumer
         self._sources = tuple(sources)
         self._topics = {name: name for name in sources} | {retry_name(name, consumer): name for name in sources}
-        self._until_due = math.inf
+        self._next_due_in = math.inf
 
     def open(self) -> None:
-        """Raises BrokerUnavailableError while the broker is away and SourceMissingError for a topic that was never made."""
-        self._check_there()
+        """Check that the broker is available and that the topics exist."""
+        self._check_available()
         for name in self._sources:
-            if not self._broker.has(name):
+            if not self._broker._has_topic(name):
                 raise SourceMissingError(f"The topic {name!r} does not exist.")
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        """The next messages that no member has."""
+        """Return the next messages that are not delivered to another member."""
         until = time.monotonic() + timeout
         with self._broker.changed:
             while True:
-                found = [] if self._broker.unavailable else self._take(limit)
-                left = until - time.monotonic()
-                if found or left <= 0:
-                    return found
-                self._broker.changed.wait(min(left, self._until_due) if limit else left)
+                messages = [] if self._broker.unavailable else self._take(limit)
+                remaining = until - time.monotonic()
+                if messages or remaining <= 0:
+                    return messages
+                self._broker.changed.wait(min(remaining, self._next_due_in) if limit else remaining)
 
     def owns(self, incoming: IncomingMessage) -> bool:
-        """True until it is acknowledged or the source was closed."""
-        position = _position(incoming)
+        """Return True until the message is acknowledged or the source is closed."""
+        position = _position_of(incoming)
         with self._broker.changed:
-            return self._broker.group(self._consumer, position.topic).out.get(position.number) is self
+            return self._broker._group(self._consumer, position.topic).delivered_to.get(position.number) is self
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
-        """Finished: never delivered to this consumer again."""
-        self._check_there()
+        """Acknowledge the messages, so that this consumer never receives them again."""
+        self._check_available()
         with self._broker.changed:
             for incoming in done:
                 if self.owns(incoming):
-                    position = _position(incoming)
-                    group = self._broker.group(self._consumer, position.topic)
-                    del group.out[position.number]
+                    position = _position_of(incoming)
+                    group = self._broker._group(self._consumer, position.topic)
+                    del group.delivered_to[position.number]
                     group.acknowledged.add(position.number)
 
     def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Append it to the dead-letter topic."""
-        self._check_there()
+        """Append a copy to the dead-letter topic."""
+        self._check_available()
         if self._broker.dead_letters_unavailable:
             raise BrokerUnavailableError("The dead-letter topic cannot be written.")
         added = dead_letter_headers(incoming, self._consumer, str(incoming.position), reason, attempts)
         self._copy(dead_letter_name(incoming.source, self._consumer), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Append it to the consumer's retry topic."""
-        self._check_there()
+        """Append a copy to the consumer's retry topic."""
+        self._check_available()
         now = datetime.fromtimestamp(self._broker.now(), UTC)
         added = retry_headers(str(incoming.position), seconds, reason, attempts, now)
         self._copy(retry_name(incoming.source, self._consumer), incoming, added)
@@ -181,84 +231,93 @@ class MemorySource:
         self._broker.publish(topic, incoming.body, {**incoming.headers, **dict(added)}, incoming.key)
 
     def close(self) -> None:
-        """Give back what was not acknowledged."""
+        """Make the unacknowledged messages available for redelivery."""
         with self._broker.changed:
             for name in self._topics:
-                group = self._broker.group(self._consumer, name)
-                for number in [number for number, member in group.out.items() if member is self]:
-                    del group.out[number]
+                group = self._broker._group(self._consumer, name)
+                for number in [number for number, member in group.delivered_to.items() if member is self]:
+                    del group.delivered_to[number]
             self._broker.changed.notify_all()
 
     def _take(self, limit: int) -> list[IncomingMessage]:
-        found: list[IncomingMessage] = []
-        self._until_due = math.inf
+        messages: list[IncomingMessage] = []
+        self._next_due_in = math.inf
         for name, source in self._topics.items():
-            group = self._broker.group(self._consumer, name)
+            group = self._broker._group(self._consumer, name)
             for number, record in enumerate(self._broker.records(name)):
-                if len(found) >= limit:
-                    return found
-                if number not in group.out and number not in group.acknowledged and self._due(record, name, source):
-                    again = number in group.seen
-                    group.out[number] = self
-                    group.seen.add(number)
-                    found.append(_incoming(record, name, source, number, again=again))
-        return found
+                if len(messages) >= limit:
+                    return messages
+                if (
+                    number not in group.delivered_to
+                    and number not in group.acknowledged
+                    and self._is_due(record, name, source)
+                ):
+                    redelivered = number in group.delivered_before
+                    group.delivered_to[number] = self
+                    group.delivered_before.add(number)
+                    messages.append(_to_incoming(record, name, source, number, redelivered=redelivered))
+        return messages
 
-    def _due(self, record: MemoryRecord, name: str, source: str) -> bool:
+    def _is_due(self, record: MemoryRecord, name: str, source: str) -> bool:
         if name == source:
             return True
-        left = read_retry_headers(record.headers).due - self._broker.now()
-        if left > 0:
-            self._until_due = min(self._until_due, left)
-        return left <= 0
+        remaining = read_retry_headers(record.headers).due - self._broker.now()
+        if remaining > 0:
+            self._next_due_in = min(self._next_due_in, remaining)
+        return remaining <= 0
 
-    def _check_there(self) -> None:
+    def _check_available(self) -> None:
         if self._broker.unavailable:
-            raise BrokerUnavailableError("The broker in memory is switched off.")
+            raise BrokerUnavailableError("The in-memory broker is unavailable.")
 
 
-def _incoming(record: MemoryRecord, name: str, source: str, number: int, *, again: bool) -> IncomingMessage:
+def _to_incoming(record: MemoryRecord, name: str, source: str, number: int, *, redelivered: bool) -> IncomingMessage:
     if name == source:
-        return IncomingMessage(source, record.headers, record.body, record.key, MemoryPosition(name, number, ""), again)
-    waited = read_retry_headers(record.headers)
-    position = MemoryPosition(name, number, waited.position)
+        return IncomingMessage(
+            source, record.headers, record.body, record.key, MemoryPosition(name, number, ""), redelivered
+        )
+    retry = read_retry_headers(record.headers)
+    position = MemoryPosition(name, number, retry.position)
     headers = without_retry_headers(record.headers)
-    return IncomingMessage(source, headers, record.body, record.key, position, again, waited.attempts, waited.due)
+    return IncomingMessage(source, headers, record.body, record.key, position, redelivered, retry.attempts, retry.due)
 
 
-def _position(incoming: IncomingMessage) -> MemoryPosition:
+def _position_of(incoming: IncomingMessage) -> MemoryPosition:
     assert isinstance(incoming.position, MemoryPosition)
     return incoming.position
 
 
 class MemoryDeadLetters:
-    """The topic ``<source>.<consumer>.dead`` of a :class:`MemoryBroker`."""
+    """Implements :class:`pillarbox.brokers.DeadLetterQueue` for a :class:`MemoryBroker`."""
 
     def __init__(self, broker: MemoryBroker, consumer: str, source: str) -> None:
         self._broker = broker
-        self._dead = dead_letter_name(source, consumer)
-        self._retry = retry_name(source, consumer)
+        self._dead_letter_topic = dead_letter_name(source, consumer)
+        self._retry_topic = retry_name(source, consumer)
 
     def open(self) -> None:
-        """SourceMissingError (PB-042) when nothing was given up yet."""
-        if not self._broker.has(self._dead):
-            raise SourceMissingError(f"There is no topic {self._dead!r}.")
+        """Raise SourceMissingError if the consumer has never had a dead letter."""
+        if not self._broker._has_topic(self._dead_letter_topic):
+            raise SourceMissingError(f"There is no topic {self._dead_letter_topic!r}.")
 
     def messages(self) -> Iterator[DeadLetterMessage]:
-        """Those that were not replayed."""
-        records = enumerate(self._broker.records(self._dead))
+        """Yield the dead letters that were not replayed."""
+        records = enumerate(self._broker.records(self._dead_letter_topic))
         yield from exclude_replayed(
-            [DeadLetterMessage(str(n), one.key, one.headers, len(one.body), one) for n, one in records]
+            [
+                DeadLetterMessage(str(number), record.key, record.headers, len(record.body), record)
+                for number, record in records
+            ]
         )
 
     def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Append a copy to the consumer's retry topic."""
         headers = {**without_dead_letter_headers(message.headers), **dict(replay_headers(message, request))}
-        self._broker.publish(self._retry, message.handle.body, headers, message.key)
+        self._broker.publish(self._retry_topic, message.handle.body, headers, message.key)
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Append the note."""
-        self._broker.publish(self._dead, b"", dict(replay_marker_headers(message, request)), message.key)
+        """Append a replay marker."""
+        self._broker.publish(self._dead_letter_topic, b"", dict(replay_marker_headers(message, request)), message.key)
 
     def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing, because there is no connection."""

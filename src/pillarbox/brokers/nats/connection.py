@@ -1,45 +1,44 @@
-"""One connection to a NATS server, without the client's own reconnecting: what was under way when it broke is unknown,
-and the client would send it again by itself, behind what came later."""
+"""Connections to a NATS server, for asynchronous and for blocking callers."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import nats.errors
-from nats.aio.client import Client
 
-from pillarbox.brokers.nats.headers import parse
-from pillarbox.brokers.nats.url import NatsUrl
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
+from pillarbox.brokers.loop_thread import LoopThread
+from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error, translate_connect_error
+from pillarbox.brokers.nats.private_nats import PatchedClient
+from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.nats")
+_log = get_logger("pillarbox.brokers.nats")
 
-FAREWELL_SECONDS: Final = 1.0
+CLOSE_TIMEOUT: Final = 1.0
 PING_SECONDS: Final = 10
-"""An idle connection whose peer is gone is noticed after two pings without an answer."""
-
-FAILURES: Final = (nats.errors.Error, OSError, asyncio.TimeoutError)
-"""What the client raises when a server is away, or does not want us."""
+"""An idle connection detects a dead server after two unanswered pings."""
 
 
-class Connection(Client):
-    """``ended`` is set when it is of no more use. ``violations`` counts what the server's permissions forbade."""
+class Connection(PatchedClient):
+    """One connection to one server. ``violations`` collects the permission errors that the server reports.
+
+    The client's automatic reconnection is disabled. It would resend buffered messages after later ones, out of order.
+    """
 
     def __init__(self, url: NatsUrl, on_violation: Callable[[str], None] = lambda text: None) -> None:
-        super().__init__()
-        self.ended = asyncio.Event()
+        super().__init__(requires_tls=url.context is not None)
         self.failure: BaseException | None = None
         self.violations: list[str] = []
         self._url = url
         self._on_violation = on_violation
 
     async def open(self, number: int, name: str, seconds: float) -> None:
-        """Connect to the server with this number; raises one of FAILURES."""
+        """Connect to the URL's server with this number. Raises one of CLIENT_ERRORS."""
         url = self._url
         try:
             async with asyncio.timeout(seconds):
@@ -60,56 +59,42 @@ class Connection(Client):
                 )
         except nats.errors.NoServersError:
             self.abort()
-            raise (self.failure or OSError("no answer")) from None  # it says only that there are no more to try
+            raise (self.failure or OSError("no answer")) from None  # NoServersError does not include the cause
         except BaseException:
             self.abort()
             raise
 
-    def name_and_version(self) -> tuple[str, str]:
-        """Return the configured name of the cluster or server (empty if there is none) and the server's version."""
-        info = self._server_info
-        name = ("" if info.get("cluster_dynamic") else info.get("cluster")) or info.get("server_name", "")
-        # An unnamed server reports its server ID as its name, and that ID changes with every restart.
-        return "" if name == info.get("server_id") else name, info.get("version", "")
+    async def api_request(self, subject: str, request: object, seconds: float) -> dict[str, Any]:
+        """Send a request to the JetStream API and return the response, which may contain an ``error``.
 
-    async def ask(self, subject: str, question: object, seconds: float) -> dict[str, Any]:
-        """Ask JetStream's API. The answer may hold an ``error``.
-
-        Raises AccessDeniedError (PB-008) where permissions forbid it, BrokerUnavailableError (PB-005) without an
-        answer.
+        Raises:
+            BrokerUnavailableError: The server did not respond (PB-005).
+            AccessDeniedError: The user may not use this API (PB-008).
         """
-        seen = len(self.violations)
-        body = json.dumps(question).encode() if question is not None else b""
+        violation_count = len(self.violations)
+        body = json.dumps(request).encode() if request is not None else b""
         try:
-            answer = await self.request(f"$JS.API.{subject}", body, timeout=seconds)
+            response = await self.request(f"$JS.API.{subject}", body, timeout=seconds)
         except nats.errors.NoRespondersError as error:
             raise BrokerUnavailableError(
-                f"NATS at {self._url.redacted} has no JetStream, or none that answers now.",
+                f"NATS at {self._url.redacted} has no JetStream, or JetStream is not responding.",
                 fix="Start the server with JetStream (nats-server -js), and enable it for this account.",
             ) from error
-        except FAILURES as error:
-            if len(self.violations) > seen:
+        except CLIENT_ERRORS as error:
+            if len(self.violations) > violation_count:
                 raise AccessDeniedError(f"NATS at {self._url.redacted}: {self.violations[-1]}.") from error
             raise BrokerUnavailableError(
-                f"NATS at {self._url.redacted} did not answer {subject}: {reason_of(error)}."
+                f"NATS at {self._url.redacted} did not answer {subject}: {describe_error(error)}."
             ) from error
-        found: dict[str, Any] = json.loads(answer.data)
-        return found
+        result: dict[str, Any] = json.loads(response.data)
+        return result
 
-    async def farewell(self, seconds: float = FAREWELL_SECONDS) -> None:
-        """Close in order when the server plays along, else cut the line."""
-        with suppress(*FAILURES):
+    async def shut_down(self, seconds: float = CLOSE_TIMEOUT) -> None:
+        """Close the connection gracefully, or abort it if the server does not respond."""
+        with suppress(*CLIENT_ERRORS):
             async with asyncio.timeout(seconds):
                 await self.close()
         self.abort()
-
-    def abort(self) -> None:
-        """Cut the line without waiting for anything."""
-        self.ended.set()
-        # The client has no public way to close without waiting for the peer.
-        writer = getattr(self._transport, "_io_writer", None)
-        if writer is not None:
-            writer.transport.abort()
 
     async def _on_error(self, error: Exception) -> None:
         if not self.is_connecting and "permissions violation" in str(error):
@@ -117,43 +102,15 @@ class Connection(Client):
             self._on_violation(self.violations[-1])
         elif self.failure is None or not isinstance(error, nats.errors.NoServersError):
             self.failure = error
-        log.debug("NATS at %s: %r", self._url.redacted, error)
-
-    # Overrides of the client's private methods, which have no public counterpart --------------------------------------
-
-    async def _process_headers(self, headers: bytes | None) -> dict[str, str] | None:
-        """The client's own parser replaces invalid UTF-8, and drops repeated headers and unusual names."""
-        if not headers:
-            return None
-        parsed = parse(bytes(headers))
-        _, _, status = headers.partition(b"\r\n")[0].decode("utf-8", "replace").partition(" ")
-        code, _, description = status.strip().partition(" ")
-        if code.isdigit():
-            return {"Status": code, **({"Description": description} if description else {}), **parsed}
-        return parsed
-
-    def _connect_command(self) -> bytes:
-        """It carries the password. The client goes on in plain text where the server offers no TLS."""
-        if self._url.tls is not None and not self._server_info.get("tls_required"):
-            raise nats.errors.SecureConnWantedError
-        command: bytes = super()._connect_command()
-        return command
-
-    async def _close(self, status: int, do_cbs: bool = True) -> None:
-        """Its callbacks do not come where the line broke with something unsent."""
-        self.ended.set()
-        try:
-            await super()._close(status, do_cbs)
-        except OSError as error:
-            log.debug("NATS at %s: closing: %r", self._url.redacted, error)
+        _log.debug("NATS at %s: %r", self._url.redacted, error)
 
 
 async def connect(
     url: NatsUrl, name: str, *, first: int, seconds: float, on_violation: Callable[[str], None] = lambda text: None
 ) -> Connection:
-    """Connect to the first server, from number ``first`` on, that answers within ``seconds`` each.
+    """Try each server for ``seconds``, starting at number ``first``, and return the first connection that opens.
 
-    Raises BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008) of the last one.
+    If all fail, raise BrokerUnavailableError or AccessDeniedError for the last one.
     """
     error: BaseException = OSError("no server")
     for number in range(first, first + len(url.hosts)):
@@ -161,30 +118,47 @@ async def connect(
         try:
             await connection.open(number, name, seconds)
             return connection
-        except FAILURES as failed:
+        except CLIENT_ERRORS as failed:
             error = failed
-    raise explain(error, url) from error
+    raise translate_connect_error(error, url.redacted) from error
 
 
-def explain(error: BaseException, url: NatsUrl) -> PillarboxError:
-    """Why no connection could be opened."""
-    text = reason_of(error)
-    if "authorization" in text.lower() or "authentication" in text.lower():
-        return AccessDeniedError(f"NATS at {url.redacted} refused user and password, or the token: {text}.")
-    if isinstance(error, nats.errors.SecureConnWantedError):
-        return BrokerUnavailableError(
-            f"NATS at {url.redacted} offers no TLS, and the URL asks for it; no password was sent.",
-            fix="Turn on TLS at the server, or leave tls, ca, cert and key out of the URL.",
-        )
-    if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
-        return BrokerUnavailableError(
-            f"NATS at {url.redacted}: the TLS handshake failed: {text}.",
-            fix="Name the authority that signed the server's certificate (ca=FILE), and write the host as it does.",
-        )
-    return BrokerUnavailableError(f"NATS at {url.redacted} does not answer: {text}.")
+T = TypeVar("T")
 
 
-def reason_of(error: BaseException) -> str:
-    """The error in one line."""
-    text = str(error).strip().rstrip(".").removeprefix("nats: ")
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+class BlockingApi:
+    """A blocking JetStream client for tools. It connects on first use. ``name`` appears in the server's monitoring."""
+
+    def __init__(self, url: str, name: str, deadline: float) -> None:
+        self.url = parse_nats_url(url)
+        self._name = name
+        self._deadline = deadline
+        self._loop = LoopThread(f"pillarbox-nats-{name}")
+        self._connection: Connection | None = None
+
+    def connection(self) -> Connection:
+        """Return the connection, and open it if necessary."""
+        if self._connection is None:
+            seconds = self._deadline / (2 * len(self.url.hosts))
+            self._connection = self.wait(connect(self.url, f"pillarbox {self._name}", first=0, seconds=seconds))
+        return self._connection
+
+    def api(self, subject: str, request: object, *, allow_missing: bool = False) -> dict[str, Any]:
+        """Send an API request and return the response. Raise for any error, except a 404 with ``allow_missing``."""
+        response = self.wait(self.connection().api_request(subject, request, self._deadline / 2))
+        error = response.get("error")
+        if error is not None and not (allow_missing and error["code"] == 404):
+            raise BrokerUnavailableError(f"NATS at {self.url.redacted} refused {subject}: {error.get('description')}.")
+        return response
+
+    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the connection's loop and return its result."""
+        try:
+            return self._loop.run(coroutine, self._deadline)
+        except TimeoutError as error:
+            raise BrokerUnavailableError(f"NATS at {self.url.redacted} did not answer in time.") from error
+
+    def close(self) -> None:
+        """Close the connection."""
+        connection, self._connection = self._connection, None
+        self._loop.stop(connection.shut_down() if connection is not None else None)

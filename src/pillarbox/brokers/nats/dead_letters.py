@@ -1,68 +1,143 @@
-"""Dead letters in the stream that all consumers at a NATS server share, each with subjects of its own."""
+"""A consumer's dead letters and retries on NATS. All consumers share two streams, each with its own subjects."""
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator
+import json
+from collections.abc import Iterator, Mapping
+from hashlib import blake2b
+from typing import Final
 
-from pillarbox.brokers.dead_letters import DeadLetterMessage, ReplayRequest, replay_headers, without_dead_letter_headers
-from pillarbox.brokers.nats.headers import parse, read, read_losslessly
-from pillarbox.brokers.nats.own_streams import DEAD_STREAM, RETRY_STREAM, dead_subject, durable_of, put, retry_subject
-from pillarbox.brokers.nats.requests import Requests
-from pillarbox.errors import SourceMissingError
+import nats.errors
+
+from pillarbox.brokers.dead_letters import (
+    DeadLetterMessage,
+    ReplayRequest,
+    fit_headers,
+    replay_headers,
+    without_dead_letter_headers,
+)
+from pillarbox.brokers.nats.connection import BlockingApi, Connection
+from pillarbox.brokers.nats.durables import NatsDelivery
+from pillarbox.brokers.nats.errors import CLIENT_ERRORS, classify_ack, describe_error
+from pillarbox.brokers.nats.headers import (
+    MSG_ID,
+    encoded_size,
+    escape_headers,
+    parse_header_block,
+    unescape_headers,
+    unescape_headers_losslessly,
+)
+from pillarbox.brokers.nats.url import DEAD_STREAM, RETRY_STREAM, dead_letter_subject, durable_name, retry_subject
+from pillarbox.brokers.publishing import Confirmed
+from pillarbox.errors import BrokerUnavailableError, SourceMissingError
 from pillarbox.events.message import KEY
+
+MAX_HEADER_BYTES: Final = 64 * 1024 - 1_000
+"""The server's limit is 64 KiB. The remainder is reserved for the server's own headers and the message ID."""
+
+
+def copy_id(subject: str, original: NatsDelivery) -> str:
+    """Return a message ID that is identical only for repeated copies of one message, so that the server discards those.
+
+    It is shorter than the ID that a relay gave the original, so it always fits.
+    """
+    return blake2b(f"{subject} {original.position} {original.stored_at}".encode(), digest_size=16).hexdigest()
+
+
+async def publish_copy(
+    connection: Connection,
+    subject: str,
+    body: bytes,
+    headers: Mapping[str, str],
+    added: Mapping[str, str],
+    *,
+    msg_id: str | None,
+    seconds: float,
+) -> None:
+    """Publish a copy and wait for the stream's acknowledgement. Raise BrokerUnavailableError if there is none.
+
+    With ``msg_id``, the server discards a second copy that is made after a crash. Runs on the event loop's thread.
+    """
+    id_header = {} if msg_id is None else {MSG_ID: msg_id}
+    max_bytes = connection.max_payload - len(body) - (encoded_size(id_header) - encoded_size({}))
+    wire = fit_and_escape_headers(headers, added, min(MAX_HEADER_BYTES, max_bytes)) | id_header
+    try:
+        response = await connection.request(subject, body, timeout=seconds, headers=wire)
+        outcome = classify_ack(json.loads(response.data), subject)
+    except nats.errors.NoRespondersError as error:
+        raise BrokerUnavailableError(f"No stream has the subject {subject!r}: was it deleted?") from error
+    except (*CLIENT_ERRORS, ValueError) as error:
+        raise BrokerUnavailableError(
+            f"The copy for {subject!r} was not acknowledged: {describe_error(error)}."
+        ) from error
+    if not isinstance(outcome, Confirmed):
+        raise BrokerUnavailableError(f"The stream of {subject!r} rejected the copy: {outcome.reason}.")
+
+
+def fit_and_escape_headers(headers: Mapping[str, str], added: Mapping[str, str], max_bytes: int) -> dict[str, str]:
+    """Return the wire form of the headers, shrunk to ``max_bytes`` by :func:`.dead_letters.fit_headers`."""
+    return escape_headers(
+        [
+            *fit_headers(
+                headers, added, lambda candidate: encoded_size(escape_headers([*candidate.items()])) <= max_bytes
+            ).items()
+        ]
+    )
 
 
 class NatsDeadLetters:
-    """The subject ``pillarbox.dead.<consumer>.<source>``. The place of each is its sequence in the stream; when it is
-    replayed, it is deleted there."""
+    """Implements :class:`pillarbox.brokers.DeadLetterQueue` for the subject ``pillarbox.dead.<consumer>.<source>``."""
 
     def __init__(self, url: str, consumer: str, source: str, *, deadline: float = 10.0) -> None:
-        """``url`` is ``nats://host:port``."""
-        self._server = Requests(url, f"dead-letters {consumer}", deadline)
+        self._api = BlockingApi(url, f"dead-letters {consumer}", deadline)
         self._consumer = consumer
         self._source = source
-        self._dead = dead_subject(source, consumer)
-        self._retry = retry_subject(source, consumer)
+        self._dead_letter_subject = dead_letter_subject(source, consumer)
+        self._retry_subject = retry_subject(source, consumer)
         self._deadline = deadline
 
     def open(self) -> None:
-        """Connect. SourceMissingError (PB-042) when there was no consumer of this name."""
-        durable = durable_of(self._consumer, self._source)
-        found = self._server.api(f"CONSUMER.INFO.{RETRY_STREAM}.{durable}", None, missing=True)
-        if "error" in found:
+        """Connect. Raise SourceMissingError if no such consumer has ever run."""
+        durable = durable_name(self._consumer, self._source)
+        response = self._api.api(f"CONSUMER.INFO.{RETRY_STREAM}.{durable}", None, allow_missing=True)
+        if "error" in response:
             raise SourceMissingError(
-                f"NATS at {self._server.url.redacted} has no dead letters"
+                f"NATS at {self._api.url.redacted} has no dead letters"
                 f" of a consumer {self._consumer!r} of {self._source!r}.",
-                fix="Check the names of consumer and source; the consumer makes their places when it starts.",
+                fix="Check the consumer and source names. The consumer creates its subjects when it starts.",
             )
 
     def messages(self) -> Iterator[DeadLetterMessage]:
-        """Those that are in the stream now, the oldest first."""
-        last = int(self._server.api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
-        after = 0
-        while after < last:
-            question = {"seq": after + 1, "next_by_subj": self._dead}
-            found = self._server.api(f"STREAM.MSG.GET.{DEAD_STREAM}", question, missing=True).get("message")
-            if found is None or found["seq"] > last:
+        """Yield the messages that are in the stream now, oldest first. The location is the sequence number."""
+        last = int(self._api.api(f"STREAM.INFO.{DEAD_STREAM}", None)["state"]["last_seq"])
+        sequence = 0
+        while sequence < last:
+            request = {"seq": sequence + 1, "next_by_subj": self._dead_letter_subject}
+            record = self._api.api(f"STREAM.MSG.GET.{DEAD_STREAM}", request, allow_missing=True).get("message")
+            if record is None or record["seq"] > last:
                 return
-            after = int(found["seq"])
-            stored = parse(base64.b64decode(found.get("hdrs") or ""))
-            headers = read(stored)
-            body = base64.b64decode(found.get("data") or "")
-            yield DeadLetterMessage(str(after), headers.get(KEY), headers, len(body), (read_losslessly(stored), body))
+            sequence = int(record["seq"])
+            stored = parse_header_block(base64.b64decode(record.get("hdrs") or ""))
+            headers = unescape_headers(stored)
+            body = base64.b64decode(record.get("data") or "")
+            yield DeadLetterMessage(
+                str(sequence), headers.get(KEY), headers, len(body), (unescape_headers_losslessly(stored), body)
+            )
 
     def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Publish a copy to the consumer's retry subject and wait for the stream."""
         headers, body = message.handle
-        kept, again = without_dead_letter_headers(headers), dict(replay_headers(message, request))
+        kept, added = without_dead_letter_headers(headers), dict(replay_headers(message, request))
         seconds = self._deadline / 2
-        self._server.wait(put(self._server.connection(), self._retry, body, kept, again, msg_id=None, seconds=seconds))
+        self._api.wait(
+            publish_copy(self._api.connection(), self._retry_subject, body, kept, added, msg_id=None, seconds=seconds)
+        )
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Delete it. Who wanted it, and why, is in the log and in the copy's ``retryReason``."""
-        self._server.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.location), "no_erase": True})
+        """Delete the message. The request is recorded in the log and in the copy's ``retryReason``."""
+        self._api.api(f"STREAM.MSG.DELETE.{DEAD_STREAM}", {"seq": int(message.location), "no_erase": True})
 
     def close(self) -> None:
         """Close the connection."""
-        self._server.close()
+        self._api.close()

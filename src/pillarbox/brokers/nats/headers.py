@@ -1,7 +1,8 @@
-"""Headers as NATS can carry them: names are tokens of ASCII, and a value keeps neither its edges nor its lines.
+"""Converts message headers to and from the form that NATS can carry.
 
-A message whose headers do not survive that is escaped as a whole, as in URLs (RFC 3986), and says so in one header
-more. So whatever an outbox takes arrives, and what is plain already can be read by everybody.
+A NATS header name must be an ASCII token, and a value loses surrounding whitespace and cannot contain line breaks. If
+any header of a message does not fit these rules, all of its headers are percent-encoded (RFC 3986), and an extra header
+marks the message as escaped. Ordinary headers are sent unchanged, so that any NATS client can read them.
 """
 
 from __future__ import annotations
@@ -11,16 +12,18 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 from urllib.parse import quote, unquote
 
+from pillarbox.brokers.nats.url import NatsUrl
 from pillarbox.events.ids import decode_header
+from pillarbox.events.message import KEY, Message, to_headers
 
 ESCAPED: Final = "pillarbox-escaped"
-"""There, with the value ``yes``, on a message whose header names and values are to be unquoted."""
+"""Set to ``yes`` on a message whose header names and values are percent-encoded."""
 
 _NAME: Final = re.compile(r"[!#$%&'*+\-.^_`|~0-9A-Za-z]+")
 _PLAIN_NAME: Final = "!#$&'*+-.^_`|~"
 _PLAIN_VALUE: Final = " !#$&'()*+,-./:;<=>?@[]^_`{|}~\"\\"
-_SERVERS: Final = "nats-"
-"""How headers begin that the server obeys: Nats-Rollup empties a stream, Nats-TTL lets a message expire."""
+_SERVER_PREFIX: Final = "nats-"
+"""The prefix of headers that the server acts on. For example, Nats-Rollup empties a stream."""
 _LOSSLESS: Final = "surrogateescape"
 _UNSAFE_IN_VALUE: Final = re.compile(r"[\x00-\x1f\x7f\udc80-\udcff]")
 
@@ -35,35 +38,35 @@ class _RepeatedName(str):
     __hash__ = object.__hash__
 
 
-def written(headers: Sequence[Header]) -> dict[str, str]:
-    """The headers as they travel.
+def escape_headers(headers: Sequence[Header]) -> dict[str, str]:
+    """Return the headers in their wire form.
 
-    >>> written([("id", "1"), ("trace", "a")]), written([("Nats-Rollup", "all")])
+    >>> escape_headers([("id", "1"), ("trace", "a")]), escape_headers([("Nats-Rollup", "all")])
     ({'id': '1', 'trace': 'a'}, {'%4Eats-Rollup': 'all', 'pillarbox-escaped': 'yes'})
     """
-    if all(_survives(name, value) for name, value in headers):
+    if all(_is_safe(name, value) for name, value in headers):
         return dict(headers)
-    found = {type(name)(_escaped_name(name)): _escaped_value(value) for name, value in headers}
-    return {**found, ESCAPED: "yes"}
+    escaped = {type(name)(_escaped_name(name)): _escaped_value(value) for name, value in headers}
+    return {**escaped, ESCAPED: "yes"}
 
 
-def read(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """The headers as they were given to :func:`written`, without the server's own."""
-    return {str(_readable(name)): _readable(value, name) for name, value in read_losslessly(headers).items()}
+def unescape_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """Reverse :func:`escape_headers`, and drop the server's own headers."""
+    return {str(_to_text(name)): _to_text(value, name) for name, value in unescape_headers_losslessly(headers).items()}
 
 
-def read_losslessly(headers: Mapping[str, str] | None) -> dict[str, str]:
-    """Like :func:`read`, but invalid UTF-8 is kept as lone surrogates, which :func:`written` escapes in a copy."""
-    found = {name: value for name, value in (headers or {}).items() if not name.lower().startswith(_SERVERS)}
-    if found.pop(ESCAPED, None) is None:
-        return found
+def unescape_headers_losslessly(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """Like :func:`unescape_headers`, but keep invalid UTF-8 as lone surrogates, so that a copy can preserve it."""
+    kept = {name: value for name, value in (headers or {}).items() if not name.lower().startswith(_SERVER_PREFIX)}
+    if kept.pop(ESCAPED, None) is None:
+        return kept
     return {
-        type(name)(unquote(name, errors=_LOSSLESS)): unquote(value, errors=_LOSSLESS) for name, value in found.items()
+        type(name)(unquote(name, errors=_LOSSLESS)): unquote(value, errors=_LOSSLESS) for name, value in kept.items()
     }
 
 
-def parse(block: bytes) -> dict[str, str]:
-    """The headers of a block as the server stores it: a line with the version, then ``Name: value`` on each."""
+def parse_header_block(block: bytes) -> dict[str, str]:
+    """Parse a raw header block, which has a version line followed by ``Name: value`` lines."""
     fields = [line.partition(b":") for line in block.split(b"\r\n")[1:]]
     headers = [(_decode(name), _decode(value)) for name, colon, value in fields if colon and name.strip()]
     last = {name: index for index, (name, _) in enumerate(headers)}
@@ -74,19 +77,19 @@ def _decode(text: bytes) -> str:
     return text.strip().decode("utf-8", _LOSSLESS)
 
 
-def size_of(headers: Mapping[str, str]) -> int:
-    """Bytes of the block that these headers make."""
+def encoded_size(headers: Mapping[str, str]) -> int:
+    """Return the size of the header block in bytes."""
     return len(b"NATS/1.0\r\n\r\n") + sum(len(name) + len(value.encode()) + 4 for name, value in headers.items())
 
 
-def _readable(text: str, name: str = "") -> str:
+def _to_text(text: str, name: str = "") -> str:
     return text if text.isascii() else decode_header(name, text.encode("utf-8", _LOSSLESS))
 
 
-def _survives(name: str, value: str) -> bool:
+def _is_safe(name: str, value: str) -> bool:
     return (
         _NAME.fullmatch(name) is not None
-        and not name.lower().startswith((_SERVERS, ESCAPED))
+        and not name.lower().startswith((_SERVER_PREFIX, ESCAPED))
         and value == value.strip()
         and _UNSAFE_IN_VALUE.search(value) is None
     )
@@ -94,7 +97,7 @@ def _survives(name: str, value: str) -> bool:
 
 def _escaped_name(name: str) -> str:
     escaped = quote(name, safe=_PLAIN_NAME, errors=_LOSSLESS)
-    if escaped.lower().startswith((_SERVERS, ESCAPED)):
+    if escaped.lower().startswith((_SERVER_PREFIX, ESCAPED)):
         escaped = f"%{ord(escaped[0]):02X}{escaped[1:]}"
     return escaped
 
@@ -104,3 +107,21 @@ def _escaped_value(value: str) -> str:
     if escaped.startswith(" "):
         escaped = f"%20{escaped[1:]}"
     return f"{escaped[:-1]}%20" if escaped.endswith(" ") else escaped
+
+
+MSG_ID: Final = "Nats-Msg-Id"
+EXPECTED_STREAM: Final = "Nats-Expected-Stream"
+
+
+def publish_headers(message: Message, subject: str, url: NatsUrl) -> dict[str, str]:
+    """Return the wire headers for publishing: the event's headers and key, the message ID, and the expected stream."""
+    plain = to_headers(message)
+    if message.key is not None:
+        plain.append((KEY, message.key))
+    headers = escape_headers(plain)
+    if url.deduplicate:
+        # Include the subject. One stream may hold two destinations of an event, and would drop the second message.
+        headers[MSG_ID] = quote(f"{message.event_id}:{subject}", safe=":*>/")
+    if url.stream is not None:
+        headers[EXPECTED_STREAM] = url.stream
+    return headers

@@ -1,32 +1,355 @@
-"""Publishing to JetStream streams with their acknowledgements."""
+"""The NATS publisher. It publishes to JetStream streams and waits for their acknowledgements."""
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import threading
-from collections.abc import Collection, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import nats.errors
+from nats.aio.msg import Msg
 
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.brokers.nats.connection import Connection
-from pillarbox.brokers.nats.queue import NatsBatch
-from pillarbox.brokers.nats.session import Session
-from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url
-from pillarbox.brokers.publishing import BrokerIdentity, InFlightBatch, Outcome, PublisherCapabilities
+from pillarbox.brokers.nats.connection import Connection, connect
+from pillarbox.brokers.nats.errors import (
+    CLIENT_ERRORS,
+    classify_ack,
+    describe_error,
+    forbidden,
+    no_leader,
+    no_stream,
+    too_large,
+)
+from pillarbox.brokers.nats.headers import encoded_size, publish_headers
+from pillarbox.brokers.nats.url import NatsUrl, parse_nats_url, publish_subject_error, subject_of
+from pillarbox.brokers.ordering import (
+    INTERNAL_TIMEOUT_FRACTION,
+    STOP_SENDING_FRACTION,
+    QueuedBatch,
+    QueuedMessage,
+    SendQueue,
+)
+from pillarbox.brokers.publishing import (
+    BrokerIdentity,
+    Confirmed,
+    InFlightBatch,
+    Outcome,
+    PublisherCapabilities,
+    Rejected,
+    Unavailable,
+    Unknown,
+    check_not_forked,
+)
 from pillarbox.brokers.url import format_addresses
-from pillarbox.errors import BrokerUnavailableError, UsedAfterForkError
+from pillarbox.errors import BrokerUnavailableError, PillarboxError
 from pillarbox.events.message import Message
+from pillarbox.logs import get_logger
 
-_SPARE: Final = 0.95
-"""Of the deadline: batches end a little before their callers give up, so that every message gets its own reason."""
+_log = get_logger("pillarbox.brokers.nats")
+
+WINDOW_MESSAGES: Final = 1_000
+WINDOW_BYTES: Final = 16 * 1024 * 1024
+"""The in-flight limits. Higher limits are not faster, and a lost connection makes every in-flight outcome unknown."""
+
+NO_RESPONDERS: Final = "503"
+_MAX_SUBJECTS_TO_DIAGNOSE: Final = 20
+
+
+class InFlightMessage(NamedTuple):
+    """A message that was sent and has no response yet."""
+
+    queued: QueuedMessage
+    subject: str
+    size: int
+
+
+class PublisherSession:
+    """Owns the connection, reconnects on demand, and sends batches. All methods run on the event loop's thread.
+
+    A batch is abandoned after ``deadline`` seconds.
+    """
+
+    def __init__(self, url: NatsUrl, *, deadline: float, on_connected: Callable[[Connection], None]) -> None:
+        self._on_connected = on_connected
+        self._url = url
+        self._deadline = deadline
+        self._connect_seconds = min(5.0, deadline / (2 * len(url.hosts)))
+        self._queue = SendQueue()
+        self._connection: Connection | None = None
+        self._connecting = asyncio.Lock()
+        self._inbox = ""
+        self._first_server = 0
+        self._token = 0
+        self._in_flight: dict[int, InFlightMessage] = {}
+        self._in_flight_bytes = 0
+        self._wake = asyncio.Event()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._undiagnosed: dict[str, list[InFlightMessage]] = {}
+        self._sender: asyncio.Task[None] | None = None
+
+    async def open(self) -> None:
+        """Connect now, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
+        await self._connected()
+
+    def begin(self, batch: QueuedBatch) -> None:
+        """Send the messages of a batch."""
+        loop = asyncio.get_running_loop()
+        batch.timers = [
+            loop.call_later(self._deadline * STOP_SENDING_FRACTION, self._stop_sending, batch),
+            loop.call_later(self._deadline, self._expire, batch),
+        ]
+        self._queue.begin(batch)
+        if self._sender is None or self._sender.done():
+            self._sender = self._spawn(self._send_all())
+        self._wake.set()
+
+    async def close(self) -> None:
+        """Close the connection. In-flight messages get the outcome ``Unknown``."""
+        if self._sender is not None:
+            self._sender.cancel()
+        self._abandon_in_flight("the publisher was closed")
+        self._fail_all(Unavailable("the publisher was closed"))
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            await connection.shut_down()
+
+    # Sending
+
+    async def _send_all(self) -> None:
+        this_task = asyncio.current_task()
+        while self._sender is this_task:  # the client may swallow a cancellation
+            await self._wake.wait()
+            self._wake.clear()
+            while self._sender is this_task and self._has_room and (queued := self._queue.next_message()) is not None:
+                try:
+                    await self._send(queued)
+                except asyncio.CancelledError:
+                    self._queue.fail(queued, Unavailable("not sent: the connection was lost"))
+                    raise
+
+    @property
+    def _has_room(self) -> bool:
+        return len(self._in_flight) < WINDOW_MESSAGES and self._in_flight_bytes < WINDOW_BYTES
+
+    async def _send(self, queued: QueuedMessage) -> None:
+        message = queued.message
+        subject = subject_of(message)
+        if (subject_error := publish_subject_error(subject)) is not None:
+            self._queue.fail(queued, Rejected(subject_error, permanent=True))
+            return
+        try:
+            connection = await self._connected()
+        except PillarboxError as error:
+            self._fail_all(Unavailable(error.message))  # otherwise each message would wait for a connection in turn
+            return
+        if queued.batch.outcomes[queued.position] is not None:
+            return  # the batch expired while connecting
+        headers = publish_headers(message, subject, self._url)
+        size = encoded_size(headers) + len(message.payload)
+        if size > connection.max_payload:
+            self._queue.fail(queued, too_large(size, connection.max_payload))
+            return
+        await self._publish(connection, InFlightMessage(queued, subject, size), headers)
+
+    async def _publish(self, connection: Connection, sent: InFlightMessage, headers: dict[str, str]) -> None:
+        self._token += 1
+        token = self._token
+        self._in_flight[token] = sent
+        self._in_flight_bytes += sent.size
+        payload, reply = sent.queued.message.payload, f"{self._inbox}{token}"
+        try:
+            await connection.publish(sent.subject, payload, reply=reply, headers=headers)
+        except (nats.errors.BadSubjectError, nats.errors.BadHeaderError) as error:
+            self._complete(token, Rejected(f"cannot be written: {describe_error(error)}", permanent=True))
+        except CLIENT_ERRORS as error:  # raised before any part of the message is written
+            self._complete(token, Unavailable(f"not sent: {describe_error(error)}"))
+            self._drop_connection(connection, describe_error(error))
+
+    # Responses
+
+    async def _on_response(self, response: Msg) -> None:
+        token = int(response.subject.rpartition(".")[2])
+        sent = self._in_flight.get(token)
+        if sent is None:
+            return  # a late response for a message that already has an outcome
+        if response.headers and response.headers.get("Status") == NO_RESPONDERS:
+            self._pop_in_flight(token)
+            self._diagnose_later(sent)
+            return
+        try:
+            ack = json.loads(response.data)
+        except ValueError:
+            ack = {}
+        sent.queued.batch.responses += 1
+        self._complete(token, classify_ack(ack, sent.subject))
+
+    def _complete(self, token: int, outcome: Outcome) -> None:
+        sent = self._pop_in_flight(token)
+        if sent is not None:
+            self._apply_outcome(sent, outcome)
+
+    def _apply_outcome(self, sent: InFlightMessage, outcome: Outcome) -> None:
+        if isinstance(outcome, Confirmed):
+            self._queue.confirm(sent.queued, outcome)
+        elif isinstance(outcome, Rejected) and outcome.route_wide and not sent.queued.message.routing_key:
+            self._queue.fail(sent.queued, outcome._replace(destination_wide=True))  # its subject is the destination
+        else:
+            self._queue.fail(sent.queued, outcome)
+        self._wake.set()
+
+    def _pop_in_flight(self, token: int) -> InFlightMessage | None:
+        sent = self._in_flight.pop(token, None)
+        if sent is not None:
+            self._in_flight_bytes -= sent.size
+            self._wake.set()
+        return sent
+
+    def _on_violation(self, text: str) -> None:
+        """Reject the messages that a permission error names, in lower case. They will never get a response."""
+        for token, sent in list(self._in_flight.items()):
+            if f'"{sent.subject.lower()}"' in text:
+                self._complete(token, forbidden(text))
+
+    # Subjects without responders
+
+    def _diagnose_later(self, sent: InFlightMessage) -> None:
+        waiting = self._undiagnosed.setdefault(sent.subject, [])
+        waiting.append(sent)
+        if len(waiting) == 1:
+            self._spawn(self._diagnose(sent.subject))
+
+    async def _diagnose(self, subject: str) -> None:
+        outcome = await self._explain_no_responders(subject)
+        for sent in self._undiagnosed.pop(subject, []):
+            sent.queued.batch.responses += 1
+            self._apply_outcome(sent, outcome)
+
+    async def _explain_no_responders(self, subject: str) -> Outcome:
+        connection = self._connection
+        if connection is None:
+            return Unavailable("the connection was lost")
+        try:
+            response = await connection.api_request("STREAM.NAMES", {"subject": subject}, min(2.0, self._deadline / 4))
+        except PillarboxError as error:
+            return Unavailable(error.message, broker_reachable=not connection.ended.is_set())
+        return no_leader(subject) if response.get("streams") else no_stream(subject)
+
+    # Timeouts
+
+    def _stop_sending(self, batch: QueuedBatch) -> None:
+        if not batch.pending:
+            return
+        if batch.responses:  # many messages with one key can exceed the deadline even on a healthy server
+            self._queue.stop_sending(batch)
+        self._spawn(self._check_silence(batch))
+
+    async def _check_silence(self, batch: QueuedBatch) -> None:
+        """Find out why responses are missing: the server is down, or a subject has plain subscribers but no stream."""
+        connection = self._connection
+        if connection is None:
+            return
+        try:
+            async with asyncio.timeout(self._deadline * 0.2):
+                await connection.flush()
+                subjects = {sent.subject for sent in self._in_flight.values() if sent.queued.batch is batch}
+                for subject in sorted(subjects)[:_MAX_SUBJECTS_TO_DIAGNOSE]:
+                    outcome = await self._explain_no_responders(subject)
+                    if isinstance(outcome, Rejected):
+                        self._fail_in_flight(batch, outcome, subject)
+        except CLIENT_ERRORS as error:
+            self._drop_connection(connection, f"no answer: {describe_error(error)}")
+
+    def _expire(self, batch: QueuedBatch) -> None:
+        if not batch.pending:
+            return
+        timeout_reason = f"no acknowledgement within {self._deadline:g} s"
+        reachable = self._connection is not None  # _check_silence drops a connection that does not respond
+        self._fail_in_flight(batch, Unknown(timeout_reason, destination_healthy=False, broker_reachable=reachable))
+        self._queue.fail_remaining(batch, Unavailable(f"not sent within {self._deadline:g} s"))
+        self._wake.set()
+
+    def _fail_in_flight(self, batch: QueuedBatch, outcome: Outcome, subject: str | None = None) -> None:
+        for token, sent in list(self._in_flight.items()):
+            if sent.queued.batch is batch and subject in (None, sent.subject):
+                self._complete(token, outcome)
+
+    def _fail_all(self, outcome: Outcome) -> None:
+        for batch in list(self._queue.batches):
+            self._queue.fail_remaining(batch, outcome)
+
+    # The connection
+
+    async def _connected(self) -> Connection:
+        async with self._connecting:
+            connection = self._connection
+            if connection is not None and not connection.ended.is_set():
+                return connection
+            if connection is not None:
+                self._drop_connection(
+                    connection, describe_error(connection.failure or OSError("the connection was lost"))
+                )
+            connection = await connect(
+                self._url,
+                "pillarbox relay",
+                first=self._first_server,
+                seconds=self._connect_seconds,
+                on_violation=self._on_violation,
+            )
+            self._on_connected(connection)
+            self._inbox = f"{connection.new_inbox()}."
+            await connection.subscribe(f"{self._inbox}*", cb=self._on_response)
+            self._connection = connection
+            self._spawn(self._watch(connection))
+            return connection
+
+    async def _watch(self, connection: Connection) -> None:
+        await connection.ended.wait()
+        self._drop_connection(connection, describe_error(connection.failure or OSError("the server closed it")))
+
+    def _drop_connection(self, connection: Connection, reason: str) -> None:
+        if connection is not self._connection:
+            return
+        self._connection = None
+        self._first_server += 1  # another server of the cluster may be available
+        connection.abort()
+        _log.warning("NATS at %s: the connection was lost: %s", self._url.redacted, reason)
+        self._abandon_in_flight(f"the connection was lost: {reason}")
+        if self._sender is not None and self._sender is not asyncio.current_task():
+            # The sender may be stuck in the client, which waits forever for a full socket buffer to drain.
+            self._sender.cancel()
+            self._sender = self._spawn(self._send_all())
+
+    def _abandon_in_flight(self, text: str) -> None:
+        """Give in-flight messages the outcome ``Unknown``. Unsent messages stay queued for the next connection."""
+        abandoned, self._in_flight, self._in_flight_bytes = list(self._in_flight.values()), {}, 0
+        for sent in abandoned:
+            self._queue.fail(sent.queued, Unknown(text, destination_healthy=False))
+        self._wake.set()
+
+    def _spawn(self, coroutine: Any) -> asyncio.Task[None]:
+        task: asyncio.Task[None] = asyncio.get_running_loop().create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        with suppress(asyncio.CancelledError):
+            if (error := task.exception()) is not None:
+                _log.error("NATS at %s: %r", self._url.redacted, error, exc_info=error)
 
 
 class NatsPublisher:
     """Publishes each message to the subject that its destination names, and waits for its stream's acknowledgement.
 
-    Streams are not made: a subject that none has is refused as a missing topic is. The event's id and subject are the
-    message's id, by which the server drops what comes twice within the stream's duplicate window. ``deadline``
-    (seconds) bounds each publish. Safe between threads; not across a fork (PB-028).
+    The publisher does not create streams, so a subject without a stream is rejected. The message ID consists of the
+    event ID and the subject, which lets the server discard duplicates within the stream's duplicate window.
+    ``deadline`` limits each ``publish`` call, in seconds. The publisher is thread-safe, but cannot be used after a fork
+    (PB-028).
     """
 
     capabilities = PublisherCapabilities(scheme="nats", positions=True, headers=True, one_in_flight_per_key=True)
@@ -38,25 +361,25 @@ class NatsPublisher:
         self._identity = BrokerIdentity("nats", format_addresses(url.hosts))
         self._lock = threading.Lock()
         self._loop: LoopThread | None = None
-        self._session: Session | None = None
+        self._session: PublisherSession | None = None
 
     @classmethod
     def from_url(cls, url: str, *, deadline: float) -> NatsPublisher:
-        """``nats://user:password@host:4222``; several hosts, parted by commas, are tried in turn. See :mod:`.url`."""
+        """Create a publisher from ``nats://user:password@host:4222``. Comma-separated hosts are tried in turn."""
         return cls(parse_nats_url(url), deadline=deadline)
 
     def open(self) -> None:
         """Connect, or raise BrokerUnavailableError (PB-005) or AccessDeniedError (PB-008)."""
-        loop, session = self._living()
+        loop, session = self._ensure_session()
         try:
-            loop.ask(session.open(), self._deadline)
+            loop.run(session.open(), self._deadline)
         except TimeoutError as error:
             raise BrokerUnavailableError(
                 f"NATS at {self._url.redacted} does not answer within {self._deadline:g} s."
             ) from error
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiablePublisher. The cluster ID is the configured name of the cluster or of the single server."""
+        """Return the addresses. The cluster ID is the configured name of the cluster or of the single server."""
         return self._identity
 
     def _on_connected(self, connection: Connection) -> None:
@@ -64,7 +387,7 @@ class NatsPublisher:
         self._identity = self._identity._replace(cluster_id=name, version=version)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Send the next message of an ordering key only when the one before is acknowledged; keys are pipelined."""
+        """Publish the messages and wait for their outcomes. Each ordering key has one message in flight."""
         if not messages:
             return []
         batch = self._begin(messages, unordered)
@@ -72,28 +395,28 @@ class NatsPublisher:
         return batch.results()
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
-        """The same, without waiting; the next call's messages stand behind those of this one."""
+        """Start publishing a batch without waiting. Its messages follow those of earlier batches with the same key."""
         batch = self._begin(messages, unordered)
         return lambda seconds: batch.results() if batch.done.wait(seconds) else None
 
-    def _begin(self, messages: Sequence[Message], unordered: Collection[int]) -> NatsBatch:
-        loop, session = self._living()
-        batch = NatsBatch(messages, unordered)
-        loop.tell(session.begin, batch)
+    def _begin(self, messages: Sequence[Message], unordered: Collection[int]) -> QueuedBatch:
+        loop, session = self._ensure_session()
+        batch = QueuedBatch(messages, unordered)
+        loop.call_soon(session.begin, batch)
         return batch
 
     def close(self) -> None:
-        """Close the connection; takes at most a few seconds."""
+        """Close the connection within a few seconds."""
         with self._lock:
             loop, session, self._loop, self._session = self._loop, self._session, None, None
         if loop is not None and session is not None:
             loop.stop(session.close())
 
-    def _living(self) -> tuple[LoopThread, Session]:
-        if os.getpid() != self._pid:
-            raise UsedAfterForkError("This NATS publisher was made in another process (before a fork).")
+    def _ensure_session(self) -> tuple[LoopThread, PublisherSession]:
+        check_not_forked(self._pid, "This NATS publisher")
         with self._lock:
             if self._loop is None or self._session is None:
                 self._loop = LoopThread("pillarbox-nats")
-                self._session = Session(self._url, deadline=self._deadline * _SPARE, on_connected=self._on_connected)
+                timeout = self._deadline * INTERNAL_TIMEOUT_FRACTION
+                self._session = PublisherSession(self._url, deadline=timeout, on_connected=self._on_connected)
             return self._loop, self._session

@@ -1,4 +1,4 @@
-"""Reading JetStream: pulls from the streams of the sources, passes messages on, and keeps them ours."""
+"""The NATS source. It pulls messages from JetStream durables, and reports progress until they are acknowledged."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ from nats.aio.msg import Msg
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.dead_letters import dead_letter_headers
 from pillarbox.brokers.loop_thread import ThreadedSource
-from pillarbox.brokers.nats.connection import FAILURES, Connection, connect, reason_of
-from pillarbox.brokers.nats.headers import read, read_losslessly
-from pillarbox.brokers.nats.own_streams import RETRY_STREAM, copy_id, dead_subject, put, retry_subject
-from pillarbox.brokers.nats.pulling import PREFETCH_BYTES, Puller
-from pillarbox.brokers.nats.server_consumers import Durable, Server
-from pillarbox.brokers.nats.unfinished import NatsDelivery, Unfinished
-from pillarbox.brokers.nats.url import parse_nats_url
+from pillarbox.brokers.nats.connection import Connection, connect
+from pillarbox.brokers.nats.dead_letters import copy_id, publish_copy
+from pillarbox.brokers.nats.durables import PREFETCH_BYTES, Durable, JetStreamApi, NatsDelivery, Puller, UnackedMessages
+from pillarbox.brokers.nats.errors import CLIENT_ERRORS, describe_error
+from pillarbox.brokers.nats.headers import unescape_headers, unescape_headers_losslessly
+from pillarbox.brokers.nats.url import (
+    RETRY_STREAM,
+    dead_letter_subject,
+    parse_nats_url,
+    retry_subject,
+    subject_syntax_error,
+)
 from pillarbox.brokers.retries import read_retry_headers, retry_headers, without_retry_headers
-from pillarbox.brokers.subjects import flaw
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, PillarboxError
 from pillarbox.events.message import KEY
 from pillarbox.logs import get_logger
@@ -33,28 +37,35 @@ Start = Literal["all", "new"]
 
 MAX_PREFETCH: Final = 10_000
 MAX_ACK_PENDING: Final = 20_000
-"""What all members of a consumer may hold together; the server's own default of 1,000 is ten of them."""
+"""The limit for all members of a consumer together. The server's default of 1,000 would be reached by a few members."""
 
-_SOON: Final = 0.005
-"""Seconds. A retry that is due so soon is not sent back to wait."""
+_DUE_TOLERANCE_SECONDS: Final = 0.005
+"""A retry that is due within this time is delivered immediately."""
 
-LOOK_SECONDS: Final = 1.0
-"""For so long after a look at them, the consumers at the server are taken to be the same ones."""
+DURABLE_CHECK_SECONDS: Final = 1.0
+"""The minimum interval between checks of whether a durable has been recreated."""
 
-_NOTICE_SECONDS: Final = 0.03
+_NAK_PAUSE_SECONDS: Final = 0.03
 _NAK, _PROGRESS = b"-NAK", b"+WPI"
 
 
 class NatsSource(ThreadedSource):
-    """Subjects, or patterns such as ``orders.*``, of JetStream streams at ``nats://host:port?stream=NAME``. The streams
-    must exist; the consumers at the server, and the streams ``pillarbox-dead`` and ``pillarbox-retry``, are made.
+    """Implements :class:`pillarbox.brokers.Source` for NATS JetStream.
 
-    ``prefetch`` is how many messages are held unacknowledged. ``ack_wait`` (seconds) is how long the messages of a
-    killed process stay with it; handlers may take longer. It counts, as ``start``, where the consumer is new: ``all``
-    reads what is there, ``new`` only what comes. ``deadline`` (seconds) bounds each wait for the server.
+    The durables and the streams ``pillarbox-dead`` and ``pillarbox-retry`` are created automatically. ``ack_wait`` and
+    ``start`` apply only when a durable is created.
+
+    Args:
+        url: ``nats://host:port?stream=NAME``.
+        consumer: The consumer's name.
+        sources: The subjects to read, or patterns such as ``orders.*``. Their streams must exist.
+        prefetch: The maximum number of unacknowledged messages.
+        ack_wait: The seconds until the messages of a killed process are redelivered. Handlers may take longer.
+        start: ``"all"`` reads the existing messages too. ``"new"`` reads only later ones.
+        deadline: The timeout of each request, in seconds.
     """
 
-    failures = FAILURES
+    client_errors = CLIENT_ERRORS
 
     def __init__(
         self,
@@ -68,108 +79,108 @@ class NatsSource(ThreadedSource):
         deadline: float = 5.0,
     ) -> None:
         if not 1 <= prefetch <= MAX_PREFETCH:
-            raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Give a number from 1 to {MAX_PREFETCH:,}.")
+            raise InvalidConsumerError(f"prefetch is {prefetch}.", fix=f"Use a number from 1 to {MAX_PREFETCH:,}.")
         if not 0.5 <= ack_wait <= 86_400:
-            raise InvalidConsumerError(f"ack_wait is {ack_wait:g} s.", fix="Give seconds from 0.5 to 86,400.")
+            raise InvalidConsumerError(f"ack_wait is {ack_wait:g} s.", fix="Use 0.5 to 86,400 seconds.")
         if start not in get_args(Start):
-            raise InvalidConsumerError(f"start is {start!r}.", fix="Say 'all' or 'new'.")
+            raise InvalidConsumerError(f"start is {start!r}.", fix="Use 'all' or 'new'.")
         for source in sources:
-            if (wrong := flaw(source)) is not None:
-                raise InvalidConsumerError(f"Nothing can be read from {source!r}: {wrong}.", fix="Correct `sources`.")
+            if (problem := subject_syntax_error(source)) is not None:
+                raise InvalidConsumerError(f"Nothing can be read from {source!r}: {problem}.", fix="Correct `sources`.")
         self._url = parse_nats_url(url)
         super().__init__(f"NATS at {self._url.redacted}", consumer, deadline)
         self._sources = tuple(sources)
         self._prefetch = prefetch
-        self._unfinished = Unfinished()
-        # What a consumer at the server is to be like where there is none of this name yet.
-        self._wanted = {
+        self._unacked = UnackedMessages()
+        # The configuration of new durables.
+        self._durable_config = {
             "ack_policy": "explicit",
             "ack_wait": int(ack_wait * 1e9),
-            "max_deliver": -1,  # how often is for the consumer to say, and the server tells nobody
+            "max_deliver": -1,  # the consumer limits retries itself, and the server would drop messages silently
             "max_ack_pending": MAX_ACK_PENDING,
             "deliver_policy": start,
             "replay_policy": "instant",
         }
         self._connection: Connection | None = None
         self._durables: list[Durable] = []
-        self._made: dict[tuple[str, str], str] = {}  # by stream and durable, as it was at the last look
-        self._looked_at: dict[tuple[str, str], float] = {}
+        self._durable_created: dict[tuple[str, str], str] = {}  # the last known creation time, by stream and durable
+        self._checked_at: dict[tuple[str, str], float] = {}
         self._pullers: list[Puller] = []
         self._attempt = 0
         self._closing = False
 
     def poll(self, timeout: float, limit: int) -> list[IncomingMessage]:
-        """What has arrived; deliveries go on in the other thread, which also keeps them ours."""
+        """Return the received messages whose ``ack_wait`` has not expired."""
         return [incoming for incoming in super().poll(timeout, limit) if self.owns(incoming)]
 
     def owns(self, incoming: IncomingMessage) -> bool:
-        """False once the server has not heard of it for its ack_wait: it comes again, perhaps elsewhere."""
-        return self._unfinished.owns(_delivery(incoming))
+        """Return False if the message's ``ack_wait`` has expired. The server then redelivers it to any member."""
+        return self._unacked.owns(_delivery_of(incoming))
 
     def acknowledge(self, done: Sequence[IncomingMessage]) -> None:
-        """Tell the server that they are finished."""
-        self.ask(self._acknowledge([_delivery(incoming) for incoming in done]))
+        """Acknowledge the messages and wait until the server has received the acknowledgements."""
+        self.run_in_loop(self._acknowledge([_delivery_of(incoming) for incoming in done]))
 
     def dead_letter(self, incoming: IncomingMessage, reason: str, attempts: int) -> None:
-        """Publish a copy to the stream of dead letters, acknowledged."""
-        added = dead_letter_headers(incoming, self.consumer, _delivery(incoming).original, reason, attempts)
-        self._copy(dead_subject(incoming.source, self.consumer), incoming, added)
+        """Publish a copy to the dead-letter stream and wait for its acknowledgement."""
+        added = dead_letter_headers(incoming, self.consumer, _delivery_of(incoming).original, reason, attempts)
+        self._copy(dead_letter_subject(incoming.source, self.consumer), incoming, added)
 
     def retry_later(self, incoming: IncomingMessage, seconds: float, reason: str, attempts: int) -> None:
-        """Publish a copy to the retry stream, likewise. The server gives it out, and is told how long to wait."""
-        added = retry_headers(_delivery(incoming).original, seconds, reason, attempts)
+        """Publish a copy to the retry stream. If it is delivered too early, it is returned with a delayed NAK."""
+        added = retry_headers(_delivery_of(incoming).original, seconds, reason, attempts)
         self._copy(retry_subject(incoming.source, self.consumer), incoming, added)
 
     def _copy(self, subject: str, incoming: IncomingMessage, added: Sequence[tuple[str, str]]) -> None:
-        self.ask(self._put(subject, incoming, dict(added)))
+        self.run_in_loop(self._publish_copy(subject, incoming, dict(added)))
 
-    # In the loop ------------------------------------------------------------------------------------------------------
+    # The following methods run on the loop's thread.
 
-    async def _put(self, subject: str, incoming: IncomingMessage, added: dict[str, str]) -> None:
+    async def _publish_copy(self, subject: str, incoming: IncomingMessage, added: dict[str, str]) -> None:
         if self._connection is None:
             raise BrokerUnavailableError("The connection to NATS is lost.")
-        delivery = _delivery(incoming)
-        name, headers = copy_id(subject, delivery), read_losslessly(delivery.headers)
+        delivery = _delivery_of(incoming)
+        name, headers = copy_id(subject, delivery), unescape_headers_losslessly(delivery.headers)
         if delivery.stream == RETRY_STREAM:
             headers = without_retry_headers(headers)
-        await put(self._connection, subject, incoming.body, headers, added, msg_id=name, seconds=self.deadline)
+        await publish_copy(self._connection, subject, incoming.body, headers, added, msg_id=name, seconds=self.deadline)
 
     async def _acknowledge(self, deliveries: Sequence[NatsDelivery]) -> None:
-        """Tell the server that these are finished, and wait until it has read that; BrokerUnavailableError when it has not.
-
-        Also of one that was given to somebody else meanwhile: its effect is committed.
-        """
+        # Also acknowledge messages that have been redelivered to another member: their transaction has committed.
         for delivery in deliveries:
-            self._unfinished.release(delivery)
+            self._unacked.release(delivery)
         for puller in self._pullers:
-            puller.look()  # there may be room for more
+            puller.wake()
         connection = self._connection
         if connection is None or connection.ended.is_set():
             raise BrokerUnavailableError("The connection to NATS was lost before the acknowledgement.")
         try:
             async with asyncio.timeout(self.deadline):
-                await self._look_again(connection, deliveries)
-                for delivery in filter(self._is_known, deliveries):
+                await self._refresh_creation_times(connection, deliveries)
+                for delivery in filter(self._is_from_current_durable, deliveries):
                     await connection.publish(delivery.reply)
                 await connection.flush()
-        except FAILURES as error:
-            raise BrokerUnavailableError(f"The acknowledgement did not reach NATS: {reason_of(error)}.") from error
+        except CLIENT_ERRORS as error:
+            raise BrokerUnavailableError(f"The acknowledgement did not reach NATS: {describe_error(error)}.") from error
 
-    def _is_known(self, delivery: NatsDelivery) -> bool:
-        """False for one of a consumer that was made again since, perhaps with its stream. It is finished here without a
-        word: the server would take that for the new message of the same sequence, which nobody has applied yet."""
-        return self._made[delivery.stream, delivery.durable] == delivery.made
+    def _is_from_current_durable(self, delivery: NatsDelivery) -> bool:
+        """Return False if the message's durable has been recreated since its delivery, possibly with its stream.
 
-    async def _look_again(self, connection: Connection, deliveries: Sequence[NatsDelivery]) -> None:
-        """A member that is full asks for no messages, and so is not told when its consumer is deleted."""
-        server = Server(connection, self._url, self.deadline / 10)
-        for durable in {(one.stream, one.durable) for one in deliveries}:
-            if time.monotonic() - self._looked_at.get(durable, 0.0) >= LOOK_SECONDS:
-                with suppress(PillarboxError, *FAILURES):  # an API that is busy must not hold acknowledgements up
-                    self._made[durable] = await server.made(*durable) or self._made[durable]
-                self._looked_at[durable] = time.monotonic()
+        Such a message must not be acknowledged. The server would apply that to a new, unprocessed message with the same
+        sequence number.
+        """
+        return self._durable_created[delivery.stream, delivery.durable] == delivery.durable_created
 
-    # Setting up -------------------------------------------------------------------------------------------------------
+    async def _refresh_creation_times(self, connection: Connection, deliveries: Sequence[NatsDelivery]) -> None:
+        """Check for recreated durables. A member with a full buffer does not pull, so it would not notice them."""
+        api = JetStreamApi(connection, self._url, self.deadline / 10)
+        for durable in {(delivery.stream, delivery.durable) for delivery in deliveries}:
+            if time.monotonic() - self._checked_at.get(durable, 0.0) >= DURABLE_CHECK_SECONDS:
+                with suppress(PillarboxError, *CLIENT_ERRORS):  # a busy API must not delay acknowledgements
+                    self._durable_created[durable] = await api.created_at(*durable) or self._durable_created[durable]
+                self._checked_at[durable] = time.monotonic()
+
+    # Subscribing
 
     async def subscribe(self) -> None:
         connection = await connect(
@@ -177,131 +188,143 @@ class NatsSource(ThreadedSource):
         )
         self._attempt += 1
         try:
-            self._durables = await self._find_durables(Server(connection, self._url, self.deadline))
+            self._durables = await self._find_durables(JetStreamApi(connection, self._url, self.deadline))
         except BaseException:
-            await connection.farewell()
+            await connection.shut_down()
             raise
-        self._made |= {(one.stream, one.name): one.made for one in self._durables}
+        self._durable_created |= {(durable.stream, durable.name): durable.created for durable in self._durables}
         self._connection = connection
 
-    async def _find_durables(self, server: Server) -> list[Durable]:
-        streams = {source: await server.stream_of(source) for source in self._sources}
-        await server.own_streams(max([await server.replicas_of(stream) for stream in set(streams.values())]))
-        # A message that waits there for its time is pending; they must not use up what may be.
-        retry = {**self._wanted, "max_ack_pending": -1, "deliver_policy": "all"}
-        found = [await server.durable(at, self.consumer, source, self._wanted) for source, at in streams.items()]
-        return found + [await server.durable(RETRY_STREAM, self.consumer, source, retry) for source in streams]
+    async def _find_durables(self, api: JetStreamApi) -> list[Durable]:
+        streams = {source: await api.stream_of(source) for source in self._sources}
+        await api.ensure_consumer_streams(max([await api.replicas_of(stream) for stream in set(streams.values())]))
+        # Retries that are waiting for their due time count as pending, so the retry durables must have no limit.
+        retry_config = {**self._durable_config, "max_ack_pending": -1, "deliver_policy": "all"}
+        targets = [(stream, source, self._durable_config) for source, stream in streams.items()]
+        targets += [(RETRY_STREAM, source, retry_config) for source in streams]
+        return [await api.ensure_durable(stream, self.consumer, source, config) for stream, source, config in targets]
 
-    async def until_lost(self) -> str:
+    async def receive_until_lost(self) -> str:
         connection = self._connection
         assert connection is not None
-        self._pullers = [self._puller(connection, durable) for durable in self._durables]
-        works: list[asyncio.Task[None]] = [asyncio.ensure_future(puller.run()) for puller in self._pullers]
-        works.append(asyncio.ensure_future(self._keep(connection)))
+        self._pullers = [self._create_puller(connection, durable) for durable in self._durables]
+        tasks: list[asyncio.Task[None]] = [asyncio.ensure_future(puller.run()) for puller in self._pullers]
+        tasks.append(asyncio.ensure_future(self._report_progress(connection)))
         lost: asyncio.Task[bool] = asyncio.ensure_future(connection.ended.wait())
         try:
-            await asyncio.wait([*works, lost], return_when=asyncio.FIRST_COMPLETED)
-            for work in works:
-                if work.done():
-                    work.result()
-            return reason_of(connection.failure or OSError())
+            await asyncio.wait([*tasks, lost], return_when=asyncio.FIRST_COMPLETED)
+            for task in tasks:
+                if task.done():
+                    task.result()
+            return describe_error(connection.failure or OSError())
         finally:
             self._pullers = []
-            for task in (*works, lost):
-                task.cancel()
-            # A puller lets what is on its way arrive first.
-            await asyncio.wait([*works, lost], timeout=2.0)
+            for future in (*tasks, lost):
+                future.cancel()
+            # Give the pullers time to receive the messages that are in transit.
+            await asyncio.wait([*tasks, lost], timeout=2.0)
 
-    def _puller(self, connection: Connection, durable: Durable) -> Puller:
+    def _create_puller(self, connection: Connection, durable: Durable) -> Puller:
         async def deliver(message: Msg) -> None:
             await self._on_message(connection, durable, message)
 
         share = max(1, self._prefetch // len(self._sources))
 
-        def room() -> int:
-            if self._closing or self._unfinished.size >= PREFETCH_BYTES:
+        def free_slots() -> int:
+            if self._closing or self._unacked.size >= PREFETCH_BYTES:
                 return 0
-            return max(0, share - self._unfinished.count(durable.stream, durable.name))
+            return max(0, share - self._unacked.count(durable.stream, durable.name))
 
-        return Puller(connection, durable.stream, durable.name, most=share, room=room, deliver=deliver)
+        return Puller(
+            connection, durable.stream, durable.name, max_messages=share, free_slots=free_slots, deliver=deliver
+        )
 
-    # Messages ---------------------------------------------------------------------------------------------------------
+    # Receiving messages
 
     async def _on_message(self, connection: Connection, durable: Durable, message: Msg) -> None:
-        headers = read(message.headers)
-        facts = message.metadata
-        made, stored = self._made[durable.stream, durable.name], facts.timestamp.timestamp()
+        headers = unescape_headers(message.headers)
+        metadata = message.metadata
+        created, stored_at = self._durable_created[durable.stream, durable.name], metadata.timestamp.timestamp()
         delivery = NatsDelivery(
-            durable.stream, durable.name, facts.sequence.stream, message.reply, "", made, stored, message.headers
+            durable.stream,
+            durable.name,
+            metadata.sequence.stream,
+            message.reply,
+            "",
+            created,
+            stored_at,
+            message.headers,
         )
         attempts, due = 0, 0.0
-        if durable.retries:
-            waited = read_retry_headers(headers)
-            left = waited.due - time.time()
-            if left > _SOON:
-                await connection.publish(message.reply, _NAK + b" " + json.dumps({"delay": int(left * 1e9)}).encode())
+        if durable.reads_retries:
+            retry = read_retry_headers(headers)
+            remaining = retry.due - time.time()
+            if remaining > _DUE_TOLERANCE_SECONDS:
+                await connection.publish(
+                    message.reply, _NAK + b" " + json.dumps({"delay": int(remaining * 1e9)}).encode()
+                )
                 return
-            headers, attempts, due = without_retry_headers(headers), waited.attempts, waited.due
-            delivery = delivery._replace(before=waited.position)
-        self._unfinished.take(delivery, durable.ack_wait, len(message.data))
-        redelivered = facts.num_delivered > 1 and not durable.retries
+            headers, attempts, due = without_retry_headers(headers), retry.attempts, retry.due
+            delivery = delivery._replace(original_position=retry.position)
+        self._unacked.add(delivery, durable.ack_wait, len(message.data))
+        redelivered = metadata.num_delivered > 1 and not durable.reads_retries
         key = headers.get(KEY)
         self.deliver(IncomingMessage(durable.source, headers, message.data, key, delivery, redelivered, attempts, due))
 
-    async def _keep(self, connection: Connection) -> None:
-        """Tell the server of all that is held, three times within the time that it waits."""
+    async def _report_progress(self, connection: Connection) -> None:
+        """Report all unacknowledged messages as in progress, three times per ``ack_wait``."""
         wait = min(durable.ack_wait for durable in self._durables)
-        while True:  # at once after a reconnect, which took some of the time
-            if held := self._unfinished.all():
+        while True:  # report first and sleep afterwards, because a reconnect has already used some of the time
+            if unacked := self._unacked.snapshot():
                 since = time.monotonic()
                 async with asyncio.timeout(wait / 3):
-                    for delivery in filter(self._is_known, held):
+                    for delivery in filter(self._is_from_current_durable, unacked):
                         await connection.publish(delivery.reply, _PROGRESS)
-                    await connection.flush()  # its answer comes after the server has read what was before it
-                self._unfinished.extend(held, since)
+                    await connection.flush()  # returns after the server has read the reports
+                self._unacked.extend(unacked, since)
             await asyncio.sleep(wait / 3)
 
-    # Leaving ----------------------------------------------------------------------------------------------------------
+    # Closing
 
     async def unsubscribe(self) -> None:
-        """What is not finished goes to others at once, in order, and not only when the server has waited for it."""
+        """Return the unacknowledged messages, so that other members receive them immediately and in order."""
         self._closing = True
         connection = self._connection
-        held = self._unfinished.all()
-        if connection is not None and not connection.ended.is_set() and held:
+        unacked = self._unacked.snapshot()
+        if connection is not None and not connection.ended.is_set() and unacked:
             try:
                 async with asyncio.timeout(1.0):
-                    # The server still knows the requests that nobody listens to any more. It notices with the first
-                    # message that comes back, and puts that one behind those that have come back by then.
-                    firsts = {(one.stream, one.durable): one for one in reversed(held)}.values()
-                    await self._refuse(connection, firsts)
-                    await asyncio.sleep(_NOTICE_SECONDS)
-                    await self._refuse(connection, [one for one in held if one not in firsts])
-            except FAILURES as error:
+                    # The server still has this member's closed pull requests. It notices that when it redelivers the
+                    # first message, and requeues that one behind the others. So return the oldest first, and pause.
+                    oldest = {(delivery.stream, delivery.durable): delivery for delivery in reversed(unacked)}.values()
+                    await self._nak(connection, oldest)
+                    await asyncio.sleep(_NAK_PAUSE_SECONDS)
+                    await self._nak(connection, [delivery for delivery in unacked if delivery not in oldest])
+            except CLIENT_ERRORS as error:
                 _log.warning(
-                    "consumer %s: %d messages come again when NATS has waited for them: %s",
+                    "consumer %s: %d messages will be redelivered only after their ack_wait: %s",
                     self.consumer,
-                    len(held),
-                    reason_of(error),
+                    len(unacked),
+                    describe_error(error),
                 )
-        for delivery in held:
-            self._unfinished.release(delivery)
-        await self.leave()
+        for delivery in unacked:
+            self._unacked.release(delivery)
+        await self.disconnect()
 
-    async def _refuse(self, connection: Connection, deliveries: Iterable[NatsDelivery]) -> None:
-        for delivery in filter(self._is_known, deliveries):
+    async def _nak(self, connection: Connection, deliveries: Iterable[NatsDelivery]) -> None:
+        for delivery in filter(self._is_from_current_durable, deliveries):
             await connection.publish(delivery.reply, _NAK)
         await connection.flush()
 
-    async def leave(self) -> None:
+    async def disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
-            await connection.farewell()
+            await connection.shut_down()
 
-    def explain(self, error: Exception) -> PillarboxError:
-        return BrokerUnavailableError(f"NATS at {self._url.redacted}: {reason_of(error)}.")
+    def translate_error(self, error: Exception) -> PillarboxError:
+        return BrokerUnavailableError(f"NATS at {self._url.redacted}: {describe_error(error)}.")
 
 
-def _delivery(incoming: IncomingMessage) -> NatsDelivery:
+def _delivery_of(incoming: IncomingMessage) -> NatsDelivery:
     assert isinstance(incoming.position, NatsDelivery)
     return incoming.position

@@ -1,32 +1,43 @@
-"""``nats://`` URLs."""
+"""Parses ``nats://`` URLs, and builds and validates subjects. This module does not import the client library."""
 
 from __future__ import annotations
 
 import ssl
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from pillarbox.brokers.url import (
     PASSWORD_FILE,
     TLS_OPTIONS,
     Reloading,
+    format_host,
     load_password,
     load_tls_context,
     parse_bool_option,
     parse_broker_url,
     refuse_tls_options,
+    refuse_unknown_options,
 )
 from pillarbox.errors import InvalidUrlError
+from pillarbox.events.message import Message
 
 EXAMPLE: Final = "nats://user:password@host:4222"
 OPTIONS: Final = ("stream", "deduplicate", "tls", PASSWORD_FILE, *TLS_OPTIONS)
-_NO_NAME: Final = frozenset(" \t\r\n.*>/\\")
+_INVALID_NAME_CHARACTERS: Final = frozenset(" \t\r\n.*>/\\")
 
 
 class NatsUrl(NamedTuple):
-    """Where to connect: the servers of one cluster, tried in turn. ``shown`` has no password.
+    """A parsed NATS URL.
 
-    ``token`` is a user without password. ``stream``: the one that must take what is published, and that consumers read;
-    None: whichever has the subject. ``deduplicate``: the event's id goes to the server as the message's.
+    Attributes:
+        hosts: The servers of one cluster, which are tried in turn.
+        user: The user name, if the URL also has a password.
+        secret: The password, which may come from a file.
+        token: The authentication token. A user name without a password is a token.
+        context: The TLS context, or None for a plain-text connection.
+        stream: The stream to publish to and read from. None means whichever stream has the subject.
+        deduplicate: Send the event ID as the message ID, so that the server discards duplicates.
+        redacted: The URL without credentials and options, for messages.
     """
 
     hosts: tuple[tuple[str, int], ...]
@@ -43,36 +54,32 @@ class NatsUrl(NamedTuple):
 
     @property
     def password(self) -> str | None:
-        """As it is now."""
+        """The current password."""
         return self.secret.current()
 
     @property
     def tls(self) -> ssl.SSLContext | None:
-        """With the certificates as they are now."""
+        """The TLS context with the current certificates."""
         return None if self.context is None else self.context.current()
 
     def address(self, number: int) -> str:
-        """The server with this number, counted round and round, as the client wants it."""
+        """Return the URL of a server. ``number`` wraps around the list of hosts."""
         host, port = self.hosts[number % len(self.hosts)]
-        return f"nats://{f'[{host}]' if ':' in host else host}:{port}"
+        return f"nats://{format_host(host)}:{port}"
 
 
 def parse_nats_url(url: str) -> NatsUrl:
-    """Read the URL. Options: ``stream=NAME``; ``deduplicate=no``; ``tls=yes``, and with it or instead of it the files
-    ``ca``, ``cert``, ``key``, and ``verify=no``. InvalidUrlError (PB-002) says what is wrong."""
+    """Parse the URL, or raise InvalidUrlError. docs/nats.md describes the options."""
     parts = parse_broker_url(url, example=EXAMPLE, default_port=4222)
-    if unknown := sorted(set(parts.options) - set(OPTIONS)):
-        raise InvalidUrlError(
-            f"{parts.redacted} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
-        )
+    refuse_unknown_options(parts, OPTIONS)
     if parts.path:
         raise InvalidUrlError(
-            f"{parts.redacted} has a path.", fix=f"Write it as e.g. {EXAMPLE}; a stream is ?stream=NAME."
+            f"{parts.redacted} has a path.", fix=f"Use a URL such as {EXAMPLE}. To select a stream, add ?stream=NAME."
         )
     stream = parts.options.get("stream")
-    if stream is not None and (not stream or not _NO_NAME.isdisjoint(stream)):
+    if stream is not None and (not stream or not _INVALID_NAME_CHARACTERS.isdisjoint(stream)):
         raise InvalidUrlError(
-            f"{parts.redacted}: {stream!r} cannot be a stream's name.", fix="Name it as `nats stream ls` does."
+            f"{parts.redacted}: {stream!r} is not a valid stream name.", fix="Use a name that `nats stream ls` lists."
         )
     secure = parse_bool_option(parts, "tls", default=any(name in parts.options for name in TLS_OPTIONS))
     if not secure:
@@ -89,3 +96,111 @@ def parse_nats_url(url: str) -> NatsUrl:
         parse_bool_option(parts, "deduplicate", default=True),
         parts.redacted,
     )
+
+
+# Subjects
+
+MAX_SUBJECT_BYTES: Final = 1_000
+"""The server limits a protocol line to 4,096 bytes, which must also hold the reply subject and the sizes."""
+
+
+def subject_of(message: Message) -> str:
+    """Return the destination's name, followed by the routing key if there is one."""
+    return message.destination if not message.routing_key else f"{message.destination}.{message.routing_key}"
+
+
+def publish_subject_error(subject: str) -> str | None:
+    """Explain why a message cannot be published to the subject, or return None if it can.
+
+    >>> publish_subject_error("orders.created"), publish_subject_error("orders..created")
+    (None, "the subject 'orders..created' has an empty token")
+    """
+    if not subject:
+        return "NATS needs a subject; the destination's name is empty"
+    if subject.startswith("$"):  # the server would execute a subject such as $JS.API.STREAM.DELETE
+        return f"the subject {subject!r} is reserved for the server, because it begins with '$'"
+    return subject_syntax_error(subject) or (f"the subject {subject!r} is a pattern" if is_pattern(subject) else None)
+
+
+def subject_syntax_error(subject: str) -> str | None:
+    """Explain why the text is neither a valid subject nor a valid pattern, or return None if it is valid."""
+    if any(character.isspace() or not character.isprintable() for character in subject):
+        return f"the subject {subject!r} has a space or a control character"
+    if len(subject.encode()) > MAX_SUBJECT_BYTES:
+        return f"the subject has more than {MAX_SUBJECT_BYTES:,} bytes"
+    if "" in subject.split("."):
+        return f"the subject {subject!r} has an empty token"
+    return None
+
+
+def is_pattern(subject: str) -> bool:
+    """Return whether the subject contains a wildcard token."""
+    return not {"*", ">"}.isdisjoint(subject.split("."))
+
+
+def subject_matches(pattern: str, subject: str) -> bool:
+    """Return whether a pattern matches a subject. ``*`` matches one token, and a final ``>`` matches one or more.
+
+    >>> subject_matches("orders.*", "orders.created"), subject_matches("orders.>", "orders")
+    (True, False)
+    """
+    pattern_tokens, subject_tokens = pattern.split("."), subject.split(".")
+    for index, token in enumerate(pattern_tokens):
+        if token == ">":
+            return len(subject_tokens) > index
+        if index >= len(subject_tokens) or token not in ("*", subject_tokens[index]):
+            return False
+    return len(pattern_tokens) == len(subject_tokens)
+
+
+def may_route(destination: str, source: str) -> bool:
+    """Return whether a message for ``destination``, with any routing key appended, may match ``source``."""
+    return subject_matches(source, destination) or source.startswith(f"{destination}.")
+
+
+# The names of a consumer's durables, dead letters and retries
+#
+# Other brokers use ``<source>.<consumer>.dead``. On NATS, a stream with the subjects ``orders.>`` would capture those
+# dead letters and deliver them to all of its consumers.
+
+DEAD_STREAM: Final = "pillarbox-dead"
+RETRY_STREAM: Final = "pillarbox-retry"
+DEAD_SUBJECTS: Final = "pillarbox.dead.>"
+RETRY_SUBJECTS: Final = "pillarbox.retry.>"
+
+
+_UNESCAPED: Final = "!#$&'()+,:;=@[]^`{|}~"
+
+
+def durable_name(consumer: str, source: str) -> str:
+    """Return the name of the durable (the server-side consumer) for one source, with reserved characters escaped.
+
+    Each source has its own durable. With a shared one, a process that runs an older version of the consumer would
+    receive events from a source that it does not handle.
+
+    >>> durable_name("stock", "orders"), durable_name("stock.v2", "orders.*")
+    ('stock@orders', 'stock%2Ev2@orders%2E%2A')
+    """
+    return f"{_escape_token(consumer)}@{_escape_token(source)}"
+
+
+def dead_letter_subject(source: str, consumer: str) -> str:
+    """Return the subject for a consumer's dead letters from a source.
+
+    >>> dead_letter_subject("orders.*", "stock")
+    'pillarbox.dead.stock.orders.%2A'
+    """
+    return f"pillarbox.dead.{_escape_token(consumer)}.{_escape_subject(source)}"
+
+
+def retry_subject(source: str, consumer: str) -> str:
+    """Return the subject for a consumer's retries from a source."""
+    return f"pillarbox.retry.{_escape_token(consumer)}.{_escape_subject(source)}"
+
+
+def _escape_token(text: str) -> str:
+    return quote(text, safe="").replace(".", "%2E")
+
+
+def _escape_subject(source: str) -> str:
+    return quote(source, safe=f".{_UNESCAPED}")

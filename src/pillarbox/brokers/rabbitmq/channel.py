@@ -1,143 +1,180 @@
-"""One confirm channel for one exchange, so that a missing exchange closes no other one's channel.
+"""The publisher's channels: confirming messages, and checking or declaring exchanges before they are used.
 
-Everything here runs on the connection's thread.
+All of this runs on the connection's thread.
 """
 
 from __future__ import annotations
 
 import struct
+import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any, Final
 
 from pika import spec
 from pika.exceptions import AMQPError, ChannelClosedByBroker
 
+from pillarbox.brokers.ordering import ChainedBatch
 from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
-from pillarbox.brokers.rabbitmq.batch import DeliveryTags, RabbitBatch
-from pillarbox.brokers.rabbitmq.connection import CorkedConnection
-from pillarbox.brokers.rabbitmq.encoding import encoded, publish_frames, routing_key_of
-from pillarbox.brokers.rabbitmq.refusals import (
+from pillarbox.brokers.rabbitmq.encoding import encode_properties, publish_frames, routing_key_of
+from pillarbox.brokers.rabbitmq.errors import (
+    ACCESS_REFUSED,
     NACKED,
     NOT_FOUND,
+    classify_channel_close,
     no_such_exchange,
     unencodable,
     unroutable,
-    verdict_on_close,
 )
+from pillarbox.brokers.rabbitmq.inspection import with_unlimited_deliveries
+from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection
 from pillarbox.logs import get_logger
 
-log = get_logger("pillarbox.brokers.rabbitmq")
+_log = get_logger("pillarbox.brokers.rabbitmq")
 
 WINDOW_MESSAGES: Final = 1_000
 WINDOW_BYTES: Final = 16 * 1024 * 1024
-"""What may be in flight on one channel. More brings nothing: the broker confirms hundreds at a time."""
+"""The in-flight limits per channel. Higher limits do not help, because the broker confirms hundreds at a time."""
 
-CHUNK: Final = 100
-"""Messages written before the socket gets its turn, so that the broker works while the next ones are encoded."""
+_MESSAGES_PER_WRITE: Final = 100
+"""Messages are written in chunks, so that the broker can process one chunk while the next is being encoded."""
 
 _CONFIRMED: Final = Confirmed()
 
 
-class ExchangeChannel:
-    """Publishes the messages of one batch at a time to ``exchange``.
+class DeliveryTags(dict[int, int]):
+    """Maps the delivery tag of each in-flight message on a channel to the message's index in its batch.
 
-    ``may_send`` says whether the broker wants messages now (not while it has blocked the connection).
+    Tags count from 1 in the order of sending. The broker may confirm them one at a time, in bulk, or out of order.
+
+    >>> tags = DeliveryTags()
+    >>> [tags.sent(index) for index in (7, 8, 9)]
+    [1, 2, 3]
+    >>> tags.answered(2, multiple=True), tags.answered(2, multiple=False), list(tags.values())
+    ([7, 8], [], [9])
+    """
+
+    __slots__ = ("_last",)
+
+    def __init__(self) -> None:
+        self._last = 0
+
+    def sent(self, index: int) -> int:
+        """Record that a message was written to the channel, and return its tag."""
+        self._last += 1
+        self[self._last] = index
+        return self._last
+
+    def answered(self, tag: int, *, multiple: bool) -> list[int]:
+        """Remove and return the messages that an ack or nack covers: ``tag`` alone, or all tags up to it."""
+        if not multiple:
+            return [self.pop(tag)] if tag in self else []
+        if not self or tag > self._last:
+            return []
+        # In AMQP, tag 0 with multiple=True covers all outstanding messages.
+        return [self.pop(covered) for covered in range(next(iter(self)), (tag or self._last) + 1) if covered in self]
+
+
+class ExchangeChannel:
+    """A channel in confirm mode that publishes to one exchange, one batch at a time.
+
+    Each exchange has its own channel, because the broker closes a channel that publishes to a missing exchange.
+    ``may_send`` returns False while the broker has blocked the connection.
     """
 
     _channel: Any
-    _tags: DeliveryTags  # in flight
+    _tags: DeliveryTags
     _ready: bool  # the channel is in confirm mode
-    _proven: bool  # the exchange has answered on this channel, so it exists
-    _refused: bool  # there was a nack on this channel
-    _bytes: int  # in flight
+    _exchange_seen: bool  # the broker has responded to a message on this channel, so the exchange existed
+    _had_nack: bool
+    _in_flight_bytes: int
 
     def __init__(self, connection: CorkedConnection, exchange: str, may_send: Callable[[], bool]) -> None:
         self.exchange = exchange
         self._connection = connection
         self._may_send = may_send
-        self._batch = RabbitBatch([])
+        self._batch = ChainedBatch([])
         self._waiting: deque[int] = deque()
-        self._suspects: deque[int] = deque()  # sent again one by one, to find the one that closed the channel
-        self._solo = False  # what is in flight now was sent alone
+        self._suspects: deque[int] = deque()  # resent one at a time, to find the message that closed the channel
+        self._isolating = False  # the in-flight message is a suspect
         self._returned: dict[int, Rejected] = {}
         self._by_address: dict[tuple[str | None, str], deque[int]] = {}
-        self._forget_channel()
+        self._reset_channel()
 
-    def take(self, batch: RabbitBatch, indexes: Iterable[int]) -> None:
-        """Send these messages of ``batch``. The batch before it is finished or abandoned."""
-        if self._refused:
-            # RabbitMQ's channel remembers whom it took for a quorum queue's leader when it first published there. Was
-            # that node just dead, then this channel is refused for as long as it stays so; a new one asks anew.
+    def publish(self, batch: ChainedBatch, indexes: Iterable[int]) -> None:
+        """Send the given messages of a batch. The previous batch must be finished or abandoned."""
+        if self._had_nack:
+            # A RabbitMQ channel caches a quorum queue's leader when it first publishes there. If that node was down,
+            # the channel keeps getting nacks until the node returns. A new channel looks up the leader again.
             self.close()
         self._batch = batch
         self._waiting = deque(indexes)
         self._by_address.clear()
-        self.pump()
+        self.send_pending()
 
-    def pump(self) -> None:
-        """Send what waits, as far as the window and the broker allow."""
+    def send_pending(self) -> None:
+        """Send waiting messages, as far as the in-flight limits and the broker allow."""
         if not (self._waiting or self._suspects) or not self._may_send():
             return
         if self._channel is None:
             self._open()
         elif self._ready and self._channel.is_open:
             self._send_suspect()
-            if not self._solo:
+            if not self._isolating:
                 self._send_waiting()
 
     def abandon(self, *, sent: Outcome, waiting: Outcome) -> None:
-        """Wait no longer: give what is in flight and what was not sent these outcomes.
+        """Stop waiting. In-flight messages get the outcome ``sent``, and unsent messages get ``waiting``.
 
-        A channel with something in flight is closed: a late return could otherwise be taken for the next batch's.
+        If anything is in flight, the channel is closed, so that a late return is not attributed to the next batch.
         """
         in_flight = list(self._tags.values())
-        self._settle_returned(in_flight)
+        self._fail_returned(in_flight)
         self._batch.fail(in_flight, sent)
         self._fail_waiting(waiting)
         if in_flight or not self._ready:
             self.close()
 
-    def send_no_more(self, outcome: Outcome) -> None:
-        """Give what was never sent this outcome."""
+    def stop_sending(self, outcome: Outcome) -> None:
+        """Set the outcome of all messages that have not been sent."""
         self._batch.fail(self._waiting, outcome)
         self._waiting.clear()
 
     def close(self) -> None:
-        """Close the channel; the next batch opens another."""
+        """Close the channel. The next batch opens a new one."""
         channel = self._channel
-        self._forget_channel()
+        self._reset_channel()
         if channel is not None and channel.is_open:
             channel.close()
 
-    # Sending ------------------------------------------------------------------------------------------------------
+    # Sending
 
     def _send_suspect(self) -> None:
         while self._suspects and not self._tags:
             self._send(self._suspects.popleft())
-            self._solo = True
-        self._solo = self._solo and bool(self._tags)
+            self._isolating = True
+        self._isolating = self._isolating and bool(self._tags)
 
     def _send_waiting(self) -> None:
         tags, waiting = self._tags, self._waiting
         with self._connection.corked():
-            for _ in range(CHUNK):
-                if not waiting or len(tags) >= WINDOW_MESSAGES or self._bytes >= WINDOW_BYTES:
+            for _ in range(_MESSAGES_PER_WRITE):
+                if not waiting or len(tags) >= WINDOW_MESSAGES or self._in_flight_bytes >= WINDOW_BYTES:
                     return
                 self._send(waiting.popleft())
         if waiting:
-            self._connection.ioloop.add_callback_threadsafe(self.pump)
+            self._connection.ioloop.add_callback_threadsafe(self.send_pending)
 
     def _send(self, index: int) -> None:
         message = self._batch.messages[index]
         try:
-            # Nothing is written when the encoding fails, so the broker counts no tag for it.
+            # If encoding fails, nothing is written, so the broker does not assign a delivery tag.
             frames = publish_frames(
                 self._channel.channel_number,
                 self.exchange,
                 routing_key_of(message),
-                encoded(message),
+                encode_properties(message),
                 message.payload,
                 self._connection.params.frame_max,
             )
@@ -146,9 +183,9 @@ class ExchangeChannel:
             return
         self._connection.write(frames)
         self._tags.sent(index)
-        self._bytes += len(message.payload)
+        self._in_flight_bytes += len(message.payload)
 
-    # What the broker says -----------------------------------------------------------------------------------------
+    # Broker callbacks
 
     def _open(self) -> None:
         try:
@@ -156,108 +193,110 @@ class ExchangeChannel:
         except AMQPError as error:  # no free channel number, or the connection is closing
             self._fail_waiting(Unavailable(f"no channel can be opened: {error!r}"))
             return
-        self._forget_channel()
+        self._reset_channel()
         self._channel = channel
         channel.add_on_close_callback(self._on_close)
         channel.add_on_return_callback(self._on_return)
 
     def _on_open(self, channel: Any) -> None:
         if channel is self._channel:
-            channel.confirm_delivery(partial(self._on_answer, channel), callback=partial(self._on_ready, channel))
+            channel.confirm_delivery(partial(self._on_confirm, channel), callback=partial(self._on_ready, channel))
 
     def _on_ready(self, channel: Any, _frame: object) -> None:
         if channel is self._channel:
             self._ready = True
-            self.pump()
+            self.send_pending()
 
-    def _on_answer(self, channel: Any, frame: Any) -> None:
+    def _on_confirm(self, channel: Any, frame: Any) -> None:
         if channel is not self._channel:
             return
         method = frame.method
-        answered = self._tags.answered(method.delivery_tag, multiple=method.multiple)
-        self._settle_returned(answered)
+        confirmed_indexes = self._tags.answered(method.delivery_tag, multiple=method.multiple)
+        self._fail_returned(confirmed_indexes)
         batch = self._batch
         if isinstance(method, spec.Basic.Ack):
-            self._add(batch.confirm(answered, _CONFIRMED))
+            self._enqueue(batch.confirm(confirmed_indexes, _CONFIRMED))
         else:
-            self._refused = True
-            batch.fail(answered, NACKED)
-        batch.answers += len(answered)
-        self._proven = True
-        if self._waiting or self._suspects or batch.behind:  # else nothing is sent any more that bytes could hold up
-            self._bytes -= sum(len(batch.messages[index].payload) for index in answered)
-            self.pump()
+            self._had_nack = True
+            batch.fail(confirmed_indexes, NACKED)
+        batch.responses += len(confirmed_indexes)
+        self._exchange_seen = True
+        if self._waiting or self._suspects or batch.successors:  # the byte count only matters if more will be sent
+            self._in_flight_bytes -= sum(len(batch.messages[index].payload) for index in confirmed_indexes)
+            self.send_pending()
         elif not self._tags:
-            self._bytes = 0
+            self._in_flight_bytes = 0
 
     def _on_return(self, channel: Any, method: Any, properties: Any, _body: bytes) -> None:
-        """An unroutable message comes back before it is confirmed; the return has no tag, only the message itself."""
+        """Handle an unroutable message. A return precedes the confirm, and has the message but no delivery tag."""
         if channel is not self._channel:
             return
         if not self._by_address:
-            self._note_addresses(list(self._tags.values()) + list(self._suspects) + list(self._waiting))
-        same = self._by_address.get((properties.message_id, method.routing_key))
-        if not same:
-            log.warning("exchange %r returned message %s, which nobody waits for", self.exchange, properties.message_id)
+            self._index_by_address(list(self._tags.values()) + list(self._suspects) + list(self._waiting))
+        candidates = self._by_address.get((properties.message_id, method.routing_key))
+        if not candidates:
+            _log.warning(
+                "exchange %r returned message %s, which is not in flight", self.exchange, properties.message_id
+            )
             return
-        index = same.popleft()
+        index = candidates.popleft()
         message = self._batch.messages[index]
         self._returned[index] = unroutable(message, method.routing_key, f"{method.reply_code} {method.reply_text}")
 
     def _on_close(self, channel: Any, reason: Exception) -> None:
         if channel is not self._channel or not isinstance(reason, ChannelClosedByBroker):
-            return  # retired by us, or the connection is lost: the session settles that
+            return  # the publisher closed the channel, or the connection was lost, which the session handles
         in_flight = list(self._tags.values())
-        proven = self._proven
-        self._settle_returned(in_flight)
+        exchange_seen = self._exchange_seen
+        self._fail_returned(in_flight)
         in_flight = [index for index in in_flight if self._batch.outcomes[index] is None]
-        self._forget_channel()
-        log.warning("the channel of exchange %r was closed: %s", self.exchange, reason)
+        self._reset_channel()
+        _log.warning("the channel of exchange %r was closed: %s", self.exchange, reason)
         if reason.reply_code == NOT_FOUND:
-            self._exchange_is_missing(in_flight, proven=proven)
+            self._handle_missing_exchange(in_flight, exchange_seen=exchange_seen)
         elif len(in_flight) > 1:
             self._suspects.extendleft(reversed(in_flight))
         elif in_flight:
-            verdict = verdict_on_close(reason, self._batch.messages[in_flight[0]])
-            self._batch.fail(in_flight, verdict)
-            if verdict.destination_wide:
-                self._fail_waiting(verdict)
-        else:  # closed while nothing was in flight: opening it again for ever would help nobody
+            outcome = classify_channel_close(reason, self._batch.messages[in_flight[0]])
+            self._batch.fail(in_flight, outcome)
+            if outcome.destination_wide:
+                self._fail_waiting(outcome)
+        else:  # no message caused the close, so reopening the channel could loop forever
             self._fail_waiting(Unavailable(f"the channel was closed: {reason}"))
-        self.pump()
+        self.send_pending()
 
-    def _exchange_is_missing(self, in_flight: list[int], *, proven: bool) -> None:
+    def _handle_missing_exchange(self, in_flight: list[int], *, exchange_seen: bool) -> None:
         missing = no_such_exchange(self.exchange)
-        # An exchange that answered before was deleted under us: what was sent just before that may be in a queue.
-        gone = Unknown(f"{missing.reason} any more", destination_healthy=True)
-        self._batch.fail(in_flight, gone if proven else missing)
+        # If the exchange existed earlier, messages that were sent just before its deletion may have reached a queue.
+        deleted = Unknown(f"{missing.reason} any more", destination_healthy=True)
+        self._batch.fail(in_flight, deleted if exchange_seen else missing)
         self._fail_waiting(missing)
 
-    def _note_addresses(self, indexes: Iterable[int]) -> None:
+    def _index_by_address(self, indexes: Iterable[int]) -> None:
         for index in indexes:
             message = self._batch.messages[index]
             address = (message.event_id, routing_key_of(message))
             self._by_address.setdefault(address, deque()).append(index)
 
-    # Bookkeeping -----------------------------------------------------------------------------------------------------
+    # Bookkeeping
 
-    def _forget_channel(self) -> None:
+    def _reset_channel(self) -> None:
         self._channel = None
         self._ready = False
-        self._proven = False
-        self._refused = False
+        self._exchange_seen = False
+        self._had_nack = False
         self._tags = DeliveryTags()
-        self._bytes = 0
-        self._solo = False
+        self._in_flight_bytes = 0
+        self._isolating = False
         self._by_address.clear()
 
-    def _add(self, indexes: Iterable[int]) -> None:
-        """What waited for a confirm of its key may go now."""
+    def _enqueue(self, indexes: Iterable[int]) -> None:
+        """Queue messages whose predecessors have been confirmed."""
         self._waiting.extend(indexes)
         if self._by_address:
-            self._note_addresses(indexes)
+            self._index_by_address(indexes)
 
-    def _settle_returned(self, indexes: Iterable[int]) -> None:
+    def _fail_returned(self, indexes: Iterable[int]) -> None:
         if self._returned:
             for index in indexes:
                 outcome = self._returned.pop(index, None)
@@ -268,3 +307,146 @@ class ExchangeChannel:
         self._batch.fail((*self._suspects, *self._waiting), outcome)
         self._suspects.clear()
         self._waiting.clear()
+
+
+RECHECK_SECONDS: Final = 30.0
+"""How long an exchange that was found is assumed to exist. Its channel detects an earlier deletion."""
+
+_MAX_CACHED: Final = 10_000
+
+EnsureCallback = Callable[[Outcome | None], None]
+
+
+class Topology:
+    """Checks that an exchange exists before a connection publishes to it, and optionally declares it.
+
+    Checking first gives messages for a missing exchange a definite outcome. ``declare`` is the type of queue to
+    declare, or None to declare nothing. A missing exchange is declared as a durable topic exchange, with a queue of the
+    same name that receives all its messages. For the default exchange, the queue that the routing key names is
+    declared. Existing exchanges and queues are never changed.
+    """
+
+    def __init__(self, connection: CorkedConnection, declare: str | None) -> None:
+        self._connection = connection
+        self._declare = declare
+        self._found_at: dict[tuple[str, str], float] = {}  # monotonic time by (exchange, queue)
+        self._callbacks: dict[tuple[str, str], EnsureCallback] = {}  # a newer batch replaces an older batch's callback
+
+    @property
+    def declares(self) -> bool:
+        """Whether missing exchanges and queues are declared."""
+        return self._declare is not None
+
+    def ensure(self, exchange: str, queues: Collection[str], done: EnsureCallback) -> None:
+        """Call ``done`` with None if messages can be sent to ``exchange``, or else with the outcome for them.
+
+        The default exchange always exists, so ``queues`` are checked instead. If the connection is lost or the batch is
+        abandoned, ``done`` is never called.
+        """
+        targets = [(exchange, exchange)] if exchange else [("", queue) for queue in queues]
+        cutoff = time.monotonic() - RECHECK_SECONDS
+        self._ensure_each([target for target in targets if self._found_at.get(target, cutoff) <= cutoff], done)
+
+    def _ensure_each(self, missing: list[tuple[str, str]], done: EnsureCallback) -> None:
+        if not missing:
+            done(None)
+            return
+        target, rest = missing[0], missing[1:]
+
+        def check_next(outcome: Outcome | None) -> None:
+            if outcome is None:
+                self._ensure_each(rest, done)
+            else:
+                done(outcome)
+
+        in_progress = target in self._callbacks
+        self._callbacks[target] = check_next
+        if not in_progress:
+            self._check(target)
+
+    def _check(self, target: tuple[str, str]) -> None:
+        exchange, queue = target
+
+        def passive_declare(channel: Any, on_success: Callable[[object], None]) -> None:
+            if exchange:
+                channel.exchange_declare(exchange, passive=True, callback=on_success)
+            else:
+                channel.queue_declare(queue, passive=True, callback=on_success)
+
+        self._request(target, passive_declare, partial(self._on_check_failed, target))
+
+    def _on_check_failed(self, target: tuple[str, str], reason: ChannelClosedByBroker) -> None:
+        exchange, queue = target
+        if reason.reply_code == ACCESS_REFUSED:  # a user who may not check may still be allowed to publish
+            self._finish(target, None)
+        elif reason.reply_code != NOT_FOUND:
+            self._finish(target, _declare_rejection(target, reason))
+        elif self._declare is None:
+            self._finish(target, no_such_exchange(exchange))
+        else:
+            _log.info("declaring the missing exchange %r and queue %r (%s)", exchange, queue, self._declare)
+            self._request(
+                target,
+                self._declaration(target),
+                lambda reason: self._finish(target, _declare_rejection(target, reason)),
+            )
+
+    def _declaration(self, target: tuple[str, str]) -> Callable[[Any, Callable[[object], None]], None]:
+        exchange, queue = target
+        version = str((self._connection.server_properties or {}).get("version", ""))
+        arguments = with_unlimited_deliveries({"x-queue-type": self._declare}, version)
+
+        # Send the three methods together, so that another relay is unlikely to see the exchange without its binding.
+        # Without a callback, pika sets nowait. An error still closes the channel.
+        def declare(channel: Any, on_success: Callable[[object], None]) -> None:
+            if not exchange:
+                channel.queue_declare(queue, durable=True, arguments=arguments, callback=on_success)
+                return
+            with self._connection.corked():
+                channel.queue_declare(queue, durable=True, arguments=arguments)
+                channel.exchange_declare(exchange, "topic", durable=True)
+                channel.queue_bind(queue, exchange, "#", callback=on_success)
+
+        return declare
+
+    def _request(
+        self,
+        target: tuple[str, str],
+        request: Callable[[Any, Callable[[object], None]], None],
+        on_refused: Callable[[ChannelClosedByBroker], None],
+    ) -> None:
+        """Run a request on a temporary channel, because the broker closes the channel if the request fails."""
+
+        def on_success(channel: Any, _frame: object) -> None:
+            self._finish(target, None)
+            if channel.is_open:
+                channel.close()
+
+        def on_close(_channel: Any, reason: Exception) -> None:
+            if isinstance(reason, ChannelClosedByBroker):
+                on_refused(
+                    reason
+                )  # any other close was intentional, or is a lost connection, which the session handles
+
+        def on_open(channel: Any) -> None:
+            channel.add_on_close_callback(on_close)
+            request(channel, partial(on_success, channel))
+
+        try:
+            self._connection.channel(on_open_callback=on_open)
+        except AMQPError as error:  # no free channel number, or the connection is closing
+            self._finish(target, Unavailable(f"no channel can be opened: {error!r}"))
+
+    def _finish(self, target: tuple[str, str], outcome: Outcome | None) -> None:
+        if outcome is None:
+            if len(self._found_at) >= _MAX_CACHED:
+                self._found_at.clear()
+            self._found_at[target] = time.monotonic()
+        self._callbacks.pop(target)(outcome)
+
+
+def _declare_rejection(target: tuple[str, str], reason: ChannelClosedByBroker) -> Rejected:
+    what = f"exchange {target[0]!r}" if target[0] else f"queue {target[1]!r}"
+    return Rejected(
+        f"{what} cannot be declared: {reason.reply_text} ({reason.reply_code})", permanent=False, destination_wide=True
+    )

@@ -1,58 +1,127 @@
-"""pika's connection, with many frames written together and at once."""
+"""Wraps pika's callback API in coroutines with timeouts, for consumers. All of it runs on the event loop's thread."""
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import Any
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
 import pika
+from pika.exceptions import AMQPError
 
-from pillarbox.logs import get_logger
+from pillarbox.brokers.rabbitmq.private_pika import (
+    LosslessAsyncioConnection,
+    abort_connection,
+    close_without_cancelling,
+)
 
-log = get_logger("pillarbox.brokers.rabbitmq")
+RESPONSE_TIMEOUT: Final = 10.0
+CLOSE_TIMEOUT: Final = 3.0
 
 
-class CorkedConnection(pika.SelectConnection):  # type: ignore[misc]  # pika is untyped
-    """A SelectConnection that can hold frames back and write them together.
+class Connection:
+    """An open connection. ``raw`` is the pika connection. The future ``lost`` resolves to the reason when it closes."""
 
-    pika writes each frame by itself, with three system calls for a message, and waits for the socket before it does.
-    Joined, a hundred messages need one: half the time of a publish. ``_adapter_emit_data`` is the hook that pika's
-    adapters implement; were it renamed one day, nothing would be held back, and only the speed would be lost.
-    """
+    def __init__(self, raw: Any, lost: asyncio.Future[BaseException]) -> None:
+        self.raw = raw
+        self.lost = lost
 
-    _held: list[bytes] | None = None
+    @property
+    def version(self) -> str:
+        """The broker's version, or an empty string if it reports none."""
+        return str((self.raw.server_properties or {}).get("version", ""))
 
-    @contextmanager
-    def corked(self) -> Iterator[None]:
-        """Hold back what is written inside the block, and write it at the end."""
-        held = self._held = list[bytes]()
+    async def channel(self) -> Channel:
+        """Open a channel."""
+        opened: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        raw = self.raw.channel(on_open_callback=resolver(opened))
+        channel = Channel(raw, self.lost)
+        await channel.wait_for(opened)
+        return channel
+
+    async def close(self) -> None:
+        """Close the connection gracefully, or abort it if the broker does not respond."""
+        if self.lost.done():
+            return
+        if self.raw.is_open:
+            close_without_cancelling(self.raw)
+            await asyncio.wait([self.lost], timeout=CLOSE_TIMEOUT)
+        if not self.lost.done():
+            abort_connection(self.raw, "the broker did not confirm the close")
+
+
+class Channel:
+    """An open channel. The future ``closed`` resolves to the reason when the channel or its connection closes."""
+
+    def __init__(self, raw: Any, lost: asyncio.Future[BaseException]) -> None:
+        self.raw = raw
+        self.closed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+        close = resolver(self.closed)
+        raw.add_on_close_callback(lambda _channel, reason: close(reason))
+        lost.add_done_callback(lambda done: close(done.result()) if not done.cancelled() else None)
+
+    async def call(self, method: Callable[..., object], *args: Any, **kwargs: Any) -> Any:
+        """Call a pika method that takes a ``callback``, and return the value that the callback receives.
+
+        Raises the channel's close reason if the channel closes first, or TimeoutError.
+        """
+        response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        method(*args, callback=resolver(response), **kwargs)
+        return await self.wait_for(response)
+
+    async def wait_for(self, future: asyncio.Future[Any], seconds: float = RESPONSE_TIMEOUT) -> Any:
+        """Return the future's result. Raise the close reason if the channel closes first, or TimeoutError."""
+        await asyncio.wait([future, self.closed], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        if future.done():
+            return future.result()
+        if self.closed.done():
+            raise self.closed.result()
+        raise TimeoutError(f"no answer within {seconds:g} s")
+
+
+async def connect(nodes: Sequence[pika.ConnectionParameters], name: str) -> Connection:
+    """Connect to the first node that responds. If none does, raise the last error."""
+    error: BaseException = OSError("no node to connect to")
+    for parameters in nodes:
+        parameters.client_properties = {"connection_name": name, "product": "Pillarbox"}
         try:
-            yield
-        finally:
-            self._held = None
-            if held:
-                self._write(b"".join(held))
+            return await _connect(parameters)
+        except (AMQPError, OSError) as failed:
+            error = failed
+    raise error
 
-    def write(self, frames: Sequence[bytes]) -> None:
-        """Frames of an open channel, ready to be sent. pika counts them: heartbeats depend on it."""
-        self._output_marshaled_frames(frames)
 
-    def _adapter_emit_data(self, data: Any) -> None:
-        if self._held is None:
-            super()._adapter_emit_data(data)
-        else:
-            self._held.append(data)
+async def _connect(parameters: pika.ConnectionParameters) -> Connection:
+    loop = asyncio.get_running_loop()
+    opened: asyncio.Future[None] = loop.create_future()
+    lost: asyncio.Future[BaseException] = loop.create_future()
 
-    def _write(self, data: bytes) -> None:
-        """To the socket at once, where nothing waits before it; what it does not take is left to pika."""
-        transport = self._transport
-        sock = getattr(transport, "_sock", None)
-        if type(sock) is socket.socket and not transport.get_write_buffer_size():  # no TLS
-            try:
-                data = data[sock.send(data) :]
-            except OSError:  # it would block, or the connection is lost: pika finds out by itself
-                log.debug("not written at once", exc_info=True)
-        if data:
-            super()._adapter_emit_data(data)
+    def failed(_raw: object, error: BaseException | str) -> None:
+        if not opened.done():
+            opened.set_exception(error if isinstance(error, BaseException) else OSError(error))
+
+    ready, close = resolver(opened), resolver(lost)
+    # No timeout is needed here: pika applies the socket and stack timeouts of the parameters.
+    raw = LosslessAsyncioConnection(
+        parameters,
+        on_open_callback=lambda _raw: ready(None),
+        on_open_error_callback=failed,
+        on_close_callback=lambda _raw, reason: close(reason),
+        custom_ioloop=loop,
+    )
+    try:
+        await opened
+    except asyncio.CancelledError:
+        raw.close()  # this also aborts a connection attempt
+        raise
+    return Connection(raw, lost)
+
+
+def resolver(future: asyncio.Future[Any]) -> Callable[[Any], None]:
+    """Return a callback that sets the future's result. Later calls are ignored."""
+
+    def resolve(value: Any) -> None:
+        if not future.done():
+            future.set_result(value)
+
+    return resolve

@@ -1,10 +1,14 @@
-"""Dead letters in a RabbitMQ queue. They are looked at without an acknowledgement, so that they stay."""
+"""A consumer's dead-letter, retry and delay queues on RabbitMQ: declaring them, writing to them, and replaying."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import pika
+from pika import BasicProperties, spec
 from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import AMQPError, ChannelClosedByBroker, NackError, UnroutableError
 
@@ -16,118 +20,277 @@ from pillarbox.brokers.dead_letters import (
     without_dead_letter_headers,
 )
 from pillarbox.brokers.loop_thread import LoopThread
-from pillarbox.brokers.rabbitmq.consumer_connection import connect
-from pillarbox.brokers.rabbitmq.delivery_limits import refuse_delivery_limits
-from pillarbox.brokers.rabbitmq.messages import FRAME_OVERHEAD, copy_properties, text_headers
-from pillarbox.brokers.rabbitmq.refusals import NOT_FOUND, explain, reason_of
-from pillarbox.brokers.rabbitmq.url import parse_rabbitmq_url
-from pillarbox.brokers.rabbitmq.wire import LosslessHeaders
+from pillarbox.brokers.rabbitmq.connection import Channel, Connection, connect
+from pillarbox.brokers.rabbitmq.encoding import PROPERTIES_OVERHEAD, copy_properties, text_headers
+from pillarbox.brokers.rabbitmq.errors import ACCESS_REFUSED, NOT_FOUND, describe_error, translate_connect_error
+from pillarbox.brokers.rabbitmq.inspection import refuse_delivery_limits, with_unlimited_deliveries
+from pillarbox.brokers.rabbitmq.private_pika import open_blocking_connection, underlying_connection
+from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
 from pillarbox.brokers.retries import retry_name
-from pillarbox.errors import BrokerUnavailableError, SourceMissingError
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox.events.message import KEY
 
+_PRECONDITION_FAILED = 406
 
-class _PikaConnection(LosslessHeaders, pika.SelectConnection):  # type: ignore[misc]
-    pass
+
+DELAY_STEPS_MS: Final = (
+    *(100, 250, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 30_000),
+    *(minutes * 60_000 for minutes in (1, 2, 5, 10, 20, 30, 60, 120, 240, 480, 720, 1440)),
+)
+"""The delays of the delay queues, which are declared on first use. A per-message TTL would not work: the broker expires
+messages only at the head of a queue, so one long delay would block all later messages."""
+
+MIN_DELAY_SECONDS: Final = 0.03
+"""A retry with a shorter delay is sent directly to the retry queue."""
+
+QUORUM_ARGUMENTS: Final[Mapping[str, Any]] = {"x-queue-type": "quorum"}
+"""The default arguments of dead-letter and retry queues. A classic queue is stored on a single node. While that node is
+down, nothing can be written to the queue and its consumer cannot start. If the node's disk fails, the queue is lost."""
+
+DELAY_ARGUMENTS: Final[Mapping[str, Any]] = {
+    "x-queue-type": "quorum",
+    # By default, the broker forwards expired messages without a confirm, and loses them if the target queue is missing
+    # or a node stops. This strategy requires a quorum queue and reject-publish.
+    "x-dead-letter-strategy": "at-least-once",
+    "x-overflow": "reject-publish",
+}
+
+
+class Queue(NamedTuple):
+    """The name and arguments of a durable queue."""
+
+    name: str
+    arguments: Mapping[str, Any]
+
+
+def delay_queue(retry: Queue, seconds: float, arguments: Mapping[str, Any]) -> Queue:
+    """Return the queue that holds a message for ``seconds`` before the broker moves it to the ``retry`` queue.
+
+    The delay is rounded up to the next step, and limited to one day.
+
+    >>> delay_queue(Queue("orders.stock.retry", {}), 3.0, {}).name
+    'orders.stock.retry.5000'
+    """
+    if seconds < MIN_DELAY_SECONDS:
+        return retry
+    step = DELAY_STEPS_MS[min(bisect_left(DELAY_STEPS_MS, seconds * 1_000), len(DELAY_STEPS_MS) - 1)]
+    expiry = {"x-message-ttl": step, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": retry.name}
+    return Queue(f"{retry.name}.{step}", {**arguments, **expiry})
+
+
+class ConsumerQueues:
+    """Declares a consumer's queues and publishes confirmed copies to them, one at a time. Reconnects on demand.
+
+    It uses its own connection. A broker that is low on memory blocks connections that publish, and it would then stop
+    reading the subscription's acknowledgements. All methods run on the event loop's thread.
+    """
+
+    def __init__(self, url: RabbitUrl, consumer: str) -> None:
+        self._url = url
+        self._consumer = consumer
+        self._declared: set[str] = set()
+        self._connection: Connection | None = None
+        self._channel: Channel | None = None
+        self._confirm: asyncio.Future[str | None] | None = None
+
+    async def declare(self, queues: Sequence[Queue]) -> None:
+        """Declare the queues. Existing queues are not changed."""
+        try:
+            connection = await self._connected()
+            for queue in queues:
+                await self._declare(connection, queue)
+        except (AMQPError, OSError) as error:
+            await self.close()
+            names = ", ".join(queue.name for queue in queues)
+            raise BrokerUnavailableError(f"The queues {names} cannot be declared: {describe_error(error)}.") from error
+
+    async def publish_copy(self, queue: Queue, body: bytes, properties: BasicProperties, seconds: float) -> None:
+        """Publish a message. Raise BrokerUnavailableError if the broker does not confirm it within ``seconds``."""
+        try:
+            rejection = await self._publish(queue, body, properties, seconds)
+        except asyncio.CancelledError:
+            await self.close()  # otherwise a late confirm would be attributed to the next copy
+            raise
+        except (AMQPError, OSError) as error:
+            await self.close()
+            raise BrokerUnavailableError(
+                f"The copy for {queue.name!r} was not confirmed: {describe_error(error)}."
+            ) from error
+        if rejection is not None:
+            await self.close()
+            raise BrokerUnavailableError(f"The queue {queue.name!r} rejected the copy: {rejection}.")
+
+    async def close(self) -> None:
+        """Close the connection. The next call opens a new one."""
+        connection, self._connection, self._channel = self._connection, None, None
+        self._declared.clear()
+        if connection is not None:
+            await connection.close()
+
+    async def _publish(self, queue: Queue, body: bytes, properties: BasicProperties, seconds: float) -> str | None:
+        connection = await self._connected()
+        if queue.name not in self._declared:
+            await self._declare(connection, queue)
+        channel = self._channel
+        if channel is None or channel.closed.done():
+            channel = await self._confirming_channel(connection)
+        self._confirm = asyncio.get_running_loop().create_future()
+        channel.raw.basic_publish("", queue.name, body, properties, mandatory=True)
+        rejection: str | None = await channel.wait_for(self._confirm, seconds)
+        return rejection
+
+    async def _confirming_channel(self, connection: Connection) -> Channel:
+        channel = await connection.channel()
+        channel.raw.add_on_return_callback(self._on_return)
+        await channel.call(channel.raw.confirm_delivery, self._on_confirm)
+        self._channel = channel
+        return channel
+
+    async def _connected(self) -> Connection:
+        if self._connection is None or self._connection.lost.done():
+            self._channel = None
+            self._declared.clear()
+            self._connection = await connect(self._url.nodes, f"pillarbox dead letters of {self._consumer}")
+        return self._connection
+
+    async def _declare(self, connection: Connection, queue: Queue) -> None:
+        channel = await connection.channel()
+        arguments = with_unlimited_deliveries(queue.arguments, connection.version)
+        try:
+            await channel.call(channel.raw.queue_declare, queue.name, durable=True, arguments=arguments)
+        except ChannelClosedByBroker as error:
+            if error.reply_code not in (_PRECONDITION_FAILED, ACCESS_REFUSED):
+                raise
+            # The queue has different arguments, or the user may not declare it. It is usable as long as it exists.
+            await self._check_exists(connection, queue.name, error)
+        else:
+            channel.raw.close()
+        self._declared.add(queue.name)
+
+    async def _check_exists(self, connection: Connection, queue: str, rejection: ChannelClosedByBroker) -> None:
+        channel = await connection.channel()
+        try:
+            await channel.call(channel.raw.queue_declare, queue, passive=True)
+        except ChannelClosedByBroker as error:
+            text = f"The queue {queue!r} cannot be declared: {rejection.reply_text}."
+            if rejection.reply_code == ACCESS_REFUSED:
+                fix = "Declare it yourself, or let the consumer's user configure it."
+                raise AccessDeniedError(text, fix=fix) from error
+            raise InvalidConsumerError(
+                text, fix="Use arguments that this broker supports, or declare the queue yourself."
+            ) from error
+        channel.raw.close()
+
+    def _on_return(self, _channel: object, method: Any, _properties: object, _body: bytes) -> None:
+        # The return comes before the confirm of the same message.
+        self._resolve_confirm(f"{method.reply_text} (was it deleted?)")
+
+    def _on_confirm(self, frame: Any) -> None:
+        self._resolve_confirm(None if isinstance(frame.method, spec.Basic.Ack) else "nack: the queue is full or failed")
+
+    def _resolve_confirm(self, rejection: str | None) -> None:
+        if self._confirm is not None and not self._confirm.done():
+            self._confirm.set_result(rejection)
 
 
 class RabbitDeadLetters:
-    """The queue ``<source>.<consumer>.dead``. One leaves it by the acknowledgement that follows its copy.
+    """Implements :class:`pillarbox.brokers.DeadLetterQueue` for the queue ``<source>.<consumer>.dead``.
 
-    While it is open, what it has looked at is not to be seen by others; then it is back in its old place (marked as
-    redelivered; a quorum queue also counts it as a delivery).
+    Listing fetches messages without acknowledging them, so other clients cannot see them until this object is closed.
+    They then return to their old positions, marked as redelivered. A quorum queue counts that as a delivery.
     """
 
-    _looking: BlockingChannel
-    _sending: BlockingChannel
+    _get_channel: BlockingChannel
+    _publish_channel: BlockingChannel
 
     def __init__(self, url: str, consumer: str, source: str, *, deadline: float = 10.0) -> None:
-        """``url`` is ``amqp://`` or ``amqps://``."""
         self._url = parse_rabbitmq_url(url, connect_timeout=deadline)
         for node in self._url.nodes:
             node.blocked_connection_timeout = deadline
             node.client_properties = {"connection_name": f"pillarbox dead-letters {consumer}", "product": "Pillarbox"}
-        self._dead = dead_letter_name(source, consumer)
-        self._retry = retry_name(source, consumer)
+        self._dead_letter_queue = dead_letter_name(source, consumer)
+        self._retry_queue = retry_name(source, consumer)
         self._deadline = deadline
         self._connection: pika.BlockingConnection | None = None
 
     def open(self) -> None:
-        """Connect. SourceMissingError (PB-042) when one of the consumer's two queues is not there.
+        """Connect. Raise SourceMissingError if the dead-letter queue or the retry queue does not exist.
 
         Raises DeliveryLimitError (PB-140) if reading the dead letters could make RabbitMQ drop them.
         """
         try:
-            self._connection = pika.BlockingConnection(list(self._url.nodes), _impl_class=_PikaConnection)
-            self._looking, self._sending = self._connection.channel(), self._connection.channel()
-            self._sending.confirm_delivery()
-            for queue in (self._dead, self._retry):
-                self._looking.queue_declare(queue, passive=True)
+            self._connection = open_blocking_connection(self._url.nodes)
+            self._get_channel, self._publish_channel = self._connection.channel(), self._connection.channel()
+            self._publish_channel.confirm_delivery()
+            for queue in (self._dead_letter_queue, self._retry_queue):
+                self._get_channel.queue_declare(queue, passive=True)
             self._check_delivery_limit()
         except (AMQPError, OSError) as error:
             if isinstance(error, ChannelClosedByBroker) and error.reply_code == NOT_FOUND:
                 raise SourceMissingError(
                     f"RabbitMQ at {self._url.redacted} has no queue {queue!r}.",
-                    fix="Check the names of consumer and source; the consumer makes the queue when it starts.",
+                    fix="Check the consumer and source names. The consumer declares the queue when it starts.",
                 ) from error
-            raise explain(error, self._url.redacted) from error
+            raise translate_connect_error(error, self._url.redacted) from error
 
     def _check_delivery_limit(self) -> None:
         async def check() -> None:
             connection = await connect(self._url.nodes, "pillarbox delivery limit check")
             try:
-                await refuse_delivery_limits(connection, self._url, [self._dead])
+                await refuse_delivery_limits(connection, self._url, [self._dead_letter_queue])
             finally:
                 await connection.close()
 
         loop = LoopThread("pillarbox-delivery-limit")
         try:
-            loop.ask(check(), 3 * self._deadline)
+            loop.run(check(), 3 * self._deadline)
         finally:
             loop.stop()
 
     def messages(self) -> Iterator[DeadLetterMessage]:
-        """Those that are in the queue now, from its head."""
+        """Yield the messages that are in the queue now, starting at its head."""
         try:
-            waiting = self._looking.queue_declare(self._dead, passive=True).method.message_count
-            for number in range(waiting):
-                method, properties, body = self._looking.basic_get(self._dead)
+            message_count = self._get_channel.queue_declare(self._dead_letter_queue, passive=True).method.message_count
+            for number in range(message_count):
+                method, properties, body = self._get_channel.basic_get(self._dead_letter_queue)
                 if method is None:
                     return
                 headers = text_headers(properties.headers)
                 handle = (method.delivery_tag, properties, body)
                 yield DeadLetterMessage(str(number), headers.get(KEY), headers, len(body), handle)
         except (AMQPError, OSError) as error:
-            raise self._away(error) from error
+            raise self._unavailable_error(error) from error
 
     def send(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
         """Publish a copy to the consumer's retry queue and wait for the confirm."""
         _, properties, body = message.handle
         properties.headers = without_dead_letter_headers(properties.headers or {})
-        room = self._sending.connection._impl.params.frame_max - FRAME_OVERHEAD
-        again = copy_properties(properties, replay_headers(message, request), retry=True, most=room)
+        max_bytes = underlying_connection(self._publish_channel.connection).params.frame_max - PROPERTIES_OVERHEAD
+        copied_properties = copy_properties(
+            properties, replay_headers(message, request), retry=True, max_bytes=max_bytes
+        )
         try:
-            self._sending.basic_publish("", self._retry, body, again, mandatory=True)
+            self._publish_channel.basic_publish("", self._retry_queue, body, copied_properties, mandatory=True)
         except (UnroutableError, NackError) as error:
-            raise BrokerUnavailableError(f"The queue {self._retry!r} did not take it: {error}.") from error
+            raise BrokerUnavailableError(f"The queue {self._retry_queue!r} rejected the copy: {error}.") from error
         except (AMQPError, OSError) as error:
-            raise self._away(error) from error
+            raise self._unavailable_error(error) from error
 
     def remove(self, message: DeadLetterMessage, request: ReplayRequest) -> None:
-        """Acknowledge it. Who wanted it, and why, is in the log and in the copy's ``retryReason``."""
+        """Acknowledge the message. The request is recorded in the log and in the copy's ``retryReason``."""
         tag, _, _ = message.handle
         try:
-            self._looking.basic_ack(tag)
+            self._get_channel.basic_ack(tag)
         except (AMQPError, OSError) as error:
-            raise self._away(error) from error
+            raise self._unavailable_error(error) from error
 
     def close(self) -> None:
-        """Close the connection: the broker puts back what was looked at."""
+        """Close the connection. The broker requeues the messages that were only listed."""
         if self._connection is not None and self._connection.is_open:
             try:
                 self._connection.close()
             except (AMQPError, OSError):
-                return  # it is closed all the same, and they are back
+                return  # the connection is closed anyway, so the messages are requeued
 
-    def _away(self, error: Exception) -> BrokerUnavailableError:
-        return BrokerUnavailableError(f"RabbitMQ at {self._url.redacted}: {reason_of(error)}.")
+    def _unavailable_error(self, error: Exception) -> BrokerUnavailableError:
+        return BrokerUnavailableError(f"RabbitMQ at {self._url.redacted}: {describe_error(error)}.")

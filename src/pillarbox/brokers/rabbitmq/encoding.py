@@ -1,17 +1,28 @@
-"""A message as AMQP writes it: its properties, and the frames of one publish, joined.
+"""Converts between messages and the AMQP wire format, for publishing, consuming and copying.
 
-It is what pika would write, without an object for each piece: that took 20 us for a message, and this takes 10.
+Publishing bypasses pika's encoder. The bytes are identical, but encoding takes 10 instead of 20 microseconds.
+
+Consuming bypasses pika's header decoder, which truncates floating-point numbers and closes the connection on a value
+that it cannot convert (a timestamp in milliseconds, deep nesting). RabbitMQ would then redeliver that message forever.
+Consumers therefore keep every non-text header value in its encoded form, and copy those bytes unchanged.
 """
 
 from __future__ import annotations
 
+import json
+import struct
+from collections.abc import Iterator, Mapping
+from copy import copy
 from functools import lru_cache
 from struct import pack
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from pika import BasicProperties
+from pika import BasicProperties, data
 from pika.exceptions import ShortStringTooLong
 
+from pillarbox.brokers.dead_letters import fit_headers
+from pillarbox.brokers.retries import HEADERS
+from pillarbox.events.ids import decode_header
 from pillarbox.events.message import (
     AGGREGATE_TYPE,
     CONTENT_TYPE,
@@ -25,14 +36,16 @@ from pillarbox.events.message import (
     to_headers,
 )
 
+# Publishing
+
 _METHOD, _HEADER, _BODY = 1, 2, 3
 _BASIC, _PUBLISH = 60, 40
 _MANDATORY: Final = b"\x01"
 _END: Final = b"\xce"
-FRAME_OVERHEAD: Final = 8  # bytes of a frame that are not its payload
+FRAME_OVERHEAD: Final = 8  # the bytes of a frame other than its payload
 _PERSISTENT: Final = b"\x02"
-_REPEATED: Final = frozenset({TYPE, VERSION, CONTENT_TYPE, AGGREGATE_TYPE})
-"""Headers with few values: each is written once and kept."""
+_CACHED_HEADERS: Final = frozenset({TYPE, VERSION, CONTENT_TYPE, AGGREGATE_TYPE})
+"""These headers have few distinct values, so their encoded form is cached."""
 
 _FLAGS: Final = pack(
     ">H",
@@ -48,83 +61,86 @@ _FLAGS: Final = pack(
 def publish_frames(
     channel: int, exchange: str, routing_key: str, properties: bytes, body: bytes, frame_max: int
 ) -> list[bytes]:
-    """Basic.Publish (mandatory), content header and body (AMQP 0-9-1, sections 2.3.5 and 4.2.6).
+    """Encode a mandatory Basic.Publish with its content header and body (AMQP 0-9-1, sections 2.3.5 and 4.2.6).
 
-    Joined, except the frames of a body that needs several: large ones are not copied once more.
-
-    ``frame_max``: bytes of a frame at most, as negotiated. ShortStringTooLong, or struct.error for what has no place.
+    The frames are joined, unless the body needs several frames of ``frame_max`` bytes. That avoids another copy of a
+    large body. Raises ShortStringTooLong or struct.error if a value does not fit its field.
     """
     header = pack(">BHIHHQ", _HEADER, channel, 12 + len(properties), _BASIC, 0, len(body))
-    first = (_method(channel, exchange, routing_key), header, properties, _END)
-    room = frame_max - FRAME_OVERHEAD
+    first = (_publish_method(channel, exchange, routing_key), header, properties, _END)
+    max_body = frame_max - FRAME_OVERHEAD
     if not body:
         return [b"".join(first)]
-    if len(body) <= room:
+    if len(body) <= max_body:
         return [b"".join((*first, pack(">BHI", _BODY, channel, len(body)), body, _END))]
-    parts = [memoryview(body)[start : start + room] for start in range(0, len(body), room)]
+    parts = [memoryview(body)[start : start + max_body] for start in range(0, len(body), max_body)]
     frames = [b"".join((pack(">BHI", _BODY, channel, len(part)), part, _END)) for part in parts]
     return [b"".join(first), *frames]
 
 
 @lru_cache(maxsize=1_024)
-def _method(channel: int, exchange: str, routing_key: str) -> bytes:
-    arguments = pack(">HHH", _BASIC, _PUBLISH, 0) + short(exchange) + short(routing_key) + _MANDATORY
+def _publish_method(channel: int, exchange: str, routing_key: str) -> bytes:
+    arguments = pack(">HHH", _BASIC, _PUBLISH, 0) + _short_string(exchange) + _short_string(routing_key) + _MANDATORY
     return pack(">BHI", _METHOD, channel, len(arguments)) + arguments + _END
 
 
-def encoded(message: Message) -> bytes:
-    """The property flags and values of a content header frame (AMQP 0-9-1, section 4.2.6), as pika would write them.
+def encode_properties(message: Message) -> bytes:
+    """Encode the property flags and values of a content header frame (AMQP 0-9-1, section 4.2.6).
 
-    In a fifth of its time, which was a quarter of a publish. Message id, type, content type and time are where AMQP has
-    a place for them; all of it, and the key, are headers. ShortStringTooLong for what has no place there.
+    The message ID, type, content type and time use the standard AMQP properties. They are also sent as headers, as is
+    the key. Raises ShortStringTooLong if a value does not fit its field.
     """
     headers = to_headers(message)
     if message.key is not None:
         headers.append((KEY, message.key))
-    # AMQP has no time before 1970 and no fractions; the header is exact.
+    # An AMQP timestamp has no fractions and cannot precede 1970. The header contains the exact time.
     seconds = max(0, int(message.occurred_at.timestamp()))
     if message.headers is not None and (PROPERTIES in message.headers or CORRELATION_ID in message.headers):
-        return _with_own_properties(message, dict(headers), seconds)
-    fields = [_same_field(*header) if header[0] in _REPEATED else _field(*header) for header in headers]
+        return _encode_custom_properties(message, dict(headers), seconds)
+    fields = [_cached_field(*header) if header[0] in _CACHED_HEADERS else _encode_field(*header) for header in headers]
     table = b"".join(fields)
     return b"".join(
         (
             _FLAGS,
-            _same_short(message.content_type),
+            _cached_short_string(message.content_type),
             pack(">I", len(table)),
             table,
             _PERSISTENT,
-            short(message.event_id),
+            _short_string(message.event_id),
             pack(">Q", seconds),
-            _same_short(message.event_type),
+            _cached_short_string(message.event_type),
         )
     )
 
 
-def _with_own_properties(message: Message, headers: dict[str, str], seconds: int) -> bytes:
-    own = AmqpProperties.read(headers.pop(PROPERTIES, "{}"))
+def _encode_custom_properties(message: Message, headers: dict[str, str], seconds: int) -> bytes:
+    custom = AmqpProperties.read(headers.pop(PROPERTIES, "{}"))
     correlation = headers.get(CORRELATION_ID, "")
-    values = {  # in the order of the wire
-        BasicProperties.FLAG_CONTENT_TYPE: short(message.content_type),
-        BasicProperties.FLAG_CONTENT_ENCODING: short(own.content_encoding) if own.content_encoding else b"",
-        BasicProperties.FLAG_HEADERS: _table(headers | own.headers),
+    values = {  # in wire order
+        BasicProperties.FLAG_CONTENT_TYPE: _short_string(message.content_type),
+        BasicProperties.FLAG_CONTENT_ENCODING: _short_string(custom.content_encoding)
+        if custom.content_encoding
+        else b"",
+        BasicProperties.FLAG_HEADERS: _encode_table(headers | custom.headers),
         BasicProperties.FLAG_DELIVERY_MODE: _PERSISTENT,
-        BasicProperties.FLAG_PRIORITY: b"" if own.priority is None else pack("B", own.priority),
-        BasicProperties.FLAG_CORRELATION_ID: short(correlation) if 0 < len(correlation.encode()) <= 255 else b"",
-        BasicProperties.FLAG_REPLY_TO: short(own.reply_to) if own.reply_to else b"",
-        BasicProperties.FLAG_MESSAGE_ID: short(message.event_id),
+        BasicProperties.FLAG_PRIORITY: b"" if custom.priority is None else pack("B", custom.priority),
+        BasicProperties.FLAG_CORRELATION_ID: _short_string(correlation)
+        if 0 < len(correlation.encode()) <= 255
+        else b"",
+        BasicProperties.FLAG_REPLY_TO: _short_string(custom.reply_to) if custom.reply_to else b"",
+        BasicProperties.FLAG_MESSAGE_ID: _short_string(message.event_id),
         BasicProperties.FLAG_TIMESTAMP: pack(">Q", seconds),
-        BasicProperties.FLAG_TYPE: short(message.event_type),
+        BasicProperties.FLAG_TYPE: _short_string(message.event_type),
     }
     return pack(">H", sum(flag for flag, value in values.items() if value)) + b"".join(values.values())
 
 
-def _table(fields: dict[str, Any]) -> bytes:
-    return _long(b"".join(short(name) + _value(value) for name, value in fields.items()))
+def _encode_table(fields: dict[str, Any]) -> bytes:
+    return _long_string(b"".join(_short_string(name) + _encode_value(value) for name, value in fields.items()))
 
 
-def _value(value: object) -> bytes:
-    """A value of JSON as a field of RabbitMQ's tables. pika 1.3 writes no floats."""
+def _encode_value(value: object) -> bytes:
+    """Encode a JSON value as a table field. pika 1.3 cannot encode floats."""
     match value:
         case bool():
             return pack(">c?", b"t", value)
@@ -133,40 +149,235 @@ def _value(value: object) -> bytes:
         case float():
             return pack(">cd", b"d", value)
         case str():
-            return b"S" + _long(value.encode())
+            return b"S" + _long_string(value.encode())
         case list():
-            return b"A" + _long(b"".join(map(_value, value)))
+            return b"A" + _long_string(b"".join(map(_encode_value, value)))
         case dict():
-            return b"F" + _table(value)
+            return b"F" + _encode_table(value)
     return b"V"
 
 
-def _long(written: bytes) -> bytes:
-    return pack(">I", len(written)) + written
+def _long_string(raw: bytes) -> bytes:
+    return pack(">I", len(raw)) + raw
 
 
 def routing_key_of(message: Message) -> str:
-    """The destination's routing key; a plain topic is routed by event type."""
+    """Return the destination's routing key, or the event type if it has none."""
     return message.event_type if message.routing_key is None else message.routing_key
 
 
-def short(text: str) -> bytes:
-    """A short string: its length in one byte, then itself. ShortStringTooLong beyond 255 bytes."""
-    written = text.encode()
-    if len(written) > 255:
-        raise ShortStringTooLong(written)
-    return pack("B", len(written)) + written
+def _short_string(text: str) -> bytes:
+    """Encode an AMQP short string. Raise ShortStringTooLong if it exceeds 255 bytes."""
+    raw = text.encode()
+    if len(raw) > 255:
+        raise ShortStringTooLong(raw)
+    return pack("B", len(raw)) + raw
 
 
-def _field(name: str, value: str) -> bytes:
-    written = value.encode()
-    return _field_name(name) + pack(">I", len(written)) + written
+def _encode_field(name: str, value: str) -> bytes:
+    raw = value.encode()
+    return _encode_field_name(name) + pack(">I", len(raw)) + raw
 
 
 @lru_cache(maxsize=1_024)
-def _field_name(name: str) -> bytes:
-    return short(name) + b"S"  # S: a long string
+def _encode_field_name(name: str) -> bytes:
+    return _short_string(name) + b"S"  # "S" is the type code of a long string
 
 
-_same_field = lru_cache(maxsize=1_024)(_field)
-_same_short = lru_cache(maxsize=1_024)(short)
+_cached_field = lru_cache(maxsize=1_024)(_encode_field)
+_cached_short_string = lru_cache(maxsize=1_024)(_short_string)
+
+
+# Decoding headers without loss
+
+UNPARSED: Final = "unparsedHeaders"
+"""The only header of a message whose header table is malformed. Its value is the table, as bytes."""
+
+_MAX_DEPTH: Final = 32
+_FIXED_SIZES: Final = {
+    kind: size
+    for size, kinds in {0: b"V", 1: b"tbB", 2: b"sUu", 4: b"Iif", 5: b"D", 8: b"lLdT"}.items()
+    for kind in kinds
+}
+_LENGTH_PREFIXED: Final = frozenset(b"SxAF")
+_LENGTH: Final = struct.Struct(">I")
+
+
+class EncodedValue(NamedTuple):
+    """A header value as it is on the wire, starting with its type."""
+
+    raw: bytes
+
+    def decode(self, depth: int = 0) -> object:
+        """Convert it to a Python value. A value that cannot be converted is returned as hexadecimal text."""
+        kind = self.raw[:1]
+        try:
+            if kind in b"fd":
+                return struct.unpack(f">{kind.decode()}", self.raw[1:])[0]
+            if kind == b"T" and (number := int.from_bytes(self.raw[1:])) >= 2**35:  # too large to be seconds
+                return number
+            if kind not in b"AF":
+                return data.decode_value(self.raw, 0)[0]
+            if depth >= _MAX_DEPTH:
+                return self.raw.hex()
+            fields = [
+                (name, EncodedValue(raw).decode(depth + 1))
+                for name, raw in _split_fields(self.raw[5:], named=kind == b"F")
+            ]
+        except (ValueError, IndexError, struct.error):
+            return self.raw.hex()
+        return dict(fields) if kind == b"F" else [value for _, value in fields]
+
+
+class LosslessProperties(BasicProperties):  # type: ignore[misc]
+    """Message properties whose header values are either text or :class:`Encoded`."""
+
+    headers: dict[Any, Any] | None
+
+    def decode(self, encoded: bytes, offset: int = 0) -> LosslessProperties:
+        # RabbitMQ ignores the last two flag bits and passes them on. pika would expect another word of flags.
+        encoded = bytes([encoded[0], encoded[1] & 0xFC]) + encoded[2:]
+        start = _find_table(encoded)
+        if start is None:
+            super().decode(encoded)
+            return self
+        end = start + 4 + _LENGTH.unpack_from(encoded, start)[0]
+        super().decode(encoded[:start] + _LENGTH.pack(0) + encoded[end:])
+        table = encoded[start + 4 : end]
+        try:
+            self.headers = {name: _text_or_encoded(raw) for name, raw in _split_fields(table, named=True)}
+        except (ValueError, IndexError, struct.error):
+            self.headers = {UNPARSED: table}
+        return self
+
+    def encode(self) -> list[bytes]:
+        pieces: list[bytes] = []
+        for name, value in (self.headers or {}).items():
+            data.encode_short_string(pieces, name)
+            if isinstance(value, EncodedValue):
+                pieces.append(value.raw)
+            else:
+                data.encode_value(pieces, value)
+        table, others = b"".join(pieces), copy(self)
+        others.headers = {}
+        encoded = b"".join(BasicProperties.encode(others))
+        start = _find_table(encoded)
+        assert start is not None
+        return [encoded[:start], _LENGTH.pack(len(table)), table, encoded[start + 4 :]]
+
+
+def _find_table(properties: bytes) -> int | None:
+    """Return the offset of the header table in encoded properties, or None if they have none."""
+    flags, offset = int.from_bytes(properties[:2]), 2
+    for flag in (BasicProperties.FLAG_CONTENT_TYPE, BasicProperties.FLAG_CONTENT_ENCODING):
+        if flags & flag:
+            offset += 1 + properties[offset]
+    return offset if flags & BasicProperties.FLAG_HEADERS else None
+
+
+def _split_fields(content: bytes, *, named: bool) -> Iterator[tuple[str | bytes, bytes]]:
+    """Yield the names and encoded values of a table, or of an array if not ``named``, without descending into them."""
+    offset, name = 0, ""
+    while offset < len(content):
+        if named:
+            name, offset = data.decode_short_string(content, offset)
+        kind = content[offset]
+        if kind in _LENGTH_PREFIXED:
+            end = offset + 5 + _LENGTH.unpack_from(content, offset + 1)[0]
+        elif kind in _FIXED_SIZES:
+            end = offset + 1 + _FIXED_SIZES[kind]
+        else:
+            raise ValueError(f"unknown field type {kind}")
+        if end > len(content):
+            raise ValueError("truncated field")
+        yield name, content[offset:end]
+        offset = end
+
+
+def _text_or_encoded(raw: bytes) -> str | EncodedValue:
+    try:
+        return raw[5:].decode() if raw.startswith(b"S") else EncodedValue(raw)
+    except UnicodeDecodeError:
+        return EncodedValue(raw)
+
+
+# Copying messages to dead-letter and retry queues
+
+_PERSISTENT_MODE: Final = 2
+
+PROPERTIES_OVERHEAD: Final = 100
+"""The bytes that a content header frame needs in addition to the properties."""
+
+MAX_PROPERTIES: Final = 131_072 - PROPERTIES_OVERHEAD
+"""The maximum size of the properties in bytes, with RabbitMQ's default frame_max."""
+
+_DEATH_HEADERS: Final = frozenset(
+    {"x-death", *(f"x-{when}-death-{what}" for when in ("first", "last") for what in ("queue", "reason", "exchange"))}
+)
+"""RabbitMQ reads and rewrites these when it moves a message from a delay queue to the retry queue. It drops a message
+whose ``x-death`` looks like a cycle. A retry therefore carries the original's values under other names."""
+
+_HIDDEN_NAMES: Final = {name: f"retry-{name}" for name in _DEATH_HEADERS}
+_ORIGINAL_NAMES: Final = {hidden: name for name, hidden in _HIDDEN_NAMES.items()}
+
+_QUEUE_HEADERS: Final = frozenset({"x-delivery-count", "x-acquired-count"})
+"""A quorum queue adds these to each delivery. They are not part of the message, and would be wrong in another queue."""
+
+_ROUTING_HEADERS: Final = frozenset({"CC", "BCC"})
+"""These would make the broker route a copy to other queues as well."""
+
+
+def headers_before_retry(headers: Mapping[str, Any]) -> dict[str, Any]:
+    """Restore the headers that a message had before it was sent to the retry queue."""
+    added = HEADERS | _DEATH_HEADERS
+    return {_ORIGINAL_NAMES.get(name, name): value for name, value in headers.items() if name not in added}
+
+
+def text_headers(headers: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return the headers as text, omitting those without a value. pika returns a name that is not UTF-8 as bytes."""
+    texts = {}
+    for name, raw_value in (headers or {}).items():
+        value = raw_value.decode() if isinstance(raw_value, EncodedValue) else raw_value
+        if value is not None and name not in _QUEUE_HEADERS:
+            texts[_to_text(name)] = _to_text(value, name)
+    return texts
+
+
+def _to_text(value: object, name: str = "") -> str:
+    if isinstance(value, str):
+        return value
+    if isinstance(value, (bytes, bytearray)):
+        return decode_header(name, bytes(value))
+    return json.dumps(_with_text_names(value), default=str, ensure_ascii=False)
+
+
+def _with_text_names(value: object) -> object:
+    """Convert nested names to text. They may be invalid UTF-8, and an exception here would close the connection."""
+    if isinstance(value, dict):
+        return {_to_text(name): _with_text_names(item) for name, item in value.items()}
+    return [_with_text_names(item) for item in value] if isinstance(value, list) else value
+
+
+def copy_properties(
+    original: BasicProperties, added: list[tuple[str, str]], *, retry: bool = False, max_bytes: int = MAX_PROPERTIES
+) -> BasicProperties:
+    """Return the properties for a persistent copy of a message, with the ``added`` headers.
+
+    The properties must fit into one frame. Otherwise the broker closes the connection, and the original can never be
+    acknowledged. Some headers are therefore dropped if the result would exceed ``max_bytes``.
+    """
+    properties = LosslessProperties(**vars(original))
+    properties.delivery_mode = _PERSISTENT_MODE
+    properties.expiration = None  # dead letters and retries must not expire
+    properties.user_id = None  # the broker rejects a user ID that differs from the connection's
+    not_copied = _ROUTING_HEADERS | _QUEUE_HEADERS
+    kept = {name: value for name, value in (original.headers or {}).items() if name not in not_copied}
+    if retry:
+        kept = {_HIDDEN_NAMES.get(name, name): value for name, value in kept.items()}
+
+    def fits(headers: dict[str, Any]) -> bool:
+        properties.headers = headers
+        return sum(map(len, properties.encode())) <= max_bytes
+
+    properties.headers = fit_headers(kept, dict(added), fits)
+    return properties

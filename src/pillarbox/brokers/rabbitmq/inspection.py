@@ -1,32 +1,94 @@
-"""What lies behind a destination on RabbitMQ, read from its management API: which queues, and whether they keep events.
-
-AMQP cannot tell: a passive declare says that a queue is there, not of what type it is, and bindings cannot be read.
-"""
+"""Inspects exchanges and queues for settings that can lose messages, and refuses queues with a delivery limit."""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import logging
+import re
 import time
 import urllib.error
 import urllib.request
 from base64 import b64encode
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from pillarbox.brokers.rabbitmq.delivery_limit import delivery_limit
+from pika.exceptions import ChannelClosedByBroker
+
+from pillarbox.brokers.rabbitmq.connection import Connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.brokers.url import open_url
-from pillarbox.errors import AccessDeniedError, BrokerUnavailableError
+from pillarbox.brokers.url import format_host, open_url
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DeliveryLimitError, PillarboxError
 from pillarbox.events.destination import Destination
+from pillarbox.logs import get_logger
+
+# Delivery limits
+#
+# Since RabbitMQ 4, a quorum queue drops a message by default when it is returned for the 21st time. Every consumer
+# restart returns all prefetched messages, so healthy messages can reach that limit.
+
+_FIRST_VERSION_WITH_DEFAULT_LIMIT: Final = 4
+DEFAULT_LIMIT: Final = 20
+DELIVERY_LIMIT_ARGUMENT: Final = "x-delivery-limit"
+UNLIMITED: Final = -1
+
+
+def has_default_limit(version: str) -> bool:
+    """Return whether quorum queues have a delivery limit by default in this RabbitMQ version."""
+    major = version.split(".", 1)[0]
+    return major.isdigit() and int(major) >= _FIRST_VERSION_WITH_DEFAULT_LIMIT
+
+
+def with_unlimited_deliveries(arguments: Mapping[str, Any], version: str) -> dict[str, Any]:
+    """Return the arguments for declaring a queue, with the default delivery limit disabled where there is one.
+
+    RabbitMQ 3 also accepts the limit -1, but then drops a message the first time that it is returned.
+
+    >>> with_unlimited_deliveries({"x-queue-type": "quorum"}, "4.1.2")
+    {'x-delivery-limit': -1, 'x-queue-type': 'quorum'}
+    >>> with_unlimited_deliveries({"x-queue-type": "quorum"}, "3.10.8")
+    {'x-queue-type': 'quorum'}
+    """
+    needs_override = arguments.get("x-queue-type") == "quorum" and has_default_limit(version)
+    return {**({DELIVERY_LIMIT_ARGUMENT: UNLIMITED} if needs_override else {}), **arguments}
+
+
+def delivery_limit(queue: Mapping[str, Any], version: str | None) -> int | None:
+    """Return the delivery limit of a quorum queue as the management API describes it, or None if it has no limit.
+
+    If the broker's ``version`` is None, the result is only a limit that the description itself states.
+
+    >>> delivery_limit({"arguments": {}}, "4.1.2"), delivery_limit({"arguments": {}}, "3.10.8")
+    (20, None)
+    >>> policy = {"delivery-limit": 5}
+    >>> delivery_limit({"arguments": {"x-delivery-limit": -1}, "effective_policy_definition": policy}, "4.1.2")
+    5
+    >>> delivery_limit({"delivery_limit": "unlimited"}, "4.1.2")
+    """
+    policy = queue.get("effective_policy_definition") or {}
+    configured = [(queue.get("arguments") or {}).get(DELIVERY_LIMIT_ARGUMENT), policy.get("delivery-limit")]
+    if "delivery_limit" in queue:  # recent versions report the effective limit
+        configured = [queue["delivery_limit"]]
+    elif configured == [None, None] and has_default_limit(version or ""):
+        return DEFAULT_LIMIT
+    limits = [limit for limit in configured if isinstance(limit, int)]
+    if version and not has_default_limit(version):
+        limits = [max(limit, 0) for limit in limits]  # RabbitMQ 3 accepts -1, and treats it like 0
+    return min((limit for limit in limits if limit >= 0), default=None)
+
+
+# Inspecting destinations
+#
+# This needs the management API. AMQP can show that a queue exists, but not its type or its bindings.
 
 _PORT: Final = 15672
 _TLS_PORT: Final = 15671
 
 
-class QueueFacts(NamedTuple):
-    """A queue as it is. ``members``: the nodes with a copy of it. ``warnings``: how it may lose confirmed events."""
+class QueueInfo(NamedTuple):
+    """Describes a queue. ``members`` is its number of replicas. ``warnings`` explain how it can lose messages."""
 
     name: str
     type: str  # classic, quorum or stream
@@ -35,108 +97,110 @@ class QueueFacts(NamedTuple):
     warnings: tuple[str, ...]
 
 
-class DestinationFacts(NamedTuple):
-    """``queues``: those that an event for it reaches; those of any binding where the routing key is the event type.
+class DestinationInfo(NamedTuple):
+    """Describes a destination. It is safe if neither it nor any of its queues has a warning.
 
-    ``warnings`` are about the exchange; empty here and in all queues: nothing is wrong.
+    ``queues`` are the queues that the destination routes to. Without a routing key, the event type is used, so every
+    bound queue is included. ``warnings`` concern the exchange.
     """
 
     destination: Destination
     exists: bool
-    queues: tuple[QueueFacts, ...]
+    queues: tuple[QueueInfo, ...]
     warnings: tuple[str, ...]
 
 
-def inspect(url: str, destinations: Sequence[Destination], *, deadline: float = 10.0) -> list[DestinationFacts]:
-    """The facts about each destination, within ``deadline`` seconds.
-
-    The API is asked at the option ``management`` of the URL, or at port 15672 of its first host (15671 for amqps), with
-    the URL's user, who needs the tag ``management``. Raises InvalidUrlError (PB-002), BrokerUnavailableError (PB-005)
-    or AccessDeniedError (PB-008).
-    """
+def inspect(url: str, destinations: Sequence[Destination], *, deadline: float = 10.0) -> list[DestinationInfo]:
+    """Implement :func:`pillarbox.brokers.inspect_rabbitmq_destinations`."""
     api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=deadline), time.monotonic() + deadline)
-    return [_facts(api, destination) for destination in destinations]
+    return [_inspect_destination(api, destination) for destination in destinations]
 
 
 def published_within(url: str, destinations: Sequence[Destination], seconds: int, *, deadline: float = 10.0) -> int:
-    """How many messages their exchanges took in the last ``seconds`` (600 at most), by statistics that lag a little.
+    """Count the messages that the destinations' exchanges received in the last ``seconds`` (at most 600).
 
-    The default exchange is everybody's, and is left out. Raises as :func:`inspect` does.
+    The broker's statistics lag slightly. The default exchange is not counted, because all applications share it.
     """
     api = ManagementApi(parse_rabbitmq_url(url, connect_timeout=deadline), time.monotonic() + deadline)
-    return sum(api.published(name, seconds) for name in {one.name for one in destinations} if name)
+    return sum(api.published(name, seconds) for name in {destination.name for destination in destinations} if name)
 
 
-def _facts(api: ManagementApi, destination: Destination) -> DestinationFacts:
-    if not destination.name:  # the default exchange leads to the queue of the routing key's name
-        queue = _queue(api, destination.routing_key or "")
-        found = () if queue is None else (queue,)
-        return DestinationFacts(destination, queue is not None, found, () if found else ("there is no such queue",))
+def _inspect_destination(api: ManagementApi, destination: Destination) -> DestinationInfo:
+    if not destination.name:  # the default exchange routes to the queue that the routing key names
+        queue = _inspect_queue(api, destination.routing_key or "")
+        if queue is None:
+            return DestinationInfo(destination, False, (), ("there is no such queue",))
+        return DestinationInfo(destination, True, (queue,), ())
     exchange = api.get("exchanges", destination.name)
     if exchange is None:
-        return DestinationFacts(destination, False, (), ("there is no such exchange",))
-    names = dict.fromkeys(_reached(api, exchange, destination.routing_key, set()))
-    queues = tuple(queue for queue in (_queue(api, name) for name in names) if queue is not None)
-    return DestinationFacts(destination, True, queues, tuple(_of_exchange(exchange, queues)))
+        return DestinationInfo(destination, False, (), ("there is no such exchange",))
+    names = dict.fromkeys(_reachable_queues(api, exchange, destination.routing_key, set()))
+    queues = tuple(queue for queue in (_inspect_queue(api, name) for name in names) if queue is not None)
+    return DestinationInfo(destination, True, queues, tuple(_exchange_warnings(exchange, queues)))
 
 
-def _reached(api: ManagementApi, exchange: Mapping[str, Any], key: str | None, seen: set[str]) -> Iterator[str]:
-    """The names of the queues behind it, through bindings between exchanges too."""
+def _reachable_queues(
+    api: ManagementApi, exchange: Mapping[str, Any], key: str | None, seen: set[str]
+) -> Iterator[str]:
+    """Yield the names of the queues that the exchange routes to, following exchange-to-exchange bindings."""
     seen.add(exchange["name"])
-    for one in api.get("exchanges", exchange["name"], "bindings/source") or ():
-        if not leads_to(exchange["type"], one["routing_key"], key):
+    for binding in api.get("exchanges", exchange["name"], "bindings/source") or ():
+        if not leads_to(exchange["type"], binding["routing_key"], key):
             continue
-        if one["destination_type"] == "queue":
-            yield one["destination"]
-        elif one["destination"] not in seen and (behind := api.get("exchanges", one["destination"])) is not None:
-            yield from _reached(api, behind, key, seen)
+        if binding["destination_type"] == "queue":
+            yield binding["destination"]
+        elif (
+            binding["destination"] not in seen
+            and (next_exchange := api.get("exchanges", binding["destination"])) is not None
+        ):
+            yield from _reachable_queues(api, next_exchange, key, seen)
 
 
-def _of_exchange(exchange: Mapping[str, Any], queues: Sequence[QueueFacts]) -> Iterator[str]:
+def _exchange_warnings(exchange: Mapping[str, Any], queues: Sequence[QueueInfo]) -> Iterator[str]:
     if not exchange["durable"]:
-        yield "the exchange is not durable: it is gone after a restart of the broker"
+        yield "the exchange is not durable: it is lost when the broker restarts"
     if exchange["auto_delete"]:
         yield "the exchange is deleted with its last binding"
-    if (other := exchange["arguments"].get("alternate-exchange")) is not None:
-        yield f"unroutable events go to the alternate exchange {other!r} and count as delivered"
+    if (alternate := exchange["arguments"].get("alternate-exchange")) is not None:
+        yield f"unroutable events go to the alternate exchange {alternate!r} and count as delivered"
     if not queues:
         yield "it leads to no queue: every event waits until one is bound"
 
 
-def _queue(api: ManagementApi, name: str) -> QueueFacts | None:
-    found = api.queue(name)
-    if found is None:
+def _inspect_queue(api: ManagementApi, name: str) -> QueueInfo | None:
+    queue = api.queue(name)
+    if queue is None:
         return None
-    kind = found.get("type") or found["arguments"].get("x-queue-type", "classic")
-    members = len(found.get("members", ())) or 1
-    return QueueFacts(name, kind, bool(found["durable"]), members, tuple(_of_queue(found, kind, members)))
+    kind = queue.get("type") or queue["arguments"].get("x-queue-type", "classic")
+    members = len(queue.get("members", ())) or 1
+    return QueueInfo(name, kind, bool(queue["durable"]), members, tuple(_queue_warnings(queue, kind, members)))
 
 
-def _of_queue(queue: Mapping[str, Any], kind: str, members: int) -> Iterator[str]:
+def _queue_warnings(queue: Mapping[str, Any], kind: str, members: int) -> Iterator[str]:
     policy = queue.get("effective_policy_definition") or {}
     limits = {name.removeprefix("x-"): value for name, value in {**policy, **queue["arguments"]}.items()}
     if not queue["durable"]:
-        yield "it is not durable: it is gone, with its events, after a restart of the broker"
+        yield "it is not durable: the queue and its events are lost when the broker restarts"
     if queue["auto_delete"] or queue.get("exclusive"):
         yield "it is deleted with its last consumer"
     if kind == "classic" and "ha-mode" not in limits:
-        yield "it is a classic queue: its events are on one node alone"
+        yield "it is a classic queue: its events are stored on one node only"
     elif kind != "classic" and members == 1:
-        yield "it has one member: its events are on one node alone"
-    most = delivery_limit(queue, None) if kind == "quorum" and "dead-letter-exchange" not in limits else None
-    if most is not None:
-        yield f"it drops what came back more than {most} times, and each restart of a consumer gives back many events"
+        yield "it has one member: its events are stored on one node only"
+    max_deliveries = delivery_limit(queue, None) if kind == "quorum" and "dead-letter-exchange" not in limits else None
+    if max_deliveries is not None:
+        yield f"it drops events that are returned more than {max_deliveries} times, which consumer restarts can cause"
     limited = "max-length" in limits or "max-length-bytes" in limits
     if limited and limits.get("overflow", "drop-head") == "drop-head":
-        yield "when it is full it drops its oldest events, although each was confirmed (set overflow to reject-publish)"
+        yield "when it is full it drops its oldest events, even confirmed ones (set overflow to reject-publish)"
     if "message-ttl" in limits:
         yield f"events are dropped from it after {limits['message-ttl']} ms"
 
 
 def leads_to(exchange_type: str, pattern: str, key: str | None) -> bool:
-    """Whether a binding with ``pattern`` passes on messages with this routing key; None stands for any key.
+    """Return whether a binding with ``pattern`` matches a routing key. None represents any routing key.
 
-    Of exchange types that look at something else (headers, plugins), True: some message may pass.
+    Exchange types that do not route by key (headers, plugins) return True, because some messages may match.
 
     >>> leads_to("topic", "order.*", "order.created"), leads_to("direct", "order.*", "order.created")
     (True, False)
@@ -152,7 +216,7 @@ def leads_to(exchange_type: str, pattern: str, key: str | None) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _matches(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
-    """``*`` is one word, ``#`` any number of them (AMQP 0-9-1, section 3.1.3.3)."""
+    """Match a topic pattern: ``*`` is one word, and ``#`` is any number of words (AMQP 0-9-1, section 3.1.3.3)."""
     if not pattern:
         return not words
     if pattern[0] == "#":
@@ -163,19 +227,19 @@ def _matches(pattern: tuple[str, ...], words: tuple[str, ...]) -> bool:
 class ManagementApi:
     """Reads from the management API of one virtual host."""
 
-    def __init__(self, url: RabbitUrl, until: float) -> None:
+    def __init__(self, url: RabbitUrl, deadline_at: float) -> None:
         node = url.nodes[0]
-        address = urlsplit(url.management or _usual_address(node))
-        login = f"{node.credentials.username}:{node.credentials.password}"
-        self._authorization = f"Basic {b64encode(login.encode()).decode()}"
-        self._shown = f"{address.scheme}://{address.netloc.rpartition('@')[2]}"
+        address = urlsplit(url.management or _default_address(node))
+        credentials = f"{node.credentials.username}:{node.credentials.password}"
+        self._authorization = f"Basic {b64encode(credentials.encode()).decode()}"
+        self._base_url = f"{address.scheme}://{address.netloc.rpartition('@')[2]}"
         self._vhost = quote(node.virtual_host, safe="")
         self._tls = node.ssl_options.context if node.ssl_options and address.scheme == "https" else None
-        self._until = until
+        self._deadline_at = deadline_at
 
-    def get(self, kind: str, name: str, more: str = "") -> Any:
-        """The answer, or None where there is no such thing."""
-        return self._get(f"{kind}/{self._vhost}/{quote(name, safe='')}" + (f"/{more}" if more else ""))
+    def get(self, kind: str, name: str, suffix: str = "") -> Any:
+        """Fetch an object from the API, or return None if it does not exist."""
+        return self._get(f"{kind}/{self._vhost}/{quote(name, safe='')}" + (f"/{suffix}" if suffix else ""))
 
     def queue(self, name: str) -> Any:
         """Describe a queue and its policy, or return None if it does not exist."""
@@ -184,45 +248,164 @@ class ManagementApi:
         return queue if queue is None or "effective_policy_definition" in queue else self.get("queues", name)
 
     def published(self, exchange: str, seconds: int) -> int:
-        """By how much the exchange's counter rose in the last ``seconds``."""
+        """Return the number of messages that the exchange received in the last ``seconds``."""
         path = f"exchanges/{self._vhost}/{quote(exchange, safe='')}?msg_rates_age={seconds}&msg_rates_incr=5"
         samples = ((self._get(path) or {}).get("message_stats") or {}).get("publish_in_details", {}).get("samples", ())
-        counts = [int(one["sample"]) for one in samples] or [0]
+        counts = [int(item["sample"]) for item in samples] or [0]
         return max(counts) - min(counts)
 
     def arguments(self, kind: str) -> Mapping[str, Mapping[str, Any]]:
-        """The names of all ``queues`` or ``exchanges``, and their arguments."""
-        listed = self._get(f"{kind}/{self._vhost}?columns=name,arguments") or ()
-        return {one["name"]: one.get("arguments") or {} for one in listed}
+        """Map the name of each of the ``"queues"`` or ``"exchanges"`` to its arguments."""
+        items = self._get(f"{kind}/{self._vhost}?columns=name,arguments") or ()
+        return {item["name"]: item.get("arguments") or {} for item in items}
 
     def _get(self, path: str) -> Any:
-        left = self._until - time.monotonic()
-        if left <= 0:
-            raise self._away("no time is left")
-        request = urllib.request.Request(f"{self._shown}/api/{path}")
+        remaining = self._deadline_at - time.monotonic()
+        if remaining <= 0:
+            raise self._unavailable_error("the request timed out")
+        request = urllib.request.Request(f"{self._base_url}/api/{path}")
         request.add_unredirected_header("Authorization", self._authorization)
         try:
-            with open_url(request, timeout=left, context=self._tls) as response:
+            with open_url(request, timeout=remaining, context=self._tls) as response:
                 return json.load(response)
         except urllib.error.HTTPError as error:
             if error.code == 404:
                 return None
             if error.code in (401, 403):
                 raise AccessDeniedError(
-                    f"RabbitMQ's management API at {self._shown} refused the user: HTTP {error.code} {error.reason}.",
+                    f"RabbitMQ's management API at {self._base_url} refused the user: HTTP {error.code} {error.reason}.",
                     fix="Give the user the tag `management` (rabbitmqctl set_user_tags USER management).",
                 ) from error
-            raise self._away(f"HTTP {error.code}") from error
+            raise self._unavailable_error(f"HTTP {error.code}") from error
         except (OSError, ValueError) as error:  # a URLError is an OSError
-            raise self._away(str(error)) from error
+            raise self._unavailable_error(str(error)) from error
 
-    def _away(self, reason: str) -> BrokerUnavailableError:
+    def _unavailable_error(self, reason: str) -> BrokerUnavailableError:
         return BrokerUnavailableError(
-            f"RabbitMQ's management API at {self._shown} does not answer: {reason}.",
-            fix="Run `rabbitmq-plugins enable rabbitmq_management`, or name its address: ?management=http://host:15672",
+            f"RabbitMQ's management API at {self._base_url} does not answer: {reason}.",
+            fix="Run `rabbitmq-plugins enable rabbitmq_management`, or set its address: ?management=http://host:15672",
         )
 
 
-def _usual_address(node: Any) -> str:
-    host = f"[{node.host}]" if ":" in node.host else node.host
+def _default_address(node: Any) -> str:
+    host = format_host(node.host)
     return f"https://{host}:{_TLS_PORT}" if node.ssl_options else f"http://{host}:{_PORT}"
+
+
+_log = get_logger("pillarbox.consumer")
+
+# Checking a consumer's queues
+
+_API_SECONDS: Final = 10.0
+_OPTIONAL_API_SECONDS: Final = 1.0
+"""The timeout when no queue is about to be refused. A firewall in front of the API must not delay each start."""
+
+_MAX_ARGUMENTS: Final = 20
+_PROBE: Final = {
+    "x-queue-type": "quorum",
+    DELIVERY_LIMIT_ARGUMENT: "?",
+    "x-queue-leader-locator": "?",  # invalid on purpose, so that the probe never creates a queue
+}
+_MISMATCH: Final = re.compile(r"PRECONDITION_FAILED - inequivalent arg '([\w-]{1,255})'")
+_CURRENT: Final = re.compile(r"none|'(.{0,255})'|the value '(.{0,255})' of type '(\w{1,20})'")
+
+
+async def refuse_delivery_limits(
+    connection: Connection, url: RabbitUrl, queues: Iterable[str], *, accepted: Mapping[str, str] | None = None
+) -> Mapping[str, str]:
+    """Refuse to read from queues that have a delivery limit. Call this before fetching any message.
+
+    A quorum queue counts a delivery whenever a connection closes with unacknowledged messages, and drops a message once
+    the count exceeds its limit. A consumer cannot rescue messages reliably: those still in the socket buffer are
+    counted without being seen, and moving them to another queue would change their order.
+
+    Args:
+        connection: An open connection to the queues' virtual host.
+        url: The broker URL. Queues named in its option ``allow_delivery_limit`` are not checked.
+        queues: The names of existing queues.
+        accepted: The result of the previous check. A consumer can reconnect while the management API is unavailable,
+            unless a queue's arguments or the broker's version now give the queue a different limit.
+
+    Returns:
+        A description of each queue's limit without policies, to pass as ``accepted`` next time.
+
+    Raises:
+        DeliveryLimitError: A queue has a limit, or may have RabbitMQ 4's default limit (PB-140).
+    """
+    version = connection.version
+    probed = {name: await _probe_queue(connection, name) for name in queues if name not in url.allow_delivery_limit}
+    limits = {name: _describe_limit(queue, version) for name, queue in probed.items()}
+    problems = {name: "" if accepted and accepted.get(name) == limit else limit for name, limit in limits.items()}
+    # Only the management API knows the policies, which can both set and remove a limit.
+    candidates = [name for name, queue in probed.items() if queue.get("type") != "classic"]
+    seconds = _API_SECONDS if any(problems.values()) else _OPTIONAL_API_SECONDS
+    api, api_error = ManagementApi(url, time.monotonic() + seconds), ""
+    for name in sorted(candidates, key=lambda name: not problems[name]):
+        try:
+            if queue := await asyncio.to_thread(api.queue, name):
+                problems[name] = _describe_limit(queue, version)
+        except PillarboxError as error:
+            _log.debug("the policies of the queue %r were not checked: %s", name, error.message)
+            api_error = f" Policies could not be checked: {error.message}"
+        if problems[name]:
+            raise DeliveryLimitError(
+                f"The queue {name!r} at {url.redacted} {problems[name]}. RabbitMQ counts a delivery each time a "
+                f"consumer stops or dead letters are listed, and drops messages that exceed the limit.{api_error}"
+            )
+    return limits
+
+
+def _describe_limit(queue: Mapping[str, Any], version: str) -> str:
+    """Describe the queue's delivery limit, or return an empty string if it has none."""
+    if "error" in queue:
+        unknown = f"may have a delivery limit (its arguments could not be read: {queue['error']})"
+        return unknown if has_default_limit(version) else ""
+    limit = delivery_limit(queue, version) if queue.get("type") == "quorum" else None
+    return "" if limit is None else f"has a delivery limit of {limit}"
+
+
+async def _probe_queue(connection: Connection, name: str) -> dict[str, Any]:
+    """Find the queue's type and delivery limit, in the management API's format. On failure, ``error`` is set.
+
+    AMQP has no method for this. But when a queue is declared again with other arguments, RabbitMQ names the first
+    argument that differs and its current value. The probe adopts that value and repeats until it reaches the limit.
+    """
+    arguments: dict[str, Any] = dict(_PROBE)
+    reply = ""
+    for _ in range(_MAX_ARGUMENTS):
+        reply = await _redeclare_queue(connection, name, arguments)
+        mismatch = _MISMATCH.match(reply)
+        if not reply or (mismatch and mismatch[1] in ("x-queue-type", "durable", "auto_delete")):
+            return {"type": "classic"}  # or a stream, which has no delivery limit either
+        current = _CURRENT.fullmatch(reply.rpartition(" but current is ")[2])
+        if mismatch is None or current is None:
+            break
+        value, kind = current[1] or current[2], current[3]
+        if mismatch[1] == DELIVERY_LIMIT_ARGUMENT:
+            return {"type": "quorum", "arguments": {} if value is None else {DELIVERY_LIMIT_ARGUMENT: int(value)}}
+        if kind in ("longstr", "bool"):
+            arguments[mismatch[1]] = value == "true" if kind == "bool" else value
+        elif kind and value.lstrip("-").isdecimal():
+            arguments[mismatch[1]] = int(value)
+        else:
+            break
+    return {"error": reply}
+
+
+async def _redeclare_queue(connection: Connection, name: str, arguments: Mapping[str, Any]) -> str:
+    """Return RabbitMQ's error message, or an empty string if it accepts the declaration."""
+    channel = await connection.channel()
+    pika_log = logging.getLogger("pika.channel")  # noqa: TID251 - pika logs each of these expected errors
+
+    def is_unrelated(record: logging.LogRecord) -> bool:
+        return not isinstance(record.args, tuple) or channel.raw not in record.args
+
+    pika_log.addFilter(is_unrelated)
+    try:
+        await channel.call(channel.raw.queue_declare, name, durable=True, arguments=arguments)
+    except ChannelClosedByBroker as error:
+        return str(error.reply_text)
+    finally:
+        pika_log.removeFilter(is_unrelated)
+    channel.raw.close()
+    return ""

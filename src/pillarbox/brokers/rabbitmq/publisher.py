@@ -1,29 +1,312 @@
-"""Publishing to RabbitMQ with confirms."""
+"""The RabbitMQ publisher. Its connection runs on a background thread, which also sends heartbeats when it is idle."""
 
 from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
 
-from pillarbox.brokers.publishing import BrokerIdentity, Outcome, PublisherCapabilities
-from pillarbox.brokers.rabbitmq.batch import RabbitBatch
-from pillarbox.brokers.rabbitmq.refusals import explain
-from pillarbox.brokers.rabbitmq.session import Session
+from pika.adapters.select_connection import IOLoop
+from pika.exceptions import AMQPError
+
+from pillarbox.brokers.ordering import INTERNAL_TIMEOUT_FRACTION, OUT_OF_TIME, STOP_SENDING_FRACTION, ChainedBatch
+from pillarbox.brokers.publishing import (
+    BrokerIdentity,
+    Outcome,
+    PublisherCapabilities,
+    Unavailable,
+    Unknown,
+    check_not_forked,
+)
+from pillarbox.brokers.rabbitmq.channel import ExchangeChannel, Topology
+from pillarbox.brokers.rabbitmq.encoding import routing_key_of
+from pillarbox.brokers.rabbitmq.errors import describe_error, translate_connect_error
+from pillarbox.brokers.rabbitmq.private_pika import CorkedConnection, abort_connection
 from pillarbox.brokers.rabbitmq.url import RabbitUrl, parse_rabbitmq_url
-from pillarbox.errors import BrokerUnavailableError, UsedAfterForkError
+from pillarbox.errors import BrokerUnavailableError
 from pillarbox.events.message import Message
+from pillarbox.logs import get_logger
+
+_log = get_logger("pillarbox.brokers.rabbitmq")
+
+MAX_CHANNELS: Final = 100
+"""The number of channels to keep open. A relay that uses more exchanges reopens channels as needed."""
+
+ConnectCallback = Callable[[BaseException | None], None]
+
+
+class PublisherSession:
+    """Owns the connection and its thread, reconnects on demand, and publishes one batch at a time.
+
+    A batch is abandoned after ``deadline`` seconds, or after ``blocked_timeout`` seconds if a memory or disk alarm has
+    blocked the connection. The private methods run on the session's thread.
+    """
+
+    def __init__(
+        self,
+        url: RabbitUrl,
+        *,
+        deadline: float,
+        blocked_timeout: float,
+        on_connected: Callable[[Mapping[str, object]], None],
+    ) -> None:
+        self._on_connected = on_connected  # receives the server properties of each new connection
+        self._url = url
+        self._deadline = deadline
+        self._blocked_timeout = blocked_timeout
+        self._ioloop = IOLoop()
+        self._thread = threading.Thread(target=self._run, name="pillarbox-rabbitmq", daemon=True)
+        self._connection: Any = None
+        self._connecting = False
+        self._node = 0
+        self._waiters: list[ConnectCallback] = []
+        self._channels: dict[str, ExchangeChannel] = {}
+        self._topology: Any = None  # belongs to the current connection
+        self._batch = ChainedBatch([])
+        self._blocked_reason: str | None = None
+        self._node_responded = False
+        self._timers: list[object] = []
+        self._thread.start()
+
+    # Called from other threads
+
+    @property
+    def alive(self) -> bool:
+        """Whether the thread is running. A session whose thread has ended must be replaced."""
+        return self._thread.is_alive()
+
+    def connect(self, callback: ConnectCallback) -> None:
+        """Connect if necessary. Then call ``callback`` on the session's thread, with the error or None."""
+        self._ioloop.add_callback_threadsafe(partial(self._when_open, callback))
+
+    def submit(self, batch: ChainedBatch) -> None:
+        """Pass a batch to the session's thread for publishing."""
+        self._ioloop.add_callback_threadsafe(partial(self._begin, batch))
+
+    def stop(self, seconds: float) -> None:
+        """Close the connection, waiting at most ``seconds`` for the broker, and end the thread."""
+        if self.alive:
+            self._ioloop.add_callback_threadsafe(partial(self._close, seconds))
+            self._thread.join(seconds + 1.0)
+
+    # Publishing a batch
+
+    def _begin(self, batch: ChainedBatch) -> None:
+        if self._batch.pending:
+            self._expire()
+        self._clear_timers()
+        self._batch = batch
+        self._node_responded = False
+        self._call_later(self._deadline, self._expire)
+        self._call_later(self._deadline * 0.8, self._ping_node)
+        self._call_later(self._deadline * STOP_SENDING_FRACTION, self._stop_sending)
+        if self._blocked_reason is not None:
+            self._call_later(self._blocked_timeout, self._abandon_if_blocked)
+        self._when_open(partial(self._dispatch, batch))
+
+    def _dispatch(self, batch: ChainedBatch, error: BaseException | None) -> None:
+        if not batch.pending:
+            return
+        if error is not None:
+            batch.fail_remaining(Unavailable(f"RabbitMQ at {self._url.redacted}: {describe_error(error)}"))
+            return
+        while len(self._channels) > max(MAX_CHANNELS, len(batch.messages)):
+            self._channels.pop(next(iter(self._channels))).close()
+        topology = self._topology
+        for exchange, indexes in batch.ready().items():
+            queues = _queues_of(batch) if topology.declares and not exchange else ()
+            topology.ensure(exchange, queues, partial(self._send, batch, exchange, indexes))
+
+    def _send(self, batch: ChainedBatch, exchange: str, indexes: list[int], failure: Outcome | None) -> None:
+        if batch is not self._batch or not batch.pending:
+            return  # the batch was abandoned while the exchange was being checked
+        if failure is not None:
+            batch.fail(indexes, failure)
+            return
+        channel = self._channels.pop(exchange, None) or ExchangeChannel(self._connection, exchange, self._may_send)
+        self._channels[exchange] = channel  # keeps the dictionary in least-recently-used order
+        channel.publish(batch, indexes)
+
+    def _stop_sending(self) -> None:
+        """Stop early, because many messages with one key can exceed the deadline even on a healthy broker."""
+        batch = self._batch
+        if batch.responses:
+            batch.stop_sending(OUT_OF_TIME)
+            for channel in self._channels.values():
+                channel.stop_sending(OUT_OF_TIME)
+
+    def _expire(self) -> None:
+        """Abandon the batch at its deadline, and ignore any later confirms for it."""
+        batch = self._batch
+        if not batch.pending:
+            return
+        timeout_reason = f"no confirm within {self._deadline:g} s"
+        # If the node responds and has confirmed other messages, only one queue is slow, and the connection is kept.
+        healthy = self._node_responded and batch.responses > 0
+        self._abandon(
+            Unknown(timeout_reason, destination_healthy=healthy), Unavailable(f"not sent within {self._deadline:g} s")
+        )
+        if not healthy and self._blocked_reason is None:
+            self._abort_connection(timeout_reason)
+
+    def _abandon(self, sent: Unknown, waiting: Unavailable) -> None:
+        for channel in self._channels.values():
+            channel.abandon(sent=sent, waiting=waiting)
+        self._batch.fail_remaining(waiting)
+
+    def _ping_node(self) -> None:
+        """Check shortly before the deadline whether the node responds. Opening a channel is the cheapest request."""
+        connection = self._connection
+        if connection is None or not connection.is_open or not self._batch.pending or self._blocked_reason is not None:
+            return
+        try:
+            connection.channel(on_open_callback=self._on_ping_response)
+        except AMQPError:
+            _log.debug("could not open a channel to check the node", exc_info=True)
+
+    def _on_ping_response(self, channel: Any) -> None:
+        self._node_responded = True
+        if channel.is_open:
+            channel.close()
+
+    # Memory and disk alarms
+
+    def _may_send(self) -> bool:
+        return self._blocked_reason is None
+
+    def _on_blocked(self, connection: Any, frame: Any) -> None:
+        if connection is self._connection:
+            self._blocked_reason = str(frame.method.reason)
+            _log.warning("RabbitMQ accepts no messages now: %s", self._blocked_reason)
+            self._call_later(self._blocked_timeout, self._abandon_if_blocked)
+
+    def _on_unblocked(self, connection: Any, _frame: object) -> None:
+        if connection is self._connection:
+            self._blocked_reason = None
+            _log.info("RabbitMQ accepts messages again")
+            for channel in self._channels.values():
+                channel.send_pending()
+
+    def _abandon_if_blocked(self) -> None:
+        if self._blocked_reason is not None and self._batch.pending:
+            reason = f"RabbitMQ accepts no messages now: {self._blocked_reason}"
+            self._abandon(Unknown(reason, destination_healthy=False), Unavailable(reason))
+
+    # The connection
+
+    def _when_open(self, callback: ConnectCallback) -> None:
+        if self._connection is not None and self._connection.is_open:
+            callback(None)
+            return
+        self._waiters.append(callback)
+        if not self._connecting:
+            self._connecting = True
+            self._try_node(len(self._url.nodes))
+
+    def _try_node(self, nodes_left: int) -> None:
+        parameters = self._url.nodes[self._node % len(self._url.nodes)]
+        self._connection = CorkedConnection(
+            parameters,
+            on_open_callback=self._on_open,
+            on_open_error_callback=partial(self._on_open_error, nodes_left - 1),
+            on_close_callback=self._on_close,
+            custom_ioloop=self._ioloop,
+        )
+
+    def _on_open(self, connection: Any) -> None:
+        self._connection = connection  # abandoning a batch during the connection attempt has cleared it
+        self._on_connected(connection.server_properties or {})
+        self._topology = Topology(connection, self._url.declare)
+        connection.add_on_connection_blocked_callback(self._on_blocked)
+        connection.add_on_connection_unblocked_callback(self._on_unblocked)
+        self._connecting = False
+        self._notify_waiters(None)
+
+    def _on_open_error(self, nodes_left: int, _connection: object, error: BaseException) -> None:
+        self._connection = None
+        self._node += 1  # another node of the cluster may be available
+        if nodes_left > 0:
+            self._try_node(nodes_left)
+            return
+        self._connecting = False
+        self._notify_waiters(error)
+
+    def _notify_waiters(self, error: BaseException | None) -> None:
+        waiters, self._waiters = self._waiters, []
+        for callback in waiters:
+            callback(error)
+
+    def _on_close(self, connection: Any, reason: BaseException) -> None:
+        if connection is not self._connection:
+            return
+        self._connection = None
+        self._node += 1
+        text = f"the connection was lost: {describe_error(reason)}"
+        _log.warning("RabbitMQ at %s: %s", self._url.redacted, text)
+        self._abandon(Unknown(text, destination_healthy=False), Unavailable(text))
+        self._channels.clear()
+        self._blocked_reason = None
+
+    def _abort_connection(self, reason: str) -> None:
+        """Drop the connection without the closing handshake, and try the next node next time."""
+        connection, self._connection = self._connection, None
+        self._channels.clear()
+        self._blocked_reason = None
+        self._node += 1
+        if connection is not None and connection.is_open:
+            _log.warning("RabbitMQ at %s: aborting the connection: %s", self._url.redacted, reason)
+            abort_connection(connection, reason)
+
+    def _close(self, seconds: float) -> None:
+        self._batch.fail_remaining(Unavailable("the publisher was closed"))
+        self._clear_timers()
+        connection = self._connection
+        if connection is None or not connection.is_open:
+            self._ioloop.stop()
+            return
+        self._connection = None
+        connection.add_on_close_callback(lambda *_: self._ioloop.stop())
+        connection.close()
+        self._call_later(seconds, self._ioloop.stop)
+
+    # The thread
+
+    def _run(self) -> None:
+        try:
+            self._ioloop.start()
+        except Exception as error:  # noqa: BLE001 - pika raises if the connection is reset right after connecting
+            _log.warning(
+                "RabbitMQ at %s: the connection's thread failed and will be replaced: %r", self._url.redacted, error
+            )
+        finally:
+            self._batch.fail_remaining(Unknown("the connection's thread has ended", destination_healthy=False))
+            self._notify_waiters(ConnectionError("the connection's thread has ended"))
+            self._ioloop.close()
+
+    def _call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._timers.append(self._ioloop.call_later(seconds, callback))
+
+    def _clear_timers(self) -> None:
+        for timer in self._timers:
+            self._ioloop.remove_timeout(timer)
+        self._timers.clear()
+
+
+def _queues_of(batch: ChainedBatch) -> set[str]:
+    """Return the queues that the batch addresses through the default exchange."""
+    return {routing_key_of(message) for message in batch.messages if not message.destination}
+
 
 _CLOSE_SECONDS: Final = 2.0
 
 
 class RabbitPublisher:
-    """Publishes persistent, mandatory messages over one connection and waits for each one's confirm.
+    """Publishes persistent, mandatory messages over one connection, and waits for each message's confirm.
 
-    One channel per exchange: a missing exchange spoils no neighbour. ``deadline`` (seconds) bounds each publish, since
-    a frozen node shows by heartbeats only after half a minute. Safe between threads, one publish at a time; not across
-    a fork (PB-028).
+    ``deadline`` limits each ``publish`` call, in seconds, because heartbeats take half a minute to detect a frozen
+    node. The publisher is thread-safe and handles one call at a time. It cannot be used after a fork (PB-028).
     """
 
     capabilities = PublisherCapabilities(scheme="amqp", positions=False, headers=True, one_in_flight_per_key=True)
@@ -32,13 +315,13 @@ class RabbitPublisher:
         self._url = url
         self._deadline = deadline
         self._lock = threading.Lock()
-        self._session: Session | None = None
+        self._session: PublisherSession | None = None
         self._pid = os.getpid()
         self._identity = BrokerIdentity("amqp", url.nodes.addresses, f"virtual host {url.nodes.virtual_host}")
 
     @classmethod
     def from_url(cls, url: str, *, deadline: float) -> RabbitPublisher:
-        """``amqp://user:password@host:5672/vhost``; several hosts, parted by commas, are tried in turn."""
+        """Create a publisher from ``amqp://user:password@host:5672/vhost``. Comma-separated hosts are tried in turn."""
         hosts = url.count(",") + 1
         return cls(parse_rabbitmq_url(url, connect_timeout=min(5.0, deadline / (2 * hosts))), deadline=deadline)
 
@@ -52,16 +335,16 @@ class RabbitPublisher:
             done.set()
 
         with self._lock:
-            self._living_session().connect(opened)
+            self._ensure_session().connect(opened)
             if not done.wait(self._deadline):
                 raise BrokerUnavailableError(
                     f"RabbitMQ at {self._url.redacted} does not answer within {self._deadline:g} s."
                 )
         if errors[0] is not None:
-            raise explain(errors[0], self._url.redacted) from errors[0]
+            raise translate_connect_error(errors[0], self._url.redacted) from errors[0]
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiablePublisher. The cluster ID is RabbitMQ's ``cluster_name``."""
+        """Return the addresses and the virtual host. The cluster ID is RabbitMQ's ``cluster_name``."""
         return self._identity
 
     def _on_connected(self, server_properties: Mapping[str, object]) -> None:
@@ -69,33 +352,31 @@ class RabbitPublisher:
         self._identity = self._identity._replace(cluster_id=name, version=version)
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Send the next message of an ordering key (exchange and key) only when the one before is confirmed.
+        """Publish the messages and wait for their outcomes.
 
-        The keys are pipelined among each other; a single one goes at the pace of one message in flight.
+        Each ordering key (exchange and message key) has one message in flight. Different keys are sent concurrently.
         """
         if not messages:
             return []
-        batch = RabbitBatch(messages, unordered)
+        batch = ChainedBatch(messages, unordered)
         with self._lock:
-            self._living_session().submit(batch)
+            self._ensure_session().submit(batch)
             batch.done.wait(self._deadline)
             return batch.results()
 
     def close(self) -> None:
-        """Close the connection; takes at most a few seconds."""
+        """Close the connection within a few seconds."""
         session, self._session = self._session, None
         if session is not None and os.getpid() == self._pid:
             session.stop(_CLOSE_SECONDS)
 
-    def _living_session(self) -> Session:
-        if os.getpid() != self._pid:
-            raise UsedAfterForkError("This RabbitMQ publisher was made in another process (before a fork).")
+    def _ensure_session(self) -> PublisherSession:
+        check_not_forked(self._pid, "This RabbitMQ publisher")
         if self._session is None or not self._session.alive:
-            # A little earlier than the caller gives up, so that every message gets its own reason.
-            self._session = Session(
+            self._session = PublisherSession(
                 self._url,
-                deadline=self._deadline * 0.95,
-                patience=min(5.0, self._deadline / 4),
+                deadline=self._deadline * INTERNAL_TIMEOUT_FRACTION,
+                blocked_timeout=min(5.0, self._deadline / 4),
                 on_connected=self._on_connected,
             )
         return self._session

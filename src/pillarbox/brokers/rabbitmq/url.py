@@ -1,4 +1,4 @@
-"""``amqp://`` and ``amqps://`` URLs as pika's connection parameters, one per node."""
+"""Converts ``amqp://`` and ``amqps://`` URLs to pika connection parameters."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from pillarbox.brokers.url import (
     load_tls_context,
     parse_broker_url,
     refuse_tls_options,
+    refuse_unknown_options,
 )
 from pillarbox.errors import InvalidUrlError
 
@@ -24,11 +25,11 @@ EXAMPLE: Final = "amqp://user:password@host:5672/vhost"
 OPTIONS: Final = ("heartbeat", "declare", "management", "allow_delivery_limit", PASSWORD_FILE, *TLS_OPTIONS)
 QUEUE_TYPES: Final = ("quorum", "classic")
 DEFAULT_HEARTBEAT: Final = 15
-"""Seconds. A dead peer is noticed on an idle connection after about twice as long; a publish has its own deadline."""
+"""In seconds. An idle connection detects a dead peer after about two heartbeats. Publishing has its own deadline."""
 
 
 class Nodes(Sequence[Any]):
-    """The nodes of one cluster as pika's ConnectionParameters, with certificates and password as they are now."""
+    """The connection parameters of each node of a cluster. Each access uses the current certificates and password."""
 
     def __init__(self, parts: BrokerUrl, *, secure: bool, connect_timeout: float) -> None:
         self._parts = parts
@@ -37,14 +38,14 @@ class Nodes(Sequence[Any]):
         self._tls = load_tls_context(parts) if secure else None
         self._password = load_password(parts)
         self._connect_timeout = connect_timeout
-        self._heartbeat = _heartbeat(parts)
+        self._heartbeat = _parse_heartbeat(parts)
 
     def __len__(self) -> int:
         return len(self._parts.hosts)
 
     def __getitem__(self, number: Any) -> Any:
         if isinstance(number, slice):
-            return [self[one] for one in range(len(self))[number]]
+            return [self[index] for index in range(len(self))[number]]
         host, port = self._parts.hosts[number]
         context: ssl.SSLContext | None = None if self._tls is None else self._tls.current()
         password = self._password.current()
@@ -63,11 +64,14 @@ class Nodes(Sequence[Any]):
 
 
 class RabbitUrl(NamedTuple):
-    """Where to connect: the nodes of one cluster, tried in turn. ``shown`` has no password.
+    """A parsed RabbitMQ URL.
 
-    ``declare``: the type of the queues that a publisher declares where an exchange is missing; None: it declares none.
-    ``management``: the address of the management API, where it is not the usual one.
-    ``allow_delivery_limit``: the queues that a consumer may read although they have a delivery limit.
+    Attributes:
+        nodes: The nodes of one cluster, which are tried in turn.
+        redacted: The URL without credentials and options, for messages.
+        declare: The type of queue that the publisher declares for a missing exchange, or None to declare nothing.
+        management: The address of the management API, or None for the default address.
+        allow_delivery_limit: The queues that a consumer may read although they have a delivery limit.
     """
 
     nodes: Nodes
@@ -81,47 +85,43 @@ class RabbitUrl(NamedTuple):
 
 
 def parse_rabbitmq_url(url: str, *, connect_timeout: float) -> RabbitUrl:
-    """Read the URL. Options: ``heartbeat`` in seconds; ``declare=quorum`` or ``classic``; ``management=http://host:port``;
-    ``allow_delivery_limit=queue,queue``; ``password_file``; for amqps ``ca``, ``cert``, ``key`` (files),
-    ``verify=no``."""
+    """Parse the URL, or raise InvalidUrlError. docs/rabbitmq.md describes the options."""
     secure = url.split(":", 1)[0].lower() == "amqps"
     parts = parse_broker_url(url, example=EXAMPLE, default_port=5671 if secure else 5672)
-    unknown = sorted(set(parts.options) - set(OPTIONS))
-    if unknown:
-        raise InvalidUrlError(
-            f"{parts.redacted} has an unknown option {unknown[0]!r}.", fix=f"Known are: {', '.join(OPTIONS)}."
-        )
+    refuse_unknown_options(parts, OPTIONS)
     if not secure:
         refuse_tls_options(parts, fix="Write amqps:// (usually port 5671), or remove the option.")
     nodes = Nodes(parts, secure=secure, connect_timeout=connect_timeout)
     allowed = frozenset(parts.options.get("allow_delivery_limit", "").split(","))
-    return RabbitUrl(nodes, parts.redacted, _declare(parts), _management(parts), allowed)
+    return RabbitUrl(nodes, parts.redacted, _parse_declare(parts), _parse_management(parts), allowed)
 
 
-def _heartbeat(parts: BrokerUrl) -> int:
+def _parse_heartbeat(parts: BrokerUrl) -> int:
     text = parts.options.get("heartbeat", str(DEFAULT_HEARTBEAT))
     if not (text.isascii() and text.isdecimal() and 1 <= int(text) <= 3600):
-        raise InvalidUrlError(f"{parts.redacted}: heartbeat is {text!r}.", fix="Give whole seconds from 1 to 3600.")
+        raise InvalidUrlError(
+            f"{parts.redacted}: {text!r} is not a valid heartbeat.", fix="Use a whole number of seconds from 1 to 3600."
+        )
     return int(text)
 
 
-def _declare(parts: BrokerUrl) -> str | None:
-    kind = parts.options.get("declare", "no").lower()
-    if kind == "no":
+def _parse_declare(parts: BrokerUrl) -> str | None:
+    queue_type = parts.options.get("declare", "no").lower()
+    if queue_type == "no":
         return None
-    if kind not in QUEUE_TYPES:
+    if queue_type not in QUEUE_TYPES:
         raise InvalidUrlError(
-            f"{parts.redacted}: declare is {kind!r}.",
-            fix="Write declare=quorum, declare=classic or declare=no (the default).",
+            f"{parts.redacted}: {queue_type!r} is not a valid value for declare.",
+            fix="Use declare=quorum, declare=classic or declare=no (the default).",
         )
-    return kind
+    return queue_type
 
 
-def _management(parts: BrokerUrl) -> str | None:
+def _parse_management(parts: BrokerUrl) -> str | None:
     address = parts.options.get("management")
     if address is not None and not address.startswith(("http://", "https://")):
         raise InvalidUrlError(
-            f"{parts.redacted}: management is no http address.", fix="Write e.g. management=http://host:15672."
+            f"{parts.redacted}: management is not an HTTP address.", fix="Use e.g. management=http://host:15672."
         )
     if address is not None and "?" in address:
         raise InvalidUrlError(

@@ -16,7 +16,7 @@ from pillarbox.wording import age, counted
 
 if TYPE_CHECKING:
     from pillarbox.brokers.kafka.topics import TopicReplication
-    from pillarbox.brokers.rabbitmq.inspection import QueueFacts
+    from pillarbox.brokers.rabbitmq.inspection import QueueInfo
 
 _BOOTSTRAP_OPTION: Final = "--bootstrap-server BROKER"
 _USE_OUTBOX_FIX: Final = "outbox.add(session, event, to=...)  # instead of publishing with the broker's client"
@@ -114,7 +114,7 @@ def quorum_queues(context: CheckContext) -> Iterator[Evidence]:
     yield from context.report_unchecked_destinations()
 
 
-def _queue_fix(queue: QueueFacts) -> str:
+def _queue_fix(queue: QueueInfo) -> str:
     if queue.type == "classic":
         return f"{_declare_queue_command(f'{queue.name}.quorum')}  # then move the bindings and consumers"
     if queue.members == 1:

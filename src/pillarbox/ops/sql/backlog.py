@@ -10,7 +10,7 @@ from sqlalchemy import Connection, text
 
 from pillarbox.db import clock
 from pillarbox.db.ranges import estimate_log_backlog
-from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationFacts
+from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationInfo
 from pillarbox.ops.sql.dead import destination_of
 
 WAITING: Final = ("RETRY", "HELD")
@@ -75,7 +75,7 @@ def backlog(connection: Connection) -> Backlog:
     )
 
 
-def by_destination(connection: Connection) -> list[DestinationFacts]:
+def by_destination(connection: Connection) -> list[DestinationInfo]:
     """What is late, the oldest first. Beyond a hundred rows a partition, the shares are those of its oldest."""
     late = [one for one in ranges(connection) if one.state in ("READY", *WAITING)]
     return _destinations(connection, _sizes(connection, late)[0])
@@ -117,7 +117,7 @@ def _sizes(connection: Connection, among: Sequence[Range]) -> tuple[dict[Range, 
     return sizes, frozenset(estimated)
 
 
-def _destinations(connection: Connection, sizes: dict[Range, int]) -> list[DestinationFacts]:
+def _destinations(connection: Connection, sizes: dict[Range, int]) -> list[DestinationInfo]:
     late = [one for one in sizes if one.state in ("READY", *WAITING)]
     if not late:
         return []
@@ -139,7 +139,7 @@ def _destinations(connection: Connection, sizes: dict[Range, int]) -> list[Desti
         oldest.setdefault(name, max(0.0, float(age)))
         waiting[name] += max(1.0, sizes[late[n]] / _SAMPLE)
         keys[name].add(key)
-    return [DestinationFacts(name, round(waiting[name]), age, len(keys[name])) for name, age in oldest.items()]
+    return [DestinationInfo(name, round(waiting[name]), age, len(keys[name])) for name, age in oldest.items()]
 
 
 def oldest_age(connection: Connection, partitions: int) -> float | None:

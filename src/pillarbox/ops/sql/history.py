@@ -11,7 +11,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_stats
-from pillarbox.ops.facts import DestinationFacts, Minute
+from pillarbox.ops.facts import DestinationInfo, Minute
 
 KEPT: Final = timedelta(days=14)
 _MOST: Final = 10_000
@@ -31,7 +31,7 @@ def add_counts(connection: Connection, sent: Mapping[str, int], dead: Mapping[st
     _merge(connection, rows)
 
 
-def add_waiting(connection: Connection, destinations: Sequence[DestinationFacts]) -> None:
+def add_waiting(connection: Connection, destinations: Sequence[DestinationInfo]) -> None:
     """The highest figures of a minute stay."""
     _merge(
         connection,

@@ -1,0 +1,369 @@
+"""Durables: the server-side JetStream consumers. Creates them, pulls from them, and tracks unacknowledged messages."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from nats.aio.msg import Msg
+
+from pillarbox.brokers.nats.connection import Connection
+from pillarbox.brokers.nats.url import (
+    DEAD_STREAM,
+    DEAD_SUBJECTS,
+    RETRY_STREAM,
+    RETRY_SUBJECTS,
+    NatsUrl,
+    durable_name,
+    retry_subject,
+)
+from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
+
+_NO_STREAM: Final = 10059
+_NO_CONSUMER: Final = 10014
+_STREAM_EXISTS: Final = 10058
+_NS: Final = 1_000_000_000
+
+
+class Durable(NamedTuple):
+    """The durable for one source's events or retries. ``ack_wait`` is in seconds, and ``created`` is a timestamp."""
+
+    stream: str
+    name: str
+    source: str
+    ack_wait: float
+    created: str
+
+    @property
+    def reads_retries(self) -> bool:
+        """Whether this durable reads the retry stream."""
+        return self.stream == RETRY_STREAM
+
+
+class JetStreamApi:
+    """The JetStream API requests that a source needs. ``seconds`` is the timeout of each request."""
+
+    def __init__(self, connection: Connection, url: NatsUrl, seconds: float) -> None:
+        self._connection = connection
+        self._url = url
+        self._seconds = seconds
+
+    async def stream_of(self, source: str) -> str:
+        """Return the name of the stream that has the source's subject. Raise SourceMissingError if there is none."""
+        if self._url.stream is not None:
+            response = await self._connection.api_request(f"STREAM.INFO.{self._url.stream}", None, self._seconds)
+            if _error_code(response) == _NO_STREAM:
+                raise self._missing_error(f"no stream {self._url.stream!r} to read {source!r} from")
+            self._check(response, f"The stream {self._url.stream!r}")
+            return self._url.stream
+        response = await self._connection.api_request("STREAM.NAMES", {"subject": source}, self._seconds)
+        self._check(response, "The list of streams")
+        streams = response.get("streams") or []
+        if not streams:
+            raise self._missing_error(f"no stream with the subject {source!r}")
+        if len(streams) > 1:
+            raise InvalidConsumerError(
+                f"The subject {source!r} is spread over the streams {', '.join(streams)}.",
+                fix="Select one in the broker URL with ?stream=NAME, or use narrower sources.",
+            )
+        return str(streams[0])
+
+    async def replicas_of(self, stream: str) -> int:
+        """Return the stream's number of replicas."""
+        response = await self._connection.api_request(f"STREAM.INFO.{stream}", None, self._seconds)
+        self._check(response, f"The stream {stream!r}")
+        return int(response["config"].get("num_replicas", 1))
+
+    async def ensure_consumer_streams(self, replicas: int) -> None:
+        """Create the dead-letter and retry streams. Existing streams are not changed."""
+        for name, subjects, retention in (
+            (DEAD_STREAM, DEAD_SUBJECTS, "limits"),
+            (RETRY_STREAM, RETRY_SUBJECTS, "workqueue"),
+        ):
+            response = await self._connection.api_request(f"STREAM.INFO.{name}", None, self._seconds)
+            if _error_code(response) != _NO_STREAM:
+                self._check(response, f"The stream {name!r}")
+                continue
+            stream_config = {
+                "name": name,
+                "subjects": [subjects],
+                "retention": retention,
+                "storage": "file",
+                "num_replicas": replicas,
+                "discard": "new",  # by default, a full stream would drop its oldest messages
+                "max_consumers": -1,
+                "max_msgs": -1,
+                "max_bytes": -1,
+            }
+            response = await self._connection.api_request(f"STREAM.CREATE.{name}", stream_config, self._seconds)
+            if _error_code(response) != _STREAM_EXISTS:  # another process may have just created it differently
+                self._check(response, f"Creating the stream {name!r}")
+
+    async def ensure_durable(
+        self, stream: str, consumer: str, source: str, config_defaults: Mapping[str, Any]
+    ) -> Durable:
+        """Return the source's durable, creating it if necessary. Raise InvalidConsumerError if it is unsuitable."""
+        name = durable_name(consumer, source)
+        subject = retry_subject(source, consumer) if stream == RETRY_STREAM else source
+        response = await self._connection.api_request(f"CONSUMER.INFO.{stream}.{name}", None, self._seconds)
+        if _error_code(response) == _NO_CONSUMER:
+            config = {**config_defaults, "filter_subject": subject, "durable_name": name, "name": name}
+            request = {"stream_name": stream, "config": config}
+            response = await self._connection.api_request(
+                f"CONSUMER.CREATE.{stream}.{name}.{subject}", request, self._seconds
+            )
+        self._check(response, f"The consumer {name!r} of the stream {stream!r}")
+        _check_durable(stream, name, subject, response["config"])
+        return Durable(
+            stream, name, source, response["config"].get("ack_wait", 30 * _NS) / _NS, response.get("created", "")
+        )
+
+    async def created_at(self, stream: str, durable: str) -> str | None:
+        """Return the durable's creation time, or None if it does not exist or the server reports an error."""
+        response = await self._connection.api_request(f"CONSUMER.INFO.{stream}.{durable}", None, self._seconds)
+        return response.get("created")
+
+    def _missing_error(self, description: str) -> SourceMissingError:
+        return SourceMissingError(
+            f"NATS at {self._url.redacted} has {description}.", fix="Create the stream, or correct `sources`."
+        )
+
+    def _check(self, response: Mapping[str, Any], description: str) -> None:
+        error = response.get("error")
+        if error is None:
+            return
+        text = f"{description} was refused: {error.get('description')} ({error.get('err_code') or error.get('code')})."
+        if int(error.get("code") or 0) in (400, 409):
+            raise InvalidConsumerError(text, fix="docs/nats.md lists the requirements for streams and consumers.")
+        raise BrokerUnavailableError(text)
+
+
+def _check_durable(stream: str, name: str, subject: str, config: Mapping[str, Any]) -> None:
+    problem = None
+    if config.get("deliver_subject"):
+        problem = "it is a push consumer"
+    elif config.get("ack_policy") != "explicit":
+        problem = f"its ack policy is {config.get('ack_policy')}, not explicit"
+    elif int(config.get("max_deliver") or -1) > 0:
+        problem = f"the server silently drops a message after {config['max_deliver']} deliveries (max_deliver)"
+    elif (filters := config.get("filter_subject") or config.get("filter_subjects")) != subject:
+        problem = f"it reads {filters or 'all subjects'}, not {subject!r}"
+    if problem is not None:
+        raise InvalidConsumerError(
+            f"The existing consumer {name!r} of the stream {stream!r} cannot be used: {problem}.",
+            fix="Delete it (nats consumer rm) so that Pillarbox creates it, or give the consumer another name.",
+        )
+
+
+def _error_code(response: Mapping[str, Any]) -> int:
+    return int((response.get("error") or {}).get("err_code") or 0)
+
+
+# Pulling messages
+
+EXPIRES_SECONDS: Final = 30.0
+HEARTBEAT_SECONDS: Final = 5.0
+"""While there is nothing to deliver, the server confirms at this interval that the pull request is still active."""
+
+SILENCE_SECONDS: Final = 2.5 * HEARTBEAT_SECONDS
+PREFETCH_BYTES: Final = 16 * 1024 * 1024
+"""Limits both a pull request and a member's unacknowledged messages. A single larger message is still delivered."""
+
+PAUSE_SECONDS: Final = 0.1
+"""The pause after a refused request, and before a request for less than half of the prefetch limit."""
+
+_HEARTBEAT, _NOT_FOUND, _TIMEOUT, _CONFLICT, _NO_RESPONDERS = "100", "404", "408", "409", "503"
+
+
+class Puller:
+    """Pulls messages from one durable, with at most one open request. It runs on the event loop's thread.
+
+    ``free_slots`` returns how many more messages the source can hold, and ``deliver`` receives each message. nats-py's
+    ``fetch`` is not used: it sends two requests per batch, and leaves requests open whose messages are never read.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        stream: str,
+        durable: str,
+        *,
+        max_messages: int,
+        free_slots: Callable[[], int],
+        deliver: Callable[[Msg], Awaitable[None]],
+    ) -> None:
+        self._connection = connection
+        self._description = f"{durable!r} of the stream {stream!r}"
+        self._request_subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{durable}"
+        self._inbox = connection.new_inbox()
+        self._max_messages = max_messages
+        self._free_slots = free_slots
+        self._deliver = deliver
+        self._remaining = 0  # messages that the open request may still deliver
+        self._last_response_at = 0.0
+        self._end_status: str | None = None
+        self._max_bytes = PREFETCH_BYTES
+        self._changed = asyncio.Event()
+
+    async def run(self) -> None:
+        """Pull until cancelled. Raise BrokerUnavailableError if the durable has been deleted."""
+        subscription = await self._connection.subscribe(self._inbox, cb=self._on_message)
+        try:
+            while True:
+                await self._pull_once()
+        finally:
+            # Drain, because a message that is dropped in transit is not redelivered until its ack_wait expires.
+            if not self._connection.ended.is_set():
+                await subscription.drain()  # type: ignore[no-untyped-call]
+
+    def wake(self) -> None:
+        """Signal that slots may have become free."""
+        self._changed.set()
+
+    async def _pull_once(self) -> None:
+        wanted = await self._wait_for_free_slots()
+        loop = asyncio.get_running_loop()
+        self._remaining, self._last_response_at, self._end_status = wanted, loop.time(), None
+        request = {
+            "batch": wanted,
+            "max_bytes": self._max_bytes,
+            "expires": int(EXPIRES_SECONDS * 1e9),
+            "idle_heartbeat": int(HEARTBEAT_SECONDS * 1e9),
+        }
+        await self._connection.publish(self._request_subject, json.dumps(request).encode(), reply=self._inbox)
+        while (
+            self._remaining > 0 and self._end_status is None and loop.time() - self._last_response_at < SILENCE_SECONDS
+        ):
+            await self._wait_for_change(HEARTBEAT_SECONDS)
+        if self._end_status is not None:
+            await self._handle_end_status(self._end_status, received_nothing=self._remaining == wanted)
+
+    async def _handle_end_status(self, status: str, *, received_nothing: bool) -> None:
+        exceeded_max_bytes = "maxbytes" in status.lower()
+        self._max_bytes = self._max_bytes * 2 if exceeded_max_bytes and received_nothing else PREFETCH_BYTES
+        if exceeded_max_bytes:
+            return
+        if "deleted" in status.lower() or status.startswith(_NO_RESPONDERS):
+            raise BrokerUnavailableError(f"The consumer {self._description} is gone: {status}.")
+        if not status.startswith((_TIMEOUT, _NOT_FOUND)):
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _wait_for_free_slots(self) -> int:
+        while (free_slots := self._free_slots()) * 2 < self._max_messages:
+            await self._wait_for_change(PAUSE_SECONDS if free_slots > 0 else HEARTBEAT_SECONDS)
+            if 0 < free_slots == self._free_slots():
+                return free_slots  # few slots are free, and their number is not growing
+        return free_slots
+
+    async def _wait_for_change(self, seconds: float) -> None:
+        self._changed.clear()
+        try:
+            async with asyncio.timeout(seconds):
+                await self._changed.wait()
+        except TimeoutError:
+            return
+
+    async def _on_message(self, message: Msg) -> None:
+        self._last_response_at = asyncio.get_running_loop().time()
+        status = (message.headers or {}).get("Status")
+        if status is None or message.reply.startswith("$JS.ACK."):
+            self._remaining -= 1
+            await self._deliver(message)
+        elif status != _HEARTBEAT:
+            self._end_status = f"{status} {(message.headers or {}).get('Description', '')}".strip()
+        if self._remaining <= 0 or self._end_status is not None:
+            self._changed.set()
+
+
+class NatsDelivery(NamedTuple):
+    """The ``position`` of an IncomingMessage from NATS. ``reply`` is the subject for its acknowledgement."""
+
+    stream: str
+    durable: str
+    sequence: int
+    reply: str
+    original_position: str = ""  # set only for a retry
+    # These two times distinguish the message from one with the same sequence number in a recreated stream.
+    durable_created: str = ""
+    stored_at: float = 0.0
+    headers: Mapping[str, str] | None = None  # in wire form, for exact copies
+
+    @property
+    def position(self) -> str:
+        """The stream and sequence number of this message."""
+        return f"{self.stream}/{self.sequence}"
+
+    @property
+    def original(self) -> str:
+        """The position of the original message, also for a retry."""
+        return self.original_position or self.position
+
+
+@dataclass(slots=True)
+class _UnackedEntry:
+    delivery: NatsDelivery
+    ack_wait: float
+    expires_at: float
+    size: int
+
+
+class UnackedMessages:
+    """Tracks unacknowledged deliveries and when their ``ack_wait`` expires, after which the server redelivers them.
+
+    The loop's thread writes it, and other threads read it.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._entries: dict[str, _UnackedEntry] = {}
+        self._lock = threading.Lock()
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def count(self, stream: str, durable: str) -> int:
+        """Return the number of unacknowledged messages from one durable."""
+        with self._lock:
+            deliveries = [entry.delivery for entry in self._entries.values()]
+        return sum(delivery.stream == stream and delivery.durable == durable for delivery in deliveries)
+
+    @property
+    def size(self) -> int:
+        """The total size of the unacknowledged messages, in bytes."""
+        with self._lock:
+            return sum(entry.size for entry in self._entries.values())
+
+    def add(self, delivery: NatsDelivery, seconds: float, size: int = 0) -> None:
+        """Track a new delivery with a body of ``size`` bytes and an ``ack_wait`` of ``seconds``."""
+        with self._lock:
+            self._entries[delivery.reply] = _UnackedEntry(delivery, seconds, self._clock() + seconds, size)
+
+    def owns(self, delivery: NatsDelivery) -> bool:
+        """Return False if the delivery was released, or if the server may have redelivered it."""
+        entry = self._entries.get(delivery.reply)
+        return entry is not None and self._clock() < entry.expires_at
+
+    def extend(self, deliveries: Iterable[NatsDelivery], since: float) -> None:
+        """Restart the deliveries' ``ack_wait``. The server received a progress report for them after ``since``."""
+        for delivery in deliveries:
+            entry = self._entries.get(delivery.reply)
+            if entry is not None:
+                entry.expires_at = since + entry.ack_wait
+
+    def release(self, delivery: NatsDelivery) -> None:
+        """Stop tracking a delivery that was acknowledged or returned."""
+        with self._lock:
+            self._entries.pop(delivery.reply, None)
+
+    def snapshot(self) -> list[NatsDelivery]:
+        """Drop the expired deliveries, and return the others in stream order."""
+        now = self._clock()
+        with self._lock:
+            self._entries = {reply: entry for reply, entry in self._entries.items() if now < entry.expires_at}
+            deliveries = [entry.delivery for entry in self._entries.values()]
+        return sorted(deliveries, key=lambda delivery: (delivery.stream, delivery.sequence))

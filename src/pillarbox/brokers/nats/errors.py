@@ -1,0 +1,100 @@
+"""Maps JetStream responses to publish outcomes, and connection errors to Pillarbox exceptions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final
+
+import nats.errors
+
+from pillarbox.brokers.publishing import Confirmed, Outcome, Rejected, Unavailable, Unknown
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
+
+CLIENT_ERRORS: Final = (nats.errors.Error, OSError, asyncio.TimeoutError)
+"""The exceptions that the client raises when a server is unavailable or rejects the connection."""
+
+# Error codes from server/errors.json in the NATS server's source code.
+_TOO_LARGE: Final = frozenset({10054, 10097})  # the message or its headers exceed the stream's limit
+_WRONG_STREAM: Final = 10060
+_SEALED: Final = 10109
+_FULL: Final = frozenset({10002, 10023, 10047, 10077})  # the stream, the account or the disk is full
+_SAME_ID_IN_PROGRESS: Final = 10158
+
+
+def classify_ack(response: Mapping[str, Any], subject: str) -> Outcome:
+    """Return the outcome for JetStream's response to a published message.
+
+    A duplicate is confirmed with the sequence number of the original. A stream has no partitions.
+
+    >>> classify_ack({"stream": "ORDERS", "seq": 7}, "orders")
+    Confirmed(partition=None, offset=7)
+    """
+    error = response.get("error")
+    if error is None and "seq" in response:
+        return Confirmed(None, int(response["seq"]))
+    if not isinstance(error, Mapping):
+        return Unknown(f"the response for {subject!r} is not a JetStream acknowledgement", destination_healthy=True)
+    return _classify_error(error, subject)
+
+
+def no_stream(subject: str) -> Rejected:
+    """Return a retryable outcome, because an operator may still create the stream."""
+    return Rejected(f"no stream has the subject {subject!r}", permanent=False, route_wide=True)
+
+
+def no_leader(subject: str) -> Unavailable:
+    """Return the outcome for a stream that exists but does not respond, because its leader or replicas are down."""
+    return Unavailable(f"the stream of {subject!r} has no leader now", broker_reachable=True)
+
+
+def too_large(size: int, max_payload: int) -> Rejected:
+    """Return the outcome for a message that exceeds the server's ``max_payload``, which includes the headers."""
+    reason = f"too large: {size:,} bytes including headers, the server's limit is {max_payload:,} (max_payload)"
+    return Rejected(reason, permanent=True)
+
+
+def forbidden(text: str) -> Rejected:
+    """Return the outcome for a subject that the user may not publish to."""
+    reason = f"not authorized: {text}: allow the relay's user to publish to this subject"
+    return Rejected(reason, permanent=False, route_wide=True)
+
+
+def _classify_error(error: Mapping[str, Any], subject: str) -> Outcome:
+    code, error_code = int(error.get("code") or 0), int(error.get("err_code") or 0)
+    reason = f"{error.get('description') or 'refused'} ({error_code or code})"
+    if error_code in _TOO_LARGE:
+        return Rejected(f"too large: {reason}", permanent=True)
+    if error_code == _WRONG_STREAM:
+        return Rejected(f"{subject!r} does not belong to the URL's stream: {reason}", permanent=False, route_wide=True)
+    if error_code == _SEALED:
+        return Rejected(reason, permanent=False, route_wide=True)
+    if error_code == _SAME_ID_IN_PROGRESS:
+        return Unknown(reason, destination_healthy=False, broker_reachable=True)
+    if error_code in _FULL or code >= 500:
+        return Unavailable(f"the stream of {subject!r} is not accepting messages: {reason}", broker_reachable=True)
+    return Rejected(reason, permanent=False)
+
+
+def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:
+    """Convert an error from opening a connection to a Pillarbox error."""
+    text = describe_error(error)
+    if "authorization" in text.lower() or "authentication" in text.lower():
+        return AccessDeniedError(f"NATS at {redacted_url} refused the user and password, or the token: {text}.")
+    if isinstance(error, nats.errors.SecureConnWantedError):
+        return BrokerUnavailableError(
+            f"NATS at {redacted_url} offers no TLS, but the URL requires it; no password was sent.",
+            fix="Enable TLS on the server, or remove tls, ca, cert and key from the URL.",
+        )
+    if "certificate" in text.lower() or "ssl" in text.lower() or "tls" in text.lower():
+        return BrokerUnavailableError(
+            f"NATS at {redacted_url}: the TLS handshake failed: {text}.",
+            fix="Set ca=FILE to the authority that signed the server's certificate, and use the host name in it.",
+        )
+    return BrokerUnavailableError(f"NATS at {redacted_url} does not answer: {text}.")
+
+
+def describe_error(error: BaseException) -> str:
+    """Describe an error in one line."""
+    text = str(error).strip().rstrip(".").removeprefix("nats: ")
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__

@@ -1,0 +1,73 @@
+"""Reads a subject by sequence number, with one request per message and without creating a server-side consumer."""
+
+from __future__ import annotations
+
+import base64
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+from pillarbox.brokers.consuming import StoredRecord
+from pillarbox.brokers.nats.connection import BlockingApi
+from pillarbox.brokers.nats.headers import parse_header_block, unescape_headers
+from pillarbox.errors import SourceMissingError
+from pillarbox.events.destination import Destination
+from pillarbox.events.ids import read_event_id
+
+_BATCH: Final = 500
+
+
+class NatsTopicReader:
+    """Implements :class:`pillarbox.brokers.TopicReader` for NATS. A topic is a subject."""
+
+    def __init__(self, url: str, *, deadline: float = 10.0) -> None:
+        self._api = BlockingApi(url, "browser", deadline)
+
+    def topic_of(self, destination: Destination) -> str:
+        return ".".join(filter(None, destination))
+
+    def offsets(self, topic: str, since: datetime | None = None) -> dict[int, range]:
+        stream = self._stream_info(topic)
+        retained = range(max(1, stream["state"]["first_seq"]), stream["state"]["last_seq"] + 1)
+
+        def stored_at(sequence: int) -> float:
+            record = self._next_record(stream, topic, sequence)
+            return record.at if record and record.at else float("inf")
+
+        return {0: retained if since is None else retained[bisect_left(retained, since.timestamp(), key=stored_at) :]}
+
+    def is_compacted(self, topic: str) -> bool:
+        config = self._stream_info(topic)["config"]
+        return bool(config["retention"] != "limits" or config.get("max_msgs_per_subject", -1) > 0)
+
+    def read(self, topic: str, offsets: Mapping[int, range]) -> Iterator[Sequence[StoredRecord]]:
+        stream, remaining, batch = self._stream_info(topic), offsets.get(0, range(0)), []
+        while (
+            remaining and (record := self._next_record(stream, topic, remaining.start)) and record.offset in remaining
+        ):
+            batch.append(record)
+            remaining = range(record.offset + 1, remaining.stop)
+            if len(batch) == _BATCH:
+                yield batch
+                batch = []
+        yield batch
+
+    def close(self) -> None:
+        self._api.close()
+
+    def _stream_info(self, subject: str) -> dict[str, Any]:
+        names = self._api.api("STREAM.NAMES", {"subject": subject}).get("streams")
+        if not names:
+            raise SourceMissingError(f"NATS at {self._api.url.redacted} has no stream with the subject {subject!r}.")
+        return self._api.api(f"STREAM.INFO.{names[0]}", None)
+
+    def _next_record(self, stream: Mapping[str, Any], subject: str, sequence: int) -> StoredRecord | None:
+        request = {"seq": sequence, "next_by_subj": subject}
+        record = self._api.api(f"STREAM.MSG.GET.{stream['config']['name']}", request, allow_missing=True).get("message")
+        if record is None:
+            return None
+        headers = unescape_headers(parse_header_block(base64.b64decode(record.get("hdrs") or "")))
+        return StoredRecord(
+            read_event_id(headers), 0, record["seq"], datetime.fromisoformat(record["time"]).timestamp()
+        )

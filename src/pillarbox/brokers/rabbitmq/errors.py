@@ -1,0 +1,110 @@
+"""Maps RabbitMQ errors to publish outcomes and to Pillarbox exceptions."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Final
+
+from pika.exceptions import (
+    ChannelClosedByBroker,
+    IncompatibleProtocolError,
+    ProbableAccessDeniedError,
+    ProbableAuthenticationError,
+    StreamLostError,
+)
+
+from pillarbox.brokers.publishing import Rejected
+from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, PillarboxError
+from pillarbox.events.message import Message
+
+NOT_FOUND: Final = 404
+ACCESS_REFUSED: Final = 403
+_PERMANENT: Final = frozenset({311, 406, 501, 502, 503})
+"""Content too large, precondition failed (the message exceeds max_message_size), and malformed frames.
+
+Other reply codes, such as 541 (internal error) and 506 (resource error), may be transient.
+"""
+
+NACKED: Final = Rejected(
+    "the broker rejected the message (nack): the queue is full or has failed", permanent=False, route_wide=True
+)
+
+
+def unroutable(message: Message, routing_key: str, reply_text: str) -> Rejected:
+    """Return the outcome for a Basic.Return: the exchange exists, but no queue is bound for the routing key."""
+    exchange = f"exchange {message.destination!r}" if message.destination else "the default exchange"
+    return Rejected(
+        f"unroutable ({reply_text}): {exchange} leads to no queue for routing key {routing_key!r}: bind one",
+        permanent=False,
+        route_wide=True,
+    )
+
+
+def no_such_exchange(exchange: str) -> Rejected:
+    """Return a retryable outcome, so that events need no replay if the exchange is declared a little later."""
+    return Rejected(f"no exchange {exchange!r}", permanent=False, destination_wide=True)
+
+
+def unencodable(error: Exception) -> Rejected:
+    """Return the outcome for a message that AMQP cannot represent, such as one with a header name over 255 bytes."""
+    return Rejected(f"cannot be written as AMQP: {type(error).__name__}", permanent=True)
+
+
+def classify_channel_close(error: ChannelClosedByBroker, message: Message) -> Rejected:
+    """Return the outcome for a message that caused the broker to close the channel."""
+    if error.reply_code == ACCESS_REFUSED:
+        route_wide = "access to topic" in error.reply_text  # topic permissions apply to routing keys
+        text = f"{error.reply_text} ({error.reply_code}): grant the relay's user write permission"
+        return Rejected(text, permanent=False, destination_wide=not route_wide, route_wide=route_wide)
+    text = f"{error.reply_text} ({error.reply_code}; the payload has {len(message.payload):,} bytes)"
+    return Rejected(text, permanent=error.reply_code in _PERMANENT)
+
+
+_UNTRUSTED_FIX: Final = (
+    "Set ca=FILE to the authority that signed the broker's certificate, and use the host name in that certificate."
+)
+_HANDSHAKE_FIX: Final = "Check that this is the port for TLS (usually 5671), and the URL's cert and key."
+
+
+def translate_connect_error(error: BaseException, redacted_url: str) -> PillarboxError:
+    """Convert an error from opening a connection to a Pillarbox error."""
+    if isinstance(error, ProbableAuthenticationError):
+        return AccessDeniedError(
+            f"RabbitMQ at {redacted_url} refused the user name or password: {describe_error(error)}."
+        )
+    if isinstance(error, ProbableAccessDeniedError):
+        return AccessDeniedError(
+            f"RabbitMQ at {redacted_url} refused access to the virtual host, or the virtual host does not exist: "
+            f"{describe_error(error)}.",
+            fix="Check the path of the URL and the user's permissions (rabbitmqctl list_permissions -p VHOST).",
+        )
+    cause = _root_cause(error)
+    if isinstance(cause, ssl.SSLError):
+        untrusted = isinstance(cause, ssl.SSLCertVerificationError)
+        return BrokerUnavailableError(
+            f"RabbitMQ at {redacted_url}: the TLS handshake failed: {describe_error(error)}.",
+            fix=_UNTRUSTED_FIX if untrusted else _HANDSHAKE_FIX,
+        )
+    if isinstance(cause, (StreamLostError, IncompatibleProtocolError)) and not redacted_url.startswith("amqps:"):
+        return BrokerUnavailableError(
+            f"RabbitMQ at {redacted_url} closed the connection immediately: {describe_error(error)}.",
+            fix="If this is a TLS port (usually 5671), use amqps:// instead of amqp://.",
+        )
+    return BrokerUnavailableError(f"RabbitMQ at {redacted_url} does not answer: {describe_error(error)}.")
+
+
+def describe_error(error: BaseException) -> str:
+    """Describe the root cause of an error in one line."""
+    cause = _root_cause(error)
+    text = str(cause).strip().rstrip(".")
+    return f"{type(cause).__name__}: {text}" if text else type(cause).__name__
+
+
+def _root_cause(error: BaseException) -> BaseException:
+    """Unwrap pika's exceptions, which nest the real error in an argument or an attribute."""
+    while True:
+        candidates = [*error.args[:1], *getattr(error, "exceptions", ())[-1:], getattr(error, "exception", None)]
+        inner = next((candidate for candidate in candidates if isinstance(candidate, BaseException)), None)
+        if inner is None:
+            return error
+        error = inner
