@@ -135,7 +135,7 @@ def test_a_replay_killed_in_the_middle_and_run_again_applies_each_event_once(
             [*COMMAND, *arguments], env=environment(None), timeout=60, capture_output=True, text=True, check=False
         )
         assert again.returncode == 0, again.stderr
-        assert again.stderr.count("goes to its consumer again, by ") == 3  # noted in the log, each
+        assert again.stderr.count("), requested by ") == 3  # noted in the log, each
         running.wait_until(lambda: consumer.stats.duplicates == 1 and consumer.stats.applied == 4, 40)
     assert sorted(world.effects()) == sorted(message.event_id for message in sent)
 

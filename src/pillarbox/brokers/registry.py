@@ -26,6 +26,13 @@ ENTRY_POINT_GROUP: Final = "pillarbox.brokers"
 
 Component = Literal["publisher", "source", "dead_letters", "topic_reader"]
 
+_COMPONENT_PURPOSES: Final[Mapping[Component, str]] = {
+    "publisher": "publishing",
+    "source": "consuming",
+    "dead_letters": "dead letters",
+    "topic_reader": "reading stored records",
+}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerAdapter:
@@ -158,10 +165,9 @@ def require_component(url: str, component: Component) -> str | Callable[..., Any
     scheme = scheme_of(url)
     factory: str | Callable[..., Any] | None = getattr(get_adapter(scheme), component)
     if factory is None:
-        supported = [name for name in registered_schemes() if getattr(get_adapter(name), component) is not None]
         raise InvalidUrlError(
-            f"The {scheme!r} broker does not provide {component.replace('_', ' ')} support.",
-            fix=f"Use one of: {', '.join(supported)}.",
+            f"The adapter for {scheme!r} URLs does not support {_COMPONENT_PURPOSES[component]}.",
+            fix="Use the URL of a broker that does, such as kafka:// or embedded:.",
         )
     return factory
 

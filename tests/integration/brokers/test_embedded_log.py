@@ -91,7 +91,7 @@ def test_a_new_log_may_be_made_by_another_process_while_this_one_looks_at_it(
 
 def test_offsets_have_no_gaps_with_several_writers(path: Path) -> None:
     code = (
-        "import sys; from pillarbox.brokers.embedded import EmbeddedLog, NewRecord\n"
+        "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord\n"
         "log = EmbeddedLog(sys.argv[1], busy_timeout=30)\n"
         "for n in range(50): log.append([NewRecord('t', str(k), [], b'x') for k in range(10)])"
     )
@@ -178,7 +178,7 @@ def test_a_reader_waits_for_another_process_to_write(path: Path) -> None:
     with EmbeddedLog(path) as log:
         assert log.read("g", ["t"], 1) == []
         code = (
-            "import sys; from pillarbox.brokers.embedded import EmbeddedLog, NewRecord\n"
+            "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord\n"
             "EmbeddedLog(sys.argv[1]).append([NewRecord('t', 'k', [], b'x')])"
         )
         writer = subprocess.Popen([sys.executable, "-c", code, str(path)])
@@ -190,7 +190,7 @@ def test_processes_of_one_group_never_hold_one_partition_at_once(path: Path) -> 
     with EmbeddedLog(path, partitions=8) as log:
         fill(log, 400)
     code = (
-        "import sys; from pillarbox.brokers.embedded import EmbeddedLog\n"
+        "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog\n"
         "with EmbeddedLog(sys.argv[1], busy_timeout=30) as log:\n"
         "    while records := log.read('g', ['t'], 7, timeout=2.5):\n"
         "        for record in records: print(record.partition, record.offset, flush=True)\n"
@@ -208,7 +208,7 @@ def test_processes_of_one_group_never_hold_one_partition_at_once(path: Path) -> 
 
 def test_what_was_confirmed_survives_kill_9(path: Path) -> None:
     code = (
-        "import sys; from pillarbox.brokers.embedded import EmbeddedLog, NewRecord\n"
+        "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord\n"
         "log = EmbeddedLog(sys.argv[1])\n"
         "while True:\n"
         "    for place in log.append([NewRecord('t', str(k), [], b'x' * 2000) for k in range(20)]):\n"
@@ -241,7 +241,7 @@ def test_a_bad_path_is_named_with_its_fix(tmp_path: Path) -> None:
     for where, word in (
         (tmp_path, "directory"),
         (tmp_path / "no" / "such" / "folder.log", "mkdir -p"),
-        (garbage, "no Pillarbox log"),
+        (garbage, "not a Pillarbox log"),
         (foreign, "a file of its own"),
     ):
         with pytest.raises(InvalidUrlError) as caught:
@@ -301,7 +301,7 @@ def test_a_file_that_another_process_keeps_locked_is_unavailable(path: Path) -> 
 
 
 def test_processes_that_create_the_file_together_all_succeed(path: Path) -> None:
-    code = "import sys; from pillarbox.brokers.embedded import EmbeddedLog; EmbeddedLog(sys.argv[1], busy_timeout=30).open()"
+    code = "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog; EmbeddedLog(sys.argv[1], busy_timeout=30).open()"
     starters = [subprocess.Popen([sys.executable, "-c", code, str(path)]) for _ in range(6)]
     assert [starter.wait(60) for starter in starters] == [0] * 6
     assert os.path.exists(path)

@@ -95,7 +95,7 @@ def test_a_quota_of_the_cluster_is_nobodys_fault(broker: KafkaBroker, caplog: py
     assert late
     assert all("quota" in outcome.reason for outcome in late)
     assert not any(outcome.destination_healthy for outcome in late)
-    assert f"a quota of the cluster holds client '{client}' up" in caplog.text
+    assert f"a quota is throttling client '{client}'" in caplog.text
 
 
 def test_C079_a_small_client_queue_is_back_pressure_and_only_a_report_confirms(broker: KafkaBroker) -> None:
@@ -161,7 +161,7 @@ def test_a_topic_that_may_not_be_written_is_told_and_its_neighbours_are_sent(bro
     assert confirmed([outcomes[0], outcomes[2]]) == 2
     assert isinstance(outcomes[1], Rejected)
     assert outcomes[1].destination_wide
-    assert "not authorised" in outcomes[1].reason
+    assert "not authorized" in outcomes[1].reason
 
 
 def test_an_impossible_topic_name_is_refused_for_good(broker: KafkaBroker) -> None:

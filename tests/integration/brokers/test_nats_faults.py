@@ -190,7 +190,7 @@ def test_users_tokens_and_permissions() -> None:
         assert isinstance(allowed, Confirmed)
         assert isinstance(refused, Rejected)
         assert refused.destination_wide
-        assert "not authorised" in refused.reason
+        assert "not authorized" in refused.reason
         streams.close()
 
 

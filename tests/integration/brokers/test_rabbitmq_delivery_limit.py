@@ -84,7 +84,7 @@ def test_a_policy_decides_if_the_management_api_is_available(rabbitmq4_url: str,
     with pytest.raises(PillarboxError, match="delivery limit of 5"):
         start_consumer(url, "added")
     queues = [inspect(url, [Exchange("", name)])[0].queues[0] for name in ("removed", "added")]
-    assert [queue.name for queue in queues if "came back more than" in " ".join(queue.warnings)] == ["added"]
+    assert [queue.name for queue in queues if "are returned more than" in " ".join(queue.warnings)] == ["added"]
 
 
 def test_a_queue_that_is_declared_again_with_a_limit_is_refused_on_reconnection(

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
-from urllib.parse_header_block import urlsplit
+from urllib.parse import urlsplit
 
 import pika
 import pytest

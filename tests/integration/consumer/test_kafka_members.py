@@ -183,8 +183,8 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
             group.send(1)
             fetch([restarted, second], lambda got: set(restarted._partitions.assignment) == mine and all(got))
             happened = [record.getMessage() for record in caplog.records]
-        assert [text for text in happened if "took back" in text] == []
-        assert len([text for text in happened if "gave it" in text]) == 1  # the one that restarted
+        assert [text for text in happened if "revoked partitions" in text] == []
+        assert len([text for text in happened if "assigned partitions" in text]) == 1  # the one that restarted
 
 
 _DIES_WHEN_IT_GIVES_PARTITIONS_AWAY = """

@@ -9,7 +9,8 @@ import pytest
 TRANSPORT_ATTRIBUTES = ("_sock", "_nbio", "_MAX_CONSUME_BYTES", "_on_socket_readable")
 PRIVATE_ATTRIBUTES = {
     "pika:SelectConnection": ("_adapter_emit_data", "_output_marshaled_frames"),
-    "pika.connection:Connection": ("_transport", "_frame_buffer", "_read_frame", "_terminate_stream", "_channels"),
+    "pika.adapters.base_connection:BaseConnection": ("_transport",),
+    "pika.connection:Connection": ("_frame_buffer", "_read_frame", "_terminate_stream", "_channels"),
     "pika:BlockingConnection": ("_impl",),
     "pika.channel:Channel": ("_consumers", "_cancelled", "_send_method"),
     "pika.adapters.utils.io_services_utils:_AsyncPlaintextTransport": TRANSPORT_ATTRIBUTES,

@@ -1,0 +1,126 @@
+"""A separately installed package registers its own URL scheme, and a relay and a consumer use it."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from sqlalchemy import Engine, create_engine
+from sqlalchemy.orm import Session
+
+from pillarbox import Consumer, Event, Outbox, Received, relay_for
+from pillarbox.brokers import open_publisher
+from pillarbox.brokers.registry import get_adapter, open_dead_letters, registered_schemes
+from pillarbox.db.migrations.install import install
+from pillarbox.errors import InvalidUrlError, MissingDependencyError
+
+ENTRY_POINTS = """
+[pillarbox.brokers]
+pigeon = pigeon_broker:ADAPTER
+pigeon-without-client = pigeon_broker:WITHOUT_CLIENT
+pigeon-not-an-adapter = pigeon_broker:BrokerAdapter
+kafka = pigeon_broker:ADAPTER
+"""
+
+PACKAGE = """
+from pillarbox.brokers import BrokerAdapter
+
+ADAPTER = BrokerAdapter(publisher="pigeon_client:PigeonPublisher", source="pigeon_client:create_source")
+WITHOUT_CLIENT = BrokerAdapter(publisher="pigeon_sdk:Publisher", client_module="pigeon_sdk", requirement="pigeon[sdk]")
+"""
+
+CLIENT = """
+from pillarbox.brokers import Confirmed, PublisherCapabilities, publish_one_by_one
+from pillarbox.testing import MemoryBroker
+
+SERVER = MemoryBroker()
+
+
+class PigeonPublisher:
+    capabilities = PublisherCapabilities(scheme="pigeon", positions=False, headers=True)
+
+    def __init__(self, url, *, deadline):
+        self.deadline = deadline
+
+    def open(self):
+        pass
+
+    def close(self):
+        pass
+
+    def publish(self, messages, unordered=()):
+        return publish_one_by_one(messages, unordered, self.send, self.deadline)
+
+    def send(self, message):
+        SERVER.send(message)
+        return Confirmed()
+
+
+def create_source(url, consumer, sources):
+    return SERVER.source(consumer, sources)
+"""
+
+
+@pytest.fixture(autouse=True)
+def installed_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    metadata = tmp_path / "pigeon_broker-1.0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: pigeon-broker\nVersion: 1.0\n")
+    (metadata / "entry_points.txt").write_text(ENTRY_POINTS)
+    (tmp_path / "pigeon_broker.py").write_text(PACKAGE)
+    (tmp_path / "pigeon_client.py").write_text(CLIENT)
+    monkeypatch.syspath_prepend(tmp_path)
+    get_adapter.cache_clear()
+    yield
+    get_adapter.cache_clear()
+    for module in ("pigeon_broker", "pigeon_client"):
+        sys.modules.pop(module, None)
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[Engine]:
+    engine = create_engine(f"sqlite:///{tmp_path / 'shop.db'}")
+    install(engine)
+    yield engine
+    engine.dispose()
+
+
+def test_a_relay_and_a_consumer_use_the_registered_scheme(engine: Engine) -> None:
+    with Session(engine) as session, session.begin():
+        Outbox(engine).add(session, Event({"total": 7}, type="order.created", key="order-1"), to="orders")
+    relay_for(engine, "pigeon://loft").run(until_empty=True)
+
+    consumer, payloads = Consumer("billing", database=engine, broker="pigeon://loft", sources=["orders"]), []
+
+    @consumer.on("order.created")
+    def record(event: Received, session: Session) -> None:
+        payloads.append(event.payload)
+
+    with consumer.start() as running:
+        running.wait_until(lambda: running.stats.applied == 1)
+    assert payloads == [{"total": 7}]
+
+
+def test_the_client_is_not_imported_before_it_is_needed() -> None:
+    assert "pigeon" in registered_schemes()
+    Consumer("billing", database="sqlite://", broker="pigeon://loft", sources=["orders"])
+    assert "pigeon_client" not in sys.modules
+
+
+def test_a_missing_client_library_names_the_adapters_requirement() -> None:
+    with pytest.raises(MissingDependencyError, match=r"pip install 'pigeon\[sdk\]'"):
+        open_publisher("pigeon-without-client://loft")
+
+
+def test_a_component_that_the_adapter_omits_is_reported() -> None:
+    with pytest.raises(InvalidUrlError, match="does not support dead letters"), open_dead_letters("pigeon:", "a", "b"):
+        pass
+
+
+def test_an_entry_point_must_refer_to_an_adapter() -> None:
+    with pytest.raises(InvalidUrlError, match="is not a BrokerAdapter"):
+        open_publisher("pigeon-not-an-adapter://loft")
+
+
+def test_a_built_in_scheme_cannot_be_overridden() -> None:
+    assert get_adapter("kafka").client_module == "confluent_kafka"
