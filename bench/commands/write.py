@@ -35,7 +35,7 @@ from pillarbox.db.engines import sqlite_engine
 from pillarbox.db.raw_sql import with_paramstyle
 from pillarbox.events.event import Event
 from pillarbox.outbox import Outbox
-from pillarbox.outbox.sql.rows import COLUMNS, MARKS
+from pillarbox.outbox.sql.insert import COLUMNS, PLACEHOLDERS
 
 CUSTOMERS = 1000
 KINDS = ("without", "with", "insert")
@@ -135,7 +135,7 @@ def _work(
     turns = options.transactions * len(KINDS)
     own: dict[str, list[float]] = {kind: [] for kind in KINDS}
     bare = with_paramstyle(
-        f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({MARKS}, ?)", engine.dialect.paramstyle
+        f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, ?)", engine.dialect.paramstyle
     )
     at, body = "2026-01-01 00:00:00", b"x" * options.payload
     row = ("order.created", 1, "order", "1", "1", at, None, "application/json", body, "orders", None, None, at)

@@ -95,7 +95,7 @@ class InboxConnection:
             if looking:  # without the write lock, for which a busy database could let it wait until it gives up
                 connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             check_schema(connection, part="inbox")
-            if driver_of(connection).commits_alone(connection):
+            if driver_of(connection).autocommits(connection):
                 raise InvalidConsumerError(
                     "The consumer's engine is in AUTOCOMMIT: mark and handler's writes would not commit together.",
                     fix="Give the consumer an engine without isolation_level='AUTOCOMMIT'.",

@@ -1,29 +1,31 @@
-"""An application's own engine, and how it logs in: connections of ours do the same, asked anew for each.
+"""Open Pillarbox's own connections with the credentials of an application's engine.
 
-A password may be a token that is good for minutes (RDS IAM, Azure AD), handed out by a listener of ``do_connect``;
-certificates may stand in ``connect_args``, and a function of the application (``creator``) may make the connection.
+A URL is not always enough. The password may be a short-lived token (RDS IAM, Azure AD) that a ``do_connect`` listener
+supplies, certificates may be in ``connect_args``, and a ``creator`` function may open the connection. So the
+application's engine is consulted again for each new connection.
 """
 
 from __future__ import annotations
 
 import ssl
 from collections.abc import Mapping
-from inspect import getclosurevars, isfunction
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from sqlalchemy import URL, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from pillarbox.db.pooler import set_in_transactions
+from pillarbox.db.pooler import apply_options_per_transaction
+from pillarbox.db.private_pymysql import set_socket_timeouts
+from pillarbox.db.private_sqlalchemy import call_creator, get_connect_arguments
 from pillarbox.errors import ConfigError
 
 if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine  # slow to import, and most processes do without
+    from sqlalchemy.ext.asyncio import AsyncEngine  # It is slow to import, and most processes do not need it.
 
 Database: TypeAlias = "Engine | AsyncEngine | URL | str"
-"""What people hold of a database: their engine, its URL, or the text of one."""
+"""The ways in which an application can specify a database."""
 
-_SYNC: Final = {
+_SYNC_EQUIVALENTS: Final = {
     "asyncpg": "postgresql+psycopg",
     "psycopg_async": "postgresql+psycopg",
     "aiomysql": "mysql+pymysql",
@@ -34,117 +36,118 @@ _SSL_MODES: Final = {True: "verify-full", False: "disable"}
 
 
 def url_of(database: Database) -> URL | str:
-    """Where it is; the URL of an engine has its password."""
+    """Return the database's URL, including its password."""
     return database if isinstance(database, (str, URL)) else database.url
 
 
 def for_sync_driver(url: URL) -> URL:
-    """The same place by the synchronous driver that relay and commands use.
+    """Convert the URL of an async driver to that of the equivalent synchronous driver.
 
     >>> from sqlalchemy import make_url
     >>> for_sync_driver(make_url("postgresql+asyncpg://db/shop?ssl=require"))
     postgresql+psycopg://db/shop?sslmode=require
     """
     driver = url.drivername.partition("+")[2]
-    if driver not in _SYNC:
+    if driver not in _SYNC_EQUIVALENTS:
         return url
     if driver == "asyncpg":
-        known = {name: url.query[name] for name in ("host", "port") if name in url.query}
-        url = url.set(query=known | _libpq_tls(url.query))
-    return url.set(drivername=_SYNC[driver])
+        address = {name: url.query[name] for name in ("host", "port") if name in url.query}
+        url = url.set(query=address | _convert_asyncpg_tls_options(url.query))
+    return url.set(drivername=_SYNC_EQUIVALENTS[driver])
 
 
-def copy_credentials(ours: Engine, theirs: Engine | AsyncEngine, own: Mapping[str, Any]) -> None:
-    """Have connections of ``ours`` made with the arguments of ``theirs`` at that moment; ``own`` ones win.
+def copy_credentials(engine: Engine, application: Engine | AsyncEngine, overrides: Mapping[str, Any]) -> None:
+    """Make ``engine`` open each connection with the current connect arguments of the application's engine.
 
-    Raises ConfigError (PB-001) for an async engine that makes its connections by a function of its own.
+    Args:
+        engine: Pillarbox's engine.
+        application: The application's engine.
+        overrides: Pillarbox's own connect arguments, which take precedence.
+
+    Raises:
+        ConfigError: The application's engine has an ``async_creator`` (PB-001).
     """
-    engine: Engine = getattr(theirs, "sync_engine", theirs)  # type: ignore[arg-type]
-    if engine.dialect.is_async and _arguments(engine) is None:
+    source: Engine = getattr(application, "sync_engine", application)  # type: ignore[arg-type]
+    if source.dialect.is_async and get_connect_arguments(source) is None:
         raise ConfigError(
-            "This AsyncEngine connects by a function of its own (async_creator), which only async code can call.",
-            fix="Give an Engine with a creator, or a URL.",
+            "This AsyncEngine connects with an async_creator, which only async code can call.",
+            fix="Pass an Engine with a creator, or a URL.",
         )
 
-    @event.listens_for(ours, "do_connect")
-    def do_connect(_dialect: object, record: ConnectionPoolEntry, _arguments: Any, parameters: dict[str, Any]) -> Any:
-        found = resolve_credentials(engine, record)
-        if not isinstance(found, Mapping):  # a connection
-            _settle(found, ours.dialect.driver, record, own)
-            return found
-        more = _for_libpq(found) if engine.dialect.driver == "asyncpg" else found
-        options = " ".join(filter(None, (more.get("options"), parameters.get("options"))))
-        parameters |= {name: value for name, value in more.items() if name not in own}
+    @event.listens_for(engine, "do_connect")
+    def do_connect(_dialect: object, record: ConnectionPoolEntry, _args: Any, kwargs: dict[str, Any]) -> Any:
+        resolved = resolve_credentials(source, record)
+        if not isinstance(resolved, Mapping):
+            _configure_open_connection(resolved, engine.dialect.driver, record, overrides)
+            return resolved
+        extra = _convert_asyncpg_arguments(resolved) if source.dialect.driver == "asyncpg" else resolved
+        options = " ".join(filter(None, (extra.get("options"), kwargs.get("options"))))
+        kwargs |= {name: value for name, value in extra.items() if name not in overrides}
         if options:
-            parameters["options"] = options
+            kwargs["options"] = options
         return None
 
 
-def _arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]] | None:
-    """What SQLAlchemy's own function for new connections closes over; None for another function."""
-    creator: Any = engine.pool._creator
-    known = getclosurevars(creator).nonlocals if isfunction(creator) else {}
-    positional = known.get("cargs_tup", known.get("cargs", ()))  # renamed within SQLAlchemy 2.0
-    return (list(positional), dict(known["cparams"])) if "cparams" in known else None
-
-
 def resolve_credentials(engine: Engine, record: ConnectionPoolEntry) -> Any:
-    """What the engine's arguments and listeners add to its URL or change of it; or the connection that they made."""
-    known = _arguments(engine)
-    if known is None:
-        return engine.pool._invoke_creator(record)
-    positional, named = known
+    """Run the engine's ``do_connect`` listeners, and return the connect arguments that differ from those in its URL.
+
+    If a listener or a ``creator`` opens the connection itself, return that driver connection instead.
+    """
+    arguments = get_connect_arguments(engine)
+    if arguments is None:
+        return call_creator(engine, record)
+    args, kwargs = arguments
     for listener in engine.dialect.dispatch.do_connect:
-        made = listener(engine.dialect, record, positional, named)
-        if made is not None:
-            return made
-    _, of_url = engine.dialect.create_connect_args(engine.url)
-    return {name: value for name, value in named.items() if name not in of_url or of_url[name] != value}
+        connection = listener(engine.dialect, record, args, kwargs)
+        if connection is not None:
+            return connection
+    _, from_url = engine.dialect.create_connect_args(engine.url)
+    return {name: value for name, value in kwargs.items() if name not in from_url or from_url[name] != value}
 
 
-def _settle(made: Any, driver: str, record: ConnectionPoolEntry, own: Mapping[str, Any]) -> None:
-    """Give a connection that somebody else made the settings of ours, as far as it takes them afterwards."""
-    if "options" in own:
-        set_in_transactions(record, made, own["options"])
+def _configure_open_connection(
+    connection: Any, driver: str, record: ConnectionPoolEntry, connect_args: Mapping[str, Any]
+) -> None:
+    """Apply Pillarbox's connect arguments, as far as possible, to a connection that the application opened."""
+    if "options" in connect_args:  # PostgreSQL
+        apply_options_per_transaction(record, connection, connect_args["options"])
         if driver == "psycopg":
-            from pillarbox.db import psycopg_connection
+            from pillarbox.db import psycopg_connection  # psycopg is an optional dependency.
 
-            psycopg_connection.adopt(made, own["tcp_user_timeout"] / 1_000 + 1)
+            psycopg_connection.add_timeout(connection, connect_args["tcp_user_timeout"] / 1_000 + 1)
         return
-    for name in ("read_timeout", "write_timeout"):
-        if hasattr(made, f"_{name}"):  # PyMySQL looks at them with each packet
-            setattr(made, f"_{name}", own[name])
-    with made.cursor() as cursor:
-        cursor.execute(own["init_command"])
+    set_socket_timeouts(connection, read=connect_args["read_timeout"], write=connect_args["write_timeout"])
+    with connection.cursor() as cursor:
+        cursor.execute(connect_args["init_command"])
 
 
-def _for_libpq(given: Mapping[str, Any]) -> dict[str, Any]:
-    """asyncpg's arguments by the names that psycopg has for them."""
-    found = {name: given[name] for name in ("host", "port", "user", "password") if name in given}
-    if callable(found.get("password")):
-        found["password"] = found["password"]()
-    if "database" in given:
-        found["dbname"] = given["database"]
-    if settings := given.get("server_settings"):
-        found["options"] = " ".join(
-            f"-c {name}={str(value).replace(' ', chr(92) + ' ')}" for name, value in settings.items()
+def _convert_asyncpg_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert asyncpg's connect arguments to psycopg's."""
+    converted = {name: arguments[name] for name in ("host", "port", "user", "password") if name in arguments}
+    if callable(converted.get("password")):
+        converted["password"] = converted["password"]()
+    if "database" in arguments:
+        converted["dbname"] = arguments["database"]
+    if settings := arguments.get("server_settings"):
+        converted["options"] = " ".join(
+            f"-c {name}=" + str(value).replace(" ", "\\ ") for name, value in settings.items()
         )
-    return found | _libpq_tls(given)
+    return converted | _convert_asyncpg_tls_options(arguments)
 
 
-def _libpq_tls(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The TLS options among asyncpg's arguments, by libpq's names. libpq refuses those that it does not know."""
-    if isinstance(given.get("ssl"), ssl.SSLContext) or "dsn" in given:
+def _convert_asyncpg_tls_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert asyncpg's TLS options to libpq's. Unknown TLS options are passed on, so that libpq rejects them."""
+    if isinstance(arguments.get("ssl"), ssl.SSLContext) or "dsn" in arguments:
         raise ConfigError(
-            "The AsyncEngine has an SSLContext or a dsn, which asyncpg takes and psycopg does not.",
+            "The AsyncEngine has an SSLContext or a dsn, which asyncpg accepts but psycopg does not.",
             fix="Give the relay an Engine or a URL with sslmode=verify-full&sslrootcert=FILE.",
         )
     prefixes = ("ssl", "tls", "channel_binding", "gssencmode")
-    options = {name: value for name, value in given.items() if name.startswith(prefixes) and value is not None}
+    options = {name: value for name, value in arguments.items() if name.startswith(prefixes) and value is not None}
     if (mode := options.pop("ssl", None)) is not None:
         mode = _SSL_MODES.get(mode, mode)
         if options.setdefault("sslmode", mode) != mode:
             raise ConfigError("The database's options ssl and sslmode differ.", fix="Remove one of them.")
-    if str(given.get("direct_tls")).lower() in ("true", "1"):
+    if str(arguments.get("direct_tls")).lower() in ("true", "1"):
         options["sslnegotiation"] = "direct"
     return options

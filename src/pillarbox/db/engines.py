@@ -1,6 +1,7 @@
-"""Engines: the relay's own pool with deadlines on everything, and SQLite with transactions that are what they say.
+"""Create the SQLAlchemy engines that Pillarbox uses for its own connections, and engines for SQLite.
 
-Isolation is READ COMMITTED: REPEATABLE READ on MySQL takes gap locks, which block business inserts.
+Pillarbox's own connections use READ COMMITTED. Under REPEATABLE READ, MySQL takes gap locks that block the
+application's inserts.
 """
 
 from __future__ import annotations
@@ -10,8 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, create_engine, event, exc
-from sqlalchemy.engine import URL
+from sqlalchemy import URL, Connection, Engine, create_engine, event, exc
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from pillarbox.db.credentials import Database, copy_credentials, for_sync_driver, url_of
@@ -21,16 +21,16 @@ from pillarbox.db.pooler import support_poolers
 from pillarbox.db.tls import enforce_tls
 from pillarbox.errors import InvalidUrlError
 
-__all__ = ["Timeouts", "relay_engine", "sqlite_engine", "translate_error", "use_explicit_begin"]
-
 BEGIN_OPTION: Final = "pillarbox_begin"
-"""Execution option of a connection to a :func:`sqlite_engine`: DEFERRED for one that only reads."""
+"""The execution option that overrides the ``begin`` mode of a :func:`sqlite_engine` for one connection."""
 
 MYSQL_IDLE_MARGIN: Final = 10
-"""Seconds beyond the longest statement for which a session on MySQL may be silent: more than a third of the usual
-lease, after which each relay speaks again."""
+"""How many seconds longer than the statement timeout a MySQL session may be idle.
 
-_DRIVERS: Final = {
+The sum is more than a third of the default lease, which is the longest time between two statements of a relay.
+"""
+
+_DEFAULT_DRIVERS: Final = {
     "mysql": "mysql+pymysql",
     "mariadb": "mariadb+pymysql",
     "postgresql": "postgresql+psycopg",
@@ -38,9 +38,9 @@ _DRIVERS: Final = {
 }
 _SYNC_DRIVERS: Final = frozenset({"pymysql", "mysqldb", "psycopg", "psycopg2", "pysqlite", "sqlite"})
 
-# A queue's statistics lie: a table analysed while it was empty looks empty with a million rows in it. Each of our
-# statements has one right plan, an ordered index range or index look-ups by key, so the other ways are shut.
-_POSTGRES_PLANS: Final = (
+# Statistics are unreliable for a queue: a table that was analyzed while empty still looks empty with a million rows.
+# Pillarbox's statements all need an ordered index range scan or index lookups, so the other plan types are disabled.
+_POSTGRES_PLANNER_SETTINGS: Final = (
     "enable_seqscan=off",
     "enable_bitmapscan=off",
     "enable_hashjoin=off",
@@ -48,15 +48,24 @@ _POSTGRES_PLANS: Final = (
     "enable_sort=off",
     "jit=off",
 )
+_POSTGRES_RECYCLE_SECONDS: Final = 280  # Below the idle timeouts of common load balancers and NAT gateways.
 
-_MERGED: Final = ("options", "prepare_threshold")
-"""Arguments that are made from what the URL says, and win over its text."""
+_DERIVED_FROM_URL: Final = ("options", "prepare_threshold")
+"""Connect arguments that already incorporate the URL's value. For all others, the URL takes precedence."""
+
+_SQLITE_BUSY_OR_LOCKED: Final = (5, 6)
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """Seconds. ``statement`` bounds each answer of the server, and its own patience with a client that is silent while
-    it holds locks; keep it well below the lease."""
+    """The timeouts of an engine, in seconds.
+
+    Attributes:
+        connect: The limit for opening a connection.
+        statement: The limit for each statement. The server also ends a session that is idle in a transaction for about
+            this long. Keep it well below the length of a lease.
+        lock: The limit for waiting for a lock.
+    """
 
     connect: int = 5
     statement: int = 20
@@ -66,110 +75,82 @@ class Timeouts:
 def relay_engine(
     database: Database, *, pool_size: int = 4, timeouts: Timeouts | None = None, table_prefix: str = ""
 ) -> Engine:
-    """An engine for the relay, the consumer's inbox and the commands: READ COMMITTED, UTC, a deadline on every call.
+    """Create an engine for a relay or a command. It uses READ COMMITTED and UTC, and every call has a timeout.
 
-    It opens nothing yet. A URL without driver, or with an async one, means PyMySQL or psycopg. Of an engine it takes
-    how that logs in, and neither its pool nor its settings. ``table_prefix`` is that of the one outbox that it serves.
-    Raises InvalidUrlError (PB-002), MissingDependencyError (PB-003), InvalidTablePrefixError (PB-033).
+    No connection is opened yet.
 
-    >>> relay_engine("sqlite:///outbox.db").dialect.name
-    'sqlite'
+    Args:
+        database: A URL, or an application's engine whose credentials (but not its pool or settings) are used. If the
+            URL names no driver or an async driver, PyMySQL or psycopg is used.
+        pool_size: The maximum number of connections.
+        timeouts: Defaults to ``Timeouts()``.
+        table_prefix: The prefix of the outbox that this engine is used for.
+
+    Raises:
+        InvalidUrlError: The URL cannot be used (PB-002).
+        MissingDependencyError: The driver is not installed (PB-003).
+        InvalidTablePrefixError: The prefix is not valid (PB-033).
+
+    Example:
+        >>> relay_engine("sqlite:///outbox.db").dialect.name
+        'sqlite'
     """
-    engine = _relay_engine(database, pool_size, timeouts or Timeouts())
+    url, timeouts = _with_sync_driver(url_of(database)), timeouts or Timeouts()
+    if url.get_backend_name() != "sqlite":
+        engine = _create_server_engine(database, url, pool_size, timeouts)
+    elif _is_in_memory(url):
+        raise InvalidUrlError(
+            f"A relay cannot share the in-memory database {mask_database_url(url)}.",
+            fix="Use a file, such as sqlite:///outbox.db.",
+        )
+    else:
+        engine = sqlite_engine(url, busy_timeout=timeouts.lock, pool_size=pool_size)
     set_table_prefix(engine, table_prefix)
     return engine
 
 
-def _relay_engine(database: Database, pool_size: int, limits: Timeouts) -> Engine:
-    parsed = _with_driver(url_of(database))
-    if parsed.get_backend_name() == "sqlite":
-        if not parsed.database or parsed.database == ":memory:" or parsed.query.get("mode") == "memory":
-            raise InvalidUrlError(
-                f"A relay cannot share the in-memory database {mask_database_url(parsed)}.",
-                fix="Use a file: sqlite:///outbox.db.",
-            )
-        return sqlite_engine(parsed, busy_timeout=limits.lock, pool_size=pool_size)
-    arguments = (
-        _mysql_arguments(limits)
-        if parsed.get_backend_name() in {"mysql", "mariadb"}
-        else _postgres_arguments(parsed, limits)
-    )
-    own = {name: value for name, value in arguments.items() if name not in parsed.query or name in _MERGED}
-    engine = _create(
-        parsed,
+def _create_server_engine(database: Database, url: URL, pool_size: int, timeouts: Timeouts) -> Engine:
+    is_postgres = url.get_backend_name() == "postgresql"
+    defaults = _postgres_connect_args(url, timeouts) if is_postgres else _mysql_connect_args(timeouts)
+    connect_args = {
+        name: value for name, value in defaults.items() if name not in url.query or name in _DERIVED_FROM_URL
+    }
+    engine = _create_engine(
+        url,
         isolation_level="READ COMMITTED",
-        hide_parameters=True,  # error texts end up in logs; what people wrote into events does not belong there
+        hide_parameters=True,  # Error messages are logged, and must not contain the contents of events.
         pool_size=pool_size,
         max_overflow=0,
-        pool_timeout=limits.statement,
-        # Below the idle limits of common load balancers and NAT gateways, and of our own sessions.
-        pool_recycle=280 if parsed.get_backend_name() == "postgresql" else limits.statement,
-        connect_args=own,
+        pool_timeout=timeouts.statement,
+        pool_recycle=_POSTGRES_RECYCLE_SECONDS if is_postgres else timeouts.statement,  # Before MySQL's wait_timeout.
+        connect_args=connect_args,
     )
+    # The order matters. The listener that support_poolers() adds opens the connection, so it must be the last one.
     if not isinstance(database, (str, URL)):
-        copy_credentials(engine, database, own)  # before the listener that connects
+        copy_credentials(engine, database, connect_args)
     enforce_tls(engine)
-    if parsed.get_backend_name() == "postgresql":
-        support_poolers(engine, _with_limited_answers(limits.statement + 1) if engine.driver == "psycopg" else None)
+    if is_postgres:
+        support_poolers(engine, _psycopg_connector(timeouts.statement + 1) if engine.driver == "psycopg" else None)
     return engine
 
 
-def sqlite_engine(url: str | URL, *, begin: str = "IMMEDIATE", busy_timeout: float = 5.0, pool_size: int = 4) -> Engine:
-    """An engine for SQLite whose transactions begin when SQLAlchemy says so, SAVEPOINT and DDL included; WAL is on.
-
-    ``begin`` IMMEDIATE takes the write lock at once and waits up to ``busy_timeout`` seconds for it: with DEFERRED, a
-    transaction that reads first and writes later fails with "database is locked" once another one wrote meanwhile.
-    A connection that only reads may say ``execution_options(pillarbox_begin="DEFERRED")``.
-
-    >>> from sqlalchemy import text
-    >>> with sqlite_engine("sqlite://").begin() as connection:
-    ...     connection.execute(text("SELECT 1")).scalar_one()
-    1
-    """
-    parsed = _with_driver(url)
-    on_disk = bool(parsed.database) and parsed.database != ":memory:" and parsed.query.get("mode") != "memory"
-    engine = _create(
-        parsed,
-        connect_args={} if "timeout" in parsed.query else {"timeout": busy_timeout},
-        **({"pool_size": pool_size, "max_overflow": 0, "pool_timeout": 20} if on_disk else {}),
-    )
-    use_explicit_begin(engine, begin=begin)
-    return engine
-
-
-def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
-    """Give an existing SQLite engine the same behaviour; for aiosqlite pass ``async_engine.sync_engine``."""
-    if begin not in {"IMMEDIATE", "DEFERRED", "EXCLUSIVE"}:
-        raise ValueError(f"begin must be IMMEDIATE, DEFERRED or EXCLUSIVE, got {begin!r}")
-
-    @event.listens_for(engine, "connect")
-    def set_up(dbapi_connection: Any, record: ConnectionPoolEntry) -> None:
-        # The driver would begin on its own, before INSERT but not before SAVEPOINT or SELECT.
-        dbapi_connection.isolation_level = None
-        _switch_to_wal(dbapi_connection)
-
-    @event.listens_for(engine, "begin")
-    def start(connection: Connection) -> None:
-        connection.exec_driver_sql(f"BEGIN {connection.get_execution_options().get(BEGIN_OPTION, begin)}")
-
-
-def _with_driver(url: str | URL) -> URL:
+def _with_sync_driver(url: str | URL) -> URL:
     try:
         parsed = parse_url(url)
-        parsed = for_sync_driver(parsed.set(drivername=_DRIVERS.get(parsed.drivername, parsed.drivername)))
+        parsed = for_sync_driver(parsed.set(drivername=_DEFAULT_DRIVERS.get(parsed.drivername, parsed.drivername)))
         driver = parsed.get_driver_name()
-    except (exc.ArgumentError, ImportError, ValueError) as error:  # a port that is no number is a ValueError
+    except (exc.ArgumentError, ImportError, ValueError) as error:  # A port that is not a number is a ValueError.
         raise translate_error(error, url) from error
     if driver not in _SYNC_DRIVERS:
-        hint = _DRIVERS.get(parsed.get_backend_name(), "sqlite")
+        suggestion = _DEFAULT_DRIVERS.get(parsed.get_backend_name(), "sqlite")
         raise InvalidUrlError(
-            f"The driver {driver!r} of {mask_database_url(parsed)} is not one that relay and commands work with.",
-            fix=f"Use {hint}://….",
+            f"Relays and commands do not support the driver {driver!r} of {mask_database_url(parsed)}.",
+            fix=f"Use {suggestion}://….",
         )
     return parsed
 
 
-def _create(url: URL, **options: Any) -> Engine:
+def _create_engine(url: URL, **options: Any) -> Engine:
     try:
         return create_engine(url, **options)
     except exc.ArgumentError as error:
@@ -178,69 +159,147 @@ def _create(url: URL, **options: Any) -> Engine:
         raise missing_driver(error.name or "", mask_database_url(url)) from error
 
 
-def _mysql_arguments(limits: Timeouts) -> dict[str, Any]:
-    # Versioned comments: MySQL alone knows max_execution_time (SELECT only), MariaDB alone max_statement_time.
-    # A process that is frozen, or whose host vanished, keeps its row locks until the server ends its session: by
-    # default after eight hours. MySQL has no limit for open transactions alone, so idle sessions end, too.
-    session = (
-        # Where sql_safe_updates protects people at a prompt, every UPDATE is refused in which the server sees no key.
-        f"SET SESSION sql_safe_updates = 0, time_zone = '+00:00', innodb_lock_wait_timeout = {limits.lock},"
-        f" lock_wait_timeout = {limits.lock}, wait_timeout = {limits.statement + MYSQL_IDLE_MARGIN}"
-        f", sql_select_limit = {2**64 - 1}"  # its companion cuts answers short, without a word
-        # Where the default is 0 the driver is told 1 until it has changed once, and so would never switch it on.
+def _mysql_connect_args(timeouts: Timeouts) -> dict[str, Any]:
+    init_command = (
+        # These two settings protect interactive users. The first rejects updates without a key in the WHERE clause, and
+        # the second silently truncates results.
+        f"SET SESSION sql_safe_updates = 0, sql_select_limit = {2**64 - 1}, time_zone = '+00:00'"
+        f", innodb_lock_wait_timeout = {timeouts.lock}, lock_wait_timeout = {timeouts.lock}"
+        # A frozen or unreachable client keeps its row locks until the server ends its session, by default after eight
+        # hours. MySQL has no timeout just for open transactions, so this also ends idle sessions.
+        f", wait_timeout = {timeouts.statement + MYSQL_IDLE_MARGIN}"
+        # A server whose default is autocommit = 0 reports 1 until the value changes, so the driver would never set it.
         ", autocommit = 1, autocommit = 0"
-        f" /*!50708 , max_execution_time = {limits.statement * 1000} */"
-        f" /*M!100101 , max_statement_time = {limits.statement} */"
+        # Only MySQL runs the first of these comments (which limits SELECT only), and only MariaDB runs the second.
+        f" /*!50708 , max_execution_time = {timeouts.statement * 1000} */"
+        f" /*M!100101 , max_statement_time = {timeouts.statement} */"
     )
     return {
-        "connect_timeout": limits.connect,
-        "read_timeout": limits.statement + 1,
-        "write_timeout": limits.statement + 1,
+        "connect_timeout": timeouts.connect,
+        "read_timeout": timeouts.statement + 1,
+        "write_timeout": timeouts.statement + 1,
         "charset": "utf8mb4",
-        "init_command": session,
+        "init_command": init_command,
     }
 
 
-def _postgres_arguments(url: URL, limits: Timeouts) -> dict[str, Any]:
+def _postgres_connect_args(url: URL, timeouts: Timeouts) -> dict[str, Any]:
     settings = (
         "timezone=UTC",
-        f"statement_timeout={limits.statement}s",
-        f"lock_timeout={limits.lock}s",
-        f"idle_in_transaction_session_timeout={limits.statement}s",
-        *_POSTGRES_PLANS,
+        f"statement_timeout={timeouts.statement}s",
+        f"lock_timeout={timeouts.lock}s",
+        f"idle_in_transaction_session_timeout={timeouts.statement}s",
+        *_POSTGRES_PLANNER_SETTINGS,
     )
-    given = url.query.get("options", "")
-    prepare = str(url.query.get("prepare_threshold", ""))
-    return {
-        # The driver compares it with a number. Its 0 would prepare at once; in a URL it is said to prepare nothing.
-        **({"prepare_threshold": int(prepare) if prepare.isdigit() and int(prepare) else None} if prepare else {}),
-        "connect_timeout": limits.connect,
-        "client_encoding": "utf8",  # of a database in SQL_ASCII, psycopg would hand out bytes for every text
+    options = [*url.normalized_query.get("options", ()), *(f"-c {setting}" for setting in settings)]
+    connect_args: dict[str, Any] = {
+        "connect_timeout": timeouts.connect,
+        "client_encoding": "utf8",  # For a SQL_ASCII database, psycopg would otherwise return text as bytes.
         "application_name": "pillarbox",
         "keepalives_idle": 10,
         "keepalives_interval": 5,
         "keepalives_count": 3,
-        "tcp_user_timeout": limits.statement * 1000,
-        # Start-up options, not SET, which would leak into other clients' sessions behind a pooler; see .pooler.
-        "options": " ".join(
-            [given if isinstance(given, str) else " ".join(given), *(f"-c {one}" for one in settings)]
-        ).strip(),
+        "tcp_user_timeout": timeouts.statement * 1000,
+        "options": " ".join(options).strip(),  # Behind a pooler, SET would leak into the sessions of other clients.
     }
+    if threshold := str(url.query.get("prepare_threshold", "")):
+        # psycopg needs a number. It takes 0 to mean "always prepare", but in a URL, people write 0 to mean "never".
+        connect_args["prepare_threshold"] = (int(threshold) or None) if threshold.isdigit() else None
+    return connect_args
 
 
-def _with_limited_answers(seconds: float) -> Callable[..., Any]:
-    """A server that takes bytes but never answers (frozen, not dead) passes every keepalive: end the wait ourselves."""
+def _psycopg_connector(response_timeout: float) -> Callable[..., Any]:
+    """Return a function that opens connections with a client-side timeout. A frozen server still answers keepalives."""
 
-    def connect(*arguments: Any, **parameters: Any) -> Any:
-        from pillarbox.db import psycopg_connection
+    def connect(*args: Any, **kwargs: Any) -> Any:
+        from pillarbox.db import psycopg_connection  # psycopg is an optional dependency.
 
-        return psycopg_connection.connect(seconds, *arguments, **parameters)
+        return psycopg_connection.connect(response_timeout, *args, **kwargs)
 
     return connect
 
 
-def _switch_to_wal(dbapi_connection: Any) -> None:
-    # Changing the mode ignores the busy time-out when another process is changing it, too.
+# SQLite
+
+
+def sqlite_engine(url: str | URL, *, begin: str = "IMMEDIATE", busy_timeout: float = 5.0, pool_size: int = 4) -> Engine:
+    """Create a SQLite engine with reliable transactions and write-ahead logging.
+
+    By default, Python's ``sqlite3`` module begins a transaction only before the first write, which breaks savepoints
+    and transactional DDL. This engine sends BEGIN when SQLAlchemy begins a transaction.
+
+    Args:
+        url: The database URL, such as ``sqlite:///shop.db``.
+        begin: ``"IMMEDIATE"`` (the default), ``"DEFERRED"`` or ``"EXCLUSIVE"``. IMMEDIATE takes the write lock when the
+            transaction begins. With DEFERRED, a transaction that reads and then writes fails with "database is locked"
+            if another one wrote in between. A read-only connection can override the mode with
+            ``execution_options(pillarbox_begin="DEFERRED")``.
+        busy_timeout: How long to wait for the write lock, in seconds. Defaults to 5.
+        pool_size: The maximum number of connections to a database file. Defaults to 4.
+
+    Returns:
+        A SQLAlchemy engine.
+
+    Raises:
+        InvalidUrlError: The URL cannot be used (PB-002).
+        ValueError: ``begin`` is not one of the three modes.
+
+    Example:
+        >>> from pillarbox import Event, Outbox, install
+        >>> engine = sqlite_engine("sqlite://")
+        >>> _ = install(engine)
+        >>> with engine.begin() as connection:
+        ...     _ = Outbox().add(connection, Event({"total": 42}, type="order.created"), to="orders")
+    """
+    parsed = _with_sync_driver(url)
+    engine = _create_engine(
+        parsed,
+        connect_args={} if "timeout" in parsed.query else {"timeout": busy_timeout},
+        **({} if _is_in_memory(parsed) else {"pool_size": pool_size, "max_overflow": 0, "pool_timeout": 20}),
+    )
+    use_explicit_begin(engine, begin=begin)
+    return engine
+
+
+def use_explicit_begin(engine: Engine, *, begin: str = "IMMEDIATE") -> None:
+    """Make an existing SQLite engine behave like one from :func:`sqlite_engine`.
+
+    Call this before the engine opens its first connection.
+
+    Args:
+        engine: A SQLite engine. For aiosqlite, pass ``async_engine.sync_engine``.
+        begin: ``"IMMEDIATE"`` (the default), ``"DEFERRED"`` or ``"EXCLUSIVE"``. See :func:`sqlite_engine`.
+
+    Raises:
+        ValueError: ``begin`` is not one of the three modes.
+
+    Example:
+        >>> from sqlalchemy import create_engine
+        >>> engine = create_engine("sqlite://")
+        >>> use_explicit_begin(engine)
+        >>> with engine.begin() as connection:
+        ...     connection.connection.driver_connection.in_transaction
+        True
+    """
+    if begin not in {"IMMEDIATE", "DEFERRED", "EXCLUSIVE"}:
+        raise ValueError(f"begin must be IMMEDIATE, DEFERRED or EXCLUSIVE, got {begin!r}")
+
+    @event.listens_for(engine, "connect")
+    def configure(dbapi_connection: Any, _record: ConnectionPoolEntry) -> None:
+        dbapi_connection.isolation_level = None  # Stop the driver from beginning transactions by itself.
+        _enable_wal(dbapi_connection)
+
+    @event.listens_for(engine, "begin")
+    def send_begin(connection: Connection) -> None:
+        connection.exec_driver_sql(f"BEGIN {connection.get_execution_options().get(BEGIN_OPTION, begin)}")
+
+
+def _is_in_memory(url: URL) -> bool:
+    return not url.database or url.database == ":memory:" or url.query.get("mode") == "memory"
+
+
+def _enable_wal(dbapi_connection: Any) -> None:
+    # This retries because SQLite ignores the busy timeout when two processes change the journal mode at once.
     deadline = time.monotonic() + 5.0
     cursor = dbapi_connection.cursor()
     try:
@@ -249,8 +308,8 @@ def _switch_to_wal(dbapi_connection: Any) -> None:
                 cursor.execute("PRAGMA journal_mode=WAL")
                 return
             except Exception as error:
-                busy = getattr(error, "sqlite_errorcode", 0) & 0xFF in {5, 6}
-                if not busy or time.monotonic() > deadline:
+                is_busy = getattr(error, "sqlite_errorcode", 0) & 0xFF in _SQLITE_BUSY_OR_LOCKED
+                if not is_busy or time.monotonic() > deadline:
                     raise
             time.sleep(0.02)
     finally:

@@ -1,8 +1,7 @@
-"""PostgreSQL tells relays that something was committed: NOTIFY by the writer, LISTEN on a connection of its own.
+"""Wake relays with PostgreSQL's LISTEN and NOTIFY when an event is committed.
 
-Off unless asked for. A commit that notifies takes one lock that all such commits of the whole server share, from before
-its record is flushed until after, so that they commit one after the other; ``docs/deployment.md`` has what that costs.
-Nothing rests on it: a notification that is lost leaves the event to the relay's polling.
+This is off by default. Transactions that notify hold a server-wide lock while they commit, so they commit one at a
+time. ``docs/deployment.md`` has measurements. A lost notification is harmless, because the relay also polls.
 """
 
 from __future__ import annotations
@@ -17,11 +16,12 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import Connection, Engine
 
 from pillarbox.db.credentials import Database
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.errors import mask_database_url, translate_error
 from pillarbox.db.naming import check_prefix
 from pillarbox.db.pooler import is_pooled
-from pillarbox.errors import ConfigError, PillarboxError, UsedAfterForkError
+from pillarbox.errors import ConfigError, UsedAfterForkError
 from pillarbox.logs import get_logger
 
 if TYPE_CHECKING:
@@ -30,33 +30,27 @@ if TYPE_CHECKING:
 log = get_logger("pillarbox.db")
 
 CHANNEL: Final = "pillarbox_outbox"
-"""One for a database and table prefix. Outboxes in several schemas share it: a relay that is woken for another looks
-once in vain."""
+"""The channel of an outbox without a prefix. Outboxes in different schemas share it, which only causes extra polls."""
 
-FIRST_PAUSE: Final = 0.5
-LONGEST_PAUSE: Final = 30.0
-"""Seconds between attempts to connect again, doubling from one to the other."""
-
-_WAIT: Final = 1.0  # seconds until the thread looks whether it shall end
+# All in seconds. The delay between attempts to reconnect doubles each time.
+_FIRST_RECONNECT_DELAY: Final = 0.5
+_MAX_RECONNECT_DELAY: Final = 30.0
+_STOP_CHECK_INTERVAL: Final = 1.0
 
 
 def channel(table_prefix: str) -> str:
-    """The channel of the outbox with this prefix."""
+    """Return the channel of the outbox with this prefix."""
     return table_prefix + CHANNEL
 
 
-def notify(connection: Connection, where: str = CHANNEL) -> None:
-    """In the caller's transaction: PostgreSQL delivers it with the commit, and once however often it is called."""
-    connection.exec_driver_sql(f"SELECT pg_notify('{where}', '')")
+def notify(connection: Connection, channel_name: str = CHANNEL) -> None:
+    """Send a notification when the caller's transaction commits. Repeated calls in one transaction send only one."""
+    connection.exec_driver_sql(f"SELECT pg_notify('{channel_name}', '')")
 
 
 @contextmanager
 def listening(database: Database, wake: Callable[[], None], *, table_prefix: str = "") -> Iterator[Listener]:
-    """Call ``wake`` for every notification, on a thread of its own, for the length of the block.
-
-    Raises ConfigError (PB-001) when ``database`` is not PostgreSQL, InvalidUrlError (PB-002), MissingDependencyError (PB-003). A server
-    that is away is waited for.
-    """
+    """Run a :class:`Listener` for the duration of the block."""
     listener = Listener(database, wake, table_prefix=table_prefix)
     listener.start()
     try:
@@ -66,81 +60,84 @@ def listening(database: Database, wake: Callable[[], None], *, table_prefix: str
 
 
 class Listener:
-    """Listens with one connection of its own, which is neither the relay's nor the application's."""
+    """Calls ``wake`` for each notification, using its own thread and connection. It reconnects after an outage.
+
+    Raises:
+        ConfigError: The database is not PostgreSQL with psycopg (PB-001).
+        InvalidUrlError: The URL cannot be used (PB-002).
+        MissingDependencyError: The driver is not installed (PB-003).
+    """
 
     def __init__(self, database: Database, wake: Callable[[], None], *, table_prefix: str = "") -> None:
         engine = relay_engine(database, pool_size=1)
-        if engine.dialect.name != "postgresql" or engine.dialect.driver != "psycopg":
+        if not dialect_of(engine).has_notify or engine.dialect.driver != "psycopg":
             raise ConfigError(
-                f"Only PostgreSQL with psycopg can be listened to, not {mask_database_url(engine.url)}.",
-                fix="Leave relay.listen out; the relay polls.",
+                f"Only PostgreSQL with psycopg supports notifications, not {mask_database_url(engine.url)}.",
+                fix="Remove relay.listen. The relay then finds new events by polling.",
             )
         self._engine = engine
         self._channel = channel(check_prefix(table_prefix))
         self._wake = wake
-        self._ends = threading.Event()
+        self._stopping = threading.Event()
         self._connected = threading.Event()
         self._thread = threading.Thread(target=self._run, name="pillarbox-listener", daemon=True)
         self._pid = os.getpid()
 
     @property
     def connected(self) -> bool:
-        """True while notifications can come."""
+        """True while notifications can be received."""
         return self._connected.is_set()
 
     def start(self) -> None:
-        """Begin. UsedAfterForkError (PB-028) in a process that did not make it."""
+        """Start the thread. Raise UsedAfterForkError (PB-028) if another process created the listener."""
         if os.getpid() != self._pid:
-            raise UsedAfterForkError("This listener was made in another process.")
+            raise UsedAfterForkError("This listener was created in another process.")
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread and its connection, within about a second."""
-        self._ends.set()
-        self._thread.join(_WAIT + 5)
+        """Stop the thread and close its connection. This takes up to about a second."""
+        self._stopping.set()
+        self._thread.join(_STOP_CHECK_INTERVAL + 5)
 
     def _run(self) -> None:
-        pause = FIRST_PAUSE
-        while not self._ends.is_set():
-            began = time.monotonic()
+        delay = _FIRST_RECONNECT_DELAY
+        while not self._stopping.is_set():
+            started_at = time.monotonic()
             try:
-                with _connect(self._engine) as connection:
+                with _open_detached_connection(self._engine) as connection:
                     self._listen(connection)
             except ConfigError as error:
                 self._connected.clear()
                 log.warning("not listening, the relay polls: %s", error)
                 return
-            except Exception as error:  # noqa: BLE001 - the driver's errors, told in the house's words
+            except Exception as error:  # noqa: BLE001 - Any other error is logged and retried.
                 self._connected.clear()
-                if time.monotonic() - began > LONGEST_PAUSE:
-                    pause = FIRST_PAUSE
-                log.warning("not listening, trying again in %g s: %s", pause, self._explained(error))
-            self._ends.wait(pause)
-            pause = min(pause * 2, LONGEST_PAUSE)
+                if time.monotonic() - started_at > _MAX_RECONNECT_DELAY:
+                    delay = _FIRST_RECONNECT_DELAY
+                log.warning("not listening, trying again in %g s: %s", delay, translate_error(error, self._engine.url))
+            self._stopping.wait(delay)
+            delay = min(delay * 2, _MAX_RECONNECT_DELAY)
 
     def _listen(self, connection: psycopg.Connection[Any]) -> None:
         if is_pooled(connection):
             raise ConfigError(
-                f"{mask_database_url(self._engine.url)} is a pooler, which passes no notifications on.",
-                fix="Leave relay.listen out, or give the relay the server's own address.",
+                f"{mask_database_url(self._engine.url)} is a pooler, which does not forward notifications.",
+                fix="Remove relay.listen, or connect the relay directly to the server.",
             )
         connection.execute(f"LISTEN {self._channel}")
         self._connected.set()
         log.info("listening for commits on channel %s", self._channel)
-        self._wake()  # what was committed while nobody listened
-        while not self._ends.is_set():
-            for _ in connection.notifies(timeout=_WAIT):
+        self._wake()  # Events may have been committed while there was no connection.
+        while not self._stopping.is_set():
+            for _ in connection.notifies(timeout=_STOP_CHECK_INTERVAL):
                 self._wake()
-                if self._ends.is_set():
+                if self._stopping.is_set():
                     break
         self._connected.clear()
 
-    def _explained(self, error: Exception) -> PillarboxError | Exception:
-        return translate_error(error, self._engine.url)
 
-
-def _connect(engine: Engine) -> psycopg.Connection[Any]:
-    """Made as the relay's, but not of its pool: it stays busy."""
+def _open_detached_connection(engine: Engine) -> psycopg.Connection[Any]:
+    """Open a connection with the engine's settings, and remove it from the pool because it is never returned."""
     pooled = engine.raw_connection()
     connection: psycopg.Connection[Any] = pooled.driver_connection  # type: ignore[assignment]
     pooled.detach()

@@ -1,28 +1,27 @@
-"""``outbox_meta.mode``: how events get from ``add`` to the relay. Writers and relays both follow it."""
+"""The values of ``outbox_meta.mode``, which tells writers and relays how events reach the broker."""
 
 from __future__ import annotations
 
 from typing import Final
 
 POLLING: Final = "polling"
-"""``add`` writes the event and its ready rows; relays read those."""
+"""Writers insert each event with ready rows, and relays poll those rows."""
 
 LOG: Final = "log"
-"""``add`` writes the event alone; one relay reads the database's log."""
+"""Writers insert only the event, and one relay reads it from the transaction log."""
 
 CDC: Final = "cdc"
-"""``add`` writes the event alone; Debezium reads the log, and no relay sends."""
+"""Writers insert only the event, and Debezium reads it from the transaction log. No relay publishes."""
 
 LEAVING: Final = "leaving"
-"""On the way back to polling: ``add`` writes ready rows again, and the log is still read."""
+"""The outbox is switching back to polling. Writers insert ready rows again, but a relay still reads the log."""
 
 LOG_ONLY: Final = frozenset({LOG, CDC})
-"""Modes in which an event gets no ready row."""
+"""The modes in which events get no ready rows."""
 
 RELAY_READS_LOG: Final = frozenset({LOG, LEAVING})
-"""Modes in which a relay reads the log."""
 
-KNOWN: Final = RELAY_READS_LOG | {POLLING, CDC}
+KNOWN: Final = frozenset({POLLING, LOG, CDC, LEAVING})
 
 CACHE_SECONDS: Final = 5.0
-"""Seconds for which a writer may go on writing events alone without asking again. The way back waits for so long."""
+"""How long a writer may rely on a log-only mode without reading it again. The switch to polling waits this long."""

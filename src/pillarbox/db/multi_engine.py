@@ -1,8 +1,10 @@
-"""A session over several engines commits in as many transactions: which of them hold rows, which events or marks?
+"""Check that a session with several engines commits its events together with its business data.
 
-A leader and its replicas, or two databases. The event has to be in the transaction that holds the business rows: where
-that is shows in the statements, and for certain only when everything is flushed and the first of them commits.
-Sessions of one engine are not followed.
+Such a session, for example with a primary and a replica, commits one transaction for each engine. An event or inbox
+record must be in the transaction that has the business data. Which one that is can only be known once the session has
+flushed, so this module watches the statements and checks just before the first transaction commits.
+
+Sessions with a single engine are not watched.
 """
 
 from __future__ import annotations
@@ -18,158 +20,144 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, bindparam, event, text
 from sqlalchemy.orm import Session, SessionTransaction
 
+from pillarbox.db.dialects import MYSQL, POSTGRES
 from pillarbox.db.errors import mask_database_url
+from pillarbox.db.private_sqlalchemy import get_root_engine, get_session_binds
 from pillarbox.errors import EngineMismatchError, PillarboxWarning
 
-_PARTS: Final = "pillarbox.parts"
-_PART: Final = "pillarbox.part"
+_SESSION_KEY: Final = "pillarbox.branches"  # In Session.info: the current transaction and its branches.
+_CONNECTION_KEY: Final = "pillarbox.branch"  # In Connection.info: the connection's branch.
 
 _READS: Final = re.compile(
     r"(?>\s|\(|/\*.*?\*/|--[^\n]*\n)*+"
-    r"(?:select|show|set|values|explain|describe|desc|use|pragma|begin|savepoint|release|rollback|with(?!.*\b(?:insert|update|delete|merge)\b))\b",
+    r"(?:select|show|set|values|explain|describe|desc|use|pragma|begin|savepoint|release|rollback"
+    r"|with(?!.*\b(?:insert|update|delete|merge)\b))\b",
     re.IGNORECASE | re.DOTALL,
 )
-_OURS: Final = re.compile("outbox_(?:event|ready|parked)|inbox_event")
+_PILLARBOX_TABLES: Final = re.compile("outbox_(?:event|ready|parked)|inbox_event")
+_FUNCTION_CALL: Final = re.compile(r"(?<![\w$])([\w$]++)[`\"]?\s*+\(")
 
 
 @dataclass(slots=True, eq=False)
-class Part:
-    """One connection in a session's transaction. ``rows``: the application wrote over it; ``ours``: an add or a mark
-    did. ``together`` are all parts of the transaction."""
+class _Branch:
+    """The part of a session's transaction that runs on one connection.
+
+    Attributes:
+        engine: The connection's engine.
+        siblings: All branches of the session's transaction, including this one.
+        connection: A weak reference, because the pool keeps the branch, and a session that is never closed must still
+            release its connection.
+        called_names: On MySQL, the words in read statements that could be calls to stored functions.
+        wrote_business_data: Whether the application has written on this connection.
+        wrote_pillarbox_rows: Whether an event or inbox record has been written on this connection.
+    """
 
     engine: Engine
-    together: list[Part]
-    # Weak, because the pool keeps this object: a session that is never closed must still release its connection.
+    siblings: list[_Branch]
     connection: weakref.ref[Connection]
     called_names: set[str] = field(default_factory=set)
-    rows: bool = False
-    ours: bool = False
+    wrote_business_data: bool = False
+    wrote_pillarbox_rows: bool = False
+
+    @property
+    def wrote_anything(self) -> bool:
+        return self.wrote_business_data or self.wrote_pillarbox_rows
 
 
 def track_multi_engine_sessions() -> None:
-    """From now on, note what sessions with several engines write where."""
-    if not event.contains(Session, "after_begin", _after_begin):
-        event.listen(Session, "after_begin", _after_begin)
+    """Start watching all sessions that have several engines. Calling this again has no effect."""
+    if not event.contains(Session, "after_begin", _after_session_begin):
+        event.listen(Session, "after_begin", _after_session_begin)
 
 
-def chooses_engine(session: Session) -> bool:
-    """Whether the session has a ``get_bind`` of its own."""
+def overrides_get_bind(session: Session) -> bool:
+    """Return True if the session's class has its own logic for choosing an engine."""
     return type(session).get_bind is not Session.get_bind
 
 
-def engines_by_table(session: Session) -> list[Engine | Connection]:
-    """What the session was given as ``binds``."""
-    found = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
-    return list(found.values())
-
-
-def written_by(session: Session) -> Sequence[Engine]:
-    """The engines over which the application has written in the session's transaction so far."""
-    transaction, parts = session.info.get(_PARTS, (None, ()))
-    if not parts or transaction is not session.get_transaction():
+def engines_written_to(session: Session) -> Sequence[Engine]:
+    """Return the engines to which the session's current transaction has written business data."""
+    transaction, branches = session.info.get(_SESSION_KEY, (None, ()))
+    if not branches or transaction is not session.get_transaction():
         return ()
-    return [part.engine for part in parts if part.rows]
+    return [branch.engine for branch in branches if branch.wrote_business_data]
 
 
-def _after_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    if transaction.nested or not (chooses_engine(session) or engines_by_table(session)):
+def _after_session_begin(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if transaction.nested or not (overrides_get_bind(session) or get_session_binds(session)):
         return
-    if session.info.get(_PARTS, (None,))[0] is not transaction:
-        session.info[_PARTS] = (transaction, [])
-    together = session.info[_PARTS][1]
-    connection.info[_PART] = part = Part(connection.engine, together, weakref.ref(connection))
-    together.append(part)
-    _watch(connection.engine)
+    if session.info.get(_SESSION_KEY, (None,))[0] is not transaction:
+        session.info[_SESSION_KEY] = (transaction, [])
+    branches = session.info[_SESSION_KEY][1]
+    connection.info[_CONNECTION_KEY] = branch = _Branch(connection.engine, branches, weakref.ref(connection))
+    branches.append(branch)
+    engine = get_root_engine(connection.engine)
+    if not event.contains(engine, "after_cursor_execute", _after_statement):
+        event.listen(engine, "begin", _on_begin)
+        event.listen(engine, "after_cursor_execute", _after_statement)
+        event.listen(engine, "commit", _before_commit, insert=True)  # Later listeners assume that the commit proceeds.
 
 
-def _watch(engine: Engine) -> None:
-    while hasattr(engine, "_proxied"):
-        engine = engine._proxied
-    if not event.contains(engine, "after_cursor_execute", _statement):
-        event.listen(engine, "begin", _begin)
-        event.listen(engine, "after_cursor_execute", _statement)
-        event.listen(engine, "commit", _commit, insert=True)  # before those that take the commit for certain
+def _on_begin(connection: Connection) -> None:
+    connection.info.pop(_CONNECTION_KEY, None)  # A pooled connection may still have the previous session's branch.
 
 
-def _begin(connection: Connection) -> None:
-    connection.info.pop(_PART, None)  # the pool's connection outlives the session that used it last
-
-
-def _statement(connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
-    part: Part | None = connection.info.get(_PART)
-    if part is None or (part.rows and part.ours):
+def _after_statement(connection: Connection, _cursor: Any, statement: str, *_others: Any) -> None:
+    branch: _Branch | None = connection.info.get(_CONNECTION_KEY)
+    if branch is None or (branch.wrote_business_data and branch.wrote_pillarbox_rows):
         return
     if _READS.match(statement):
-        part.called_names.update(find_called_names(connection, statement))
-    elif _OURS.search(statement):
-        part.ours = True
+        if connection.dialect.name in (MYSQL.name, "mariadb"):
+            branch.called_names.update(_FUNCTION_CALL.findall(statement.lower()))
+    elif _PILLARBOX_TABLES.search(statement):
+        branch.wrote_pillarbox_rows = True
     else:
-        part.rows = True
+        branch.wrote_business_data = True
 
 
-def _commit(connection: Connection) -> None:
-    """The first of the transactions is about to commit; in two phases nobody asks, for then they commit together."""
-    part: Part | None = None if connection.invalidated else connection.info.pop(_PART, None)
-    if part is None or len(part.together) < 2:
+def _before_commit(connection: Connection) -> None:
+    """Check all branches before the first one commits. A two-phase commit is atomic and does not call this listener."""
+    branch: _Branch | None = None if connection.invalidated else connection.info.pop(_CONNECTION_KEY, None)
+    if branch is None or len(branch.siblings) < 2:
         return
     try:
-        _check(part.together)
+        _check_branches(branch.siblings)
     except BaseException:
-        with suppress(connection.dialect.loaded_dbapi.Error):  # it may be broken, and rolled back by that
+        with suppress(connection.dialect.loaded_dbapi.Error):  # A broken connection has already rolled back.
             connection.dialect.do_rollback(connection.connection)
         raise
-    part.together.clear()  # the other connections commit next, and need no second check
+    branch.siblings.clear()  # The other branches commit next and need no second check.
 
 
-def _find_hidden_writes(parts: Sequence[Part]) -> list[str]:
-    """Mark the parts that seemed to only read but have written, and return the reasons.
-
-    This costs a query, so it is only done when the answer can refuse the commit: an event or inbox record was written
-    on a connection that has no business write.
-    """
-    if not any(part.ours and not part.rows for part in parts):
-        return []
-    reasons = []
-    for part in parts:
-        connection = part.connection()
-        if part.rows or part.ours or connection is None or not connection.in_transaction():
-            continue
-        if reason := describe_hidden_write(connection, part.called_names):
-            part.rows = True
-            reasons.append(reason)
-    return reasons
-
-
-def _check(parts: Sequence[Part]) -> None:
-    hidden_writes = _find_hidden_writes(parts)
-    written = [part for part in parts if part.rows or part.ours]
-    if len(written) < 2 or not any(part.ours for part in written):
+def _check_branches(branches: Sequence[_Branch]) -> None:
+    hidden_writes = _mark_hidden_writes(branches)
+    writers = [branch for branch in branches if branch.wrote_anything]
+    if len(writers) < 2 or not any(branch.wrote_pillarbox_rows for branch in writers):
         return
-    alone = next((part for part in written if not part.rows), None)
-    if alone is None:
+    separated = next((branch for branch in writers if not branch.wrote_business_data), None)
+    if separated is None:
         warnings.warn(
-            f"A session wrote to {_urls(written)} in one go, which are as many transactions: an event or inbox mark is "
-            "certain only together with the rows of its own. Session(twophase=True) makes them one.",
+            f"A session wrote to {_format_urls(writers)}, which commit separately. An event or inbox record is only "
+            "atomic with the data in its own transaction. Use Session(twophase=True) to commit them together.",
             PillarboxWarning,
             stacklevel=2,
         )
         return
-    others = [part for part in written if part is not alone]
+    others = [branch for branch in writers if branch is not separated]
     raise EngineMismatchError(
-        f"The session has written an event or inbox mark over one engine ({mask_database_url(alone.engine.url)}), and the rest of "
-        f"its transaction over another ({_urls(others)}): they would commit apart. All was rolled back."
-        + "".join(f" {reason}" for reason in hidden_writes),
-        fix="Bind the outbox and the inbox to the engine that writes the rows, with their tables in its database; "
-        "or make the session with twophase=True.",
+        f"The session wrote an event or inbox record with one engine ({mask_database_url(separated.engine.url)}) and "
+        f"its other changes with another ({_format_urls(others)}). They would commit separately, so all changes were "
+        "rolled back." + "".join(f" {explanation}" for explanation in hidden_writes),
+        fix="Bind the outbox and the inbox to the engine that writes your data, and create their tables in its "
+        "database. Or create the session with twophase=True.",
     )
 
 
-def _urls(parts: Sequence[Part]) -> str:
-    return ", ".join(mask_database_url(part.engine.url) for part in parts)
+def _format_urls(branches: Sequence[_Branch]) -> str:
+    return ", ".join(mask_database_url(branch.engine.url) for branch in branches)
 
 
-# JOINED Detect writes that the first word of a statement does not show, such as ``SELECT place_order()``.
-_CALL: Final = re.compile(r"(?<![\w$])([\w$]++)[`\"]?\s*+\(")
+# Writes that the first word of a statement does not show, such as SELECT place_order()
 
 # Reading pg_locks is expensive, so it is only done for a transaction that has an ID. The ID alone proves nothing,
 # because SELECT ... FOR UPDATE also assigns one.
@@ -186,18 +174,32 @@ _MYSQL_WRITING_FUNCTION: Final = text(
 ).bindparams(bindparam("names", expanding=True))
 
 
-def find_called_names(connection: Connection, statement: str) -> list[str]:
-    """Return the words in a MySQL statement that could be function calls. Other databases do not need them."""
-    return _CALL.findall(statement.lower()) if connection.dialect.name in ("mysql", "mariadb") else []
+def _mark_hidden_writes(branches: Sequence[_Branch]) -> list[str]:
+    """Mark the branches that seemed to only read but have written, and return an explanation for each.
+
+    This costs a query, so it is only done when the result could prevent the commit: an event or inbox record was
+    written on a connection without business data.
+    """
+    if not any(branch.wrote_pillarbox_rows and not branch.wrote_business_data for branch in branches):
+        return []
+    explanations = []
+    for branch in branches:
+        connection = branch.connection()
+        if branch.wrote_anything or connection is None or not connection.in_transaction():
+            continue
+        if explanation := _describe_hidden_write(connection, branch.called_names):
+            branch.wrote_business_data = True
+            explanations.append(explanation)
+    return explanations
 
 
-def describe_hidden_write(connection: Connection, called_names: Collection[str]) -> str | None:
+def _describe_hidden_write(connection: Connection, called_names: Collection[str]) -> str | None:
     """Return a sentence about a write in the connection's open transaction, or None if it has only read.
 
-    PostgreSQL reports whether the transaction has written. MySQL does not tell an unprivileged session, so a call to
-    any stored function that is not declared read-only counts as a write.
+    PostgreSQL reports whether the transaction has written. MySQL does not report that to an unprivileged session, so a
+    call to any stored function that is not declared read-only counts as a write.
     """
-    if connection.dialect.name == "postgresql" and connection.scalar(_POSTGRES_HAS_WRITTEN):
+    if connection.dialect.name == POSTGRES.name and connection.scalar(_POSTGRES_HAS_WRITTEN):
         return "PostgreSQL reports that a query changed data, for example by calling a function."
     if called_names and (name := connection.scalar(_MYSQL_WRITING_FUNCTION, {"names": sorted(called_names)})):
         return f"The stored function {name}() counts as a write, because it is not declared READS SQL DATA or NO SQL."

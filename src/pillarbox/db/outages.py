@@ -1,4 +1,4 @@
-"""Waiting for a server that is away: how long between attempts, and when to say something about it."""
+"""Backoff and logging for processes that wait for an unavailable database or broker."""
 
 from __future__ import annotations
 
@@ -10,72 +10,85 @@ from typing import Final
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, DatabaseUnavailableError, PillarboxError
 from pillarbox.masking import mask_url
 
-REMINDERS: Final = 300.0
-"""Seconds between reminders of a long outage."""
+REMINDER_INTERVAL: Final = 300.0
+"""The time between log messages during a long outage, in seconds."""
 
 MAX_RETRY_DELAY: Final = 15.0
-"""Seconds between two attempts, at most: so late is noticed that a long outage is over."""
+"""The longest delay between attempts, in seconds. It bounds how late the end of an outage is noticed."""
 
 
 def is_transient(error: BaseException) -> bool:
-    """False for wrong usage, which no waiting can cure. What nobody expected may pass, too."""
-    may = isinstance(error, DatabaseUnavailableError | BrokerUnavailableError)
-    return may or not isinstance(error, PillarboxError | ImportError)
+    """Return False for a usage or configuration error, which retrying cannot fix. Unknown errors count as transient."""
+    is_outage = isinstance(error, DatabaseUnavailableError | BrokerUnavailableError)
+    return is_outage or not isinstance(error, PillarboxError | ImportError)
 
 
 class OutageTracker:
-    """An outage is said when it begins, now and then while it lasts, and when it is over, however many wait for it.
+    """Computes retry delays during an outage, and logs its start, occasional reminders and its end.
 
-    ``what`` is missing, ``who`` waits. Any thread may call; times are ``monotonic`` seconds.
+    It is thread-safe. Threads that share a tracker log each outage only once.
 
-    >>> waiting = OutageTracker(logging.getLogger("shop"), "relay", "the database", iter([0.0, 1.0, 80.0, 81.0]).__next__)
-    >>> waiting.record_failure(OSError("refused"), 1.0), waiting.record_failure(OSError("refused"), 1.0), waiting.record_failure(OSError(), 1.0)
-    (1.0, 1.0, 10.0)
-    >>> waiting.record_success()
+    Args:
+        log: The logger to write to.
+        waiter: The component that is waiting, such as "the relay".
+        dependency: The service that is unavailable, such as "the database".
+        monotonic: A monotonic clock, in seconds.
+
+    Attributes:
+        reason: The message of the latest error, or an empty string if there is no outage.
+
+    Example:
+        >>> times = iter([0.0, 80.0, 81.0])
+        >>> outage = OutageTracker(logging.getLogger("shop"), "the relay", "the database", lambda: next(times))
+        >>> outage.record_failure(OSError("refused"), 1.0), outage.record_failure(OSError("refused"), 1.0)
+        (1.0, 10.0)
+        >>> outage.record_success()
     """
 
-    def __init__(self, log: logging.Logger, who: str, what: str, monotonic: Callable[[], float]) -> None:
+    def __init__(self, log: logging.Logger, waiter: str, dependency: str, monotonic: Callable[[], float]) -> None:
         self._log = log
-        self._who = who
-        self._what = what
+        self._waiter = waiter
+        self._dependency = dependency
         self._monotonic = monotonic
         self._lock = threading.Lock()
-        self._since: float | None = None
-        self._tries = 0
-        self._kind: type | None = None
-        self._say_at = 0.0  # nothing is repeated before
-        self._told = False
+        self._started_at: float | None = None
+        self._attempts = 0
+        self._logged_error_type: type | None = None
+        self._next_reminder_at = 0.0
+        self._start_was_logged = False
         self.reason = ""
-        """What it waits for, in the words of the last error; empty when it waits for nothing."""
 
-    def record_failure(self, error: BaseException | str, shortest: float) -> float:
-        """Note a failed attempt. Returns seconds until the next one, which grow with the outage.
+    def record_failure(self, error: BaseException | str, min_delay: float) -> float:
+        """Record a failed attempt, and return the delay before the next one in seconds.
 
-        A refused login is tried ever more rarely from the start: servers lock users out who try too often.
+        The delay grows with the length of the outage. It grows faster if access is denied, because some servers lock
+        out users after too many failed logins.
         """
         now = self._monotonic()
         with self._lock:
-            begins = self._since is None
-            if self._since is None:
-                self._since, self._tries = now, 0
-            self._tries += 1
+            is_first = self._started_at is None
+            if self._started_at is None:
+                self._started_at, self._attempts = now, 0
+            self._attempts += 1
             self.reason = mask_url(str(error)) or type(error).__name__
-            lasted = now - self._since
-            # Another kind of error is news. An outage that comes and goes is not, until the next reminder.
-            if now >= self._say_at or (type(error) is not self._kind and not begins):
-                self._kind, self._told = type(error), True
-                self._say_at = now + REMINDERS
-                more = "" if begins else f" for {lasted:.0f} s, {self._tries} attempts"
-                trace = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
-                self._log.warning("%s waits for %s%s: %s", self._who, self._what, more, self.reason, exc_info=trace)
-        return min(max(shortest, lasted if isinstance(error, AccessDeniedError) else lasted / 8), MAX_RETRY_DELAY)
+            duration = now - self._started_at
+            # Log a different kind of error at once. A flapping connection is logged only once per reminder interval.
+            if now >= self._next_reminder_at or (type(error) is not self._logged_error_type and not is_first):
+                self._logged_error_type, self._start_was_logged = type(error), True
+                self._next_reminder_at = now + REMINDER_INTERVAL
+                so_far = "" if is_first else f" for {duration:.0f} s, {self._attempts} attempts"
+                unexpected = error if isinstance(error, Exception) and not isinstance(error, PillarboxError) else None
+                self._log.warning(
+                    "%s waits for %s%s: %s", self._waiter, self._dependency, so_far, self.reason, exc_info=unexpected
+                )
+        return min(max(min_delay, duration if isinstance(error, AccessDeniedError) else duration / 8), MAX_RETRY_DELAY)
 
     def record_success(self) -> None:
-        """It works. Costs nothing when there was no outage."""
-        if self._since is None:
+        """End the outage, if there is one. Otherwise this returns without taking a lock."""
+        if self._started_at is None:
             return
         with self._lock:
-            if self._since is not None and self._told:
-                lasted = self._monotonic() - self._since
-                self._log.info("%s: %s is back after %.0f s", self._who, self._what, lasted)
-            self._since, self._told, self.reason = None, False, ""
+            if self._started_at is not None and self._start_was_logged:
+                duration = self._monotonic() - self._started_at
+                self._log.info("%s: %s is back after %.0f s", self._waiter, self._dependency, duration)
+            self._started_at, self._start_was_logged, self.reason = None, False, ""

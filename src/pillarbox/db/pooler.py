@@ -1,8 +1,10 @@
-"""PostgreSQL behind a pooler that gives each transaction another connection: PgBouncer, RDS Proxy, Neon.
+"""Support for PostgreSQL behind a transaction pooler, such as PgBouncer, RDS Proxy or Neon.
 
-Nothing may rest on the session there: the settings of a connection go into each transaction (SET would stay in a
-session that other clients get next), and no statement is prepared. The server tells: its process is not the one that
-the pooler has named. A pooler that keeps one connection for each client is told the same, which does no harm.
+Behind such a pooler, each transaction may run in a different server session. So settings are applied to each
+transaction (SET would leak to other clients), and statements are not prepared.
+
+A pooler is detected when ``pg_backend_pid()`` differs from the process ID that the driver received when it connected.
+A session pooler is detected in the same way, which is harmless.
 """
 
 from __future__ import annotations
@@ -15,11 +17,15 @@ from uuid import uuid4
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
-_SETTINGS: Final = "pillarbox.settings"
-_KNOWN: Final = "pillarbox.pooler"
-_OPTION: Final = re.compile(r"(?:-c\s*|--)([\w.]+)=((?:\\.|\S)*)")
+# Keys in Connection.info
+_SETUP_SQL_KEY: Final = "pillarbox.settings"
+_CHECKED_KEY: Final = "pillarbox.pooler"
 
-_ASYNCPG: Final[Mapping[str, Any]] = {
+_STARTUP_OPTION: Final = re.compile(r"(?:-c\s*|--)([\w.]+)=((?:\\.|\S)*)")
+_SELECT_PID: Final = "SELECT pg_backend_pid()"
+
+# asyncpg always prepares statements. These arguments at least give them names that no other client uses.
+_ASYNCPG_POOLER_ARGUMENTS: Final[Mapping[str, Any]] = {
     "statement_cache_size": 0,
     "prepared_statement_cache_size": 0,
     "prepared_statement_name_func": lambda: f"pillarbox_{uuid4().hex}",
@@ -27,114 +33,119 @@ _ASYNCPG: Final[Mapping[str, Any]] = {
 
 
 def support_poolers(engine: Engine, connect: Callable[..., Any] | None = None) -> None:
-    """Let the engine open its connections by ``connect`` (the driver's by default), through a pooler, too."""
-    refused: list[bool] = []
-    open_one = connect or engine.dialect.loaded_dbapi.connect
+    """Make an engine detect a pooler on each new connection and adapt to it.
+
+    Args:
+        engine: A PostgreSQL engine.
+        connect: Opens a connection. Defaults to the driver's ``connect``.
+    """
+    open_connection = connect or engine.dialect.loaded_dbapi.connect
+    options_rejected = False
 
     @event.listens_for(engine, "do_connect")
-    def do_connect(_dialect: object, record: ConnectionPoolEntry, arguments: Any, parameters: Any) -> Any:
-        options = parameters.get("options", "")
-        without = {**parameters, "options": _OPTION.sub("", options).strip()} if options else parameters
+    def do_connect(_dialect: object, record: ConnectionPoolEntry, args: Any, kwargs: Any) -> Any:
+        nonlocal options_rejected
+        options = kwargs.get("options", "")
+        without_options = {**kwargs, "options": _STARTUP_OPTION.sub("", options).strip()} if options else kwargs
         try:
-            made = open_one(*arguments, **(without if refused else parameters))
+            connection = open_connection(*args, **(without_options if options_rejected else kwargs))
         except engine.dialect.loaded_dbapi.OperationalError as error:
-            if refused or not options or not _refuses_options(str(error)):
+            if options_rejected or not options or not _is_rejection_of_options(str(error)):
                 raise
-            made = open_one(*arguments, **without)
-            refused.append(True)
-        record.info[_KNOWN] = True
+            connection = open_connection(*args, **without_options)
+            options_rejected = True
+        record.info[_CHECKED_KEY] = True
         try:
-            direct = not refused and not is_pooled(made)
+            is_direct = not options_rejected and not is_pooled(connection)
         except BaseException:
-            made.close()
+            connection.close()
             raise
-        if direct:
-            return made
-        set_in_transactions(record, made, options)
+        if is_direct:
+            return connection
+        apply_options_per_transaction(record, connection, options)
         if engine.dialect.driver != "asyncpg":
-            return made
-        made.close()  # it prepares every statement: at least under names that no other client has
-        return open_one(*arguments, **{**parameters, **_ASYNCPG})
+            return connection
+        connection.close()
+        return open_connection(*args, **{**kwargs, **_ASYNCPG_POOLER_ARGUMENTS})
 
     @event.listens_for(engine, "begin")
-    def begin(connection: Connection) -> None:
-        settings = transaction_setup_sql(connection)
-        if settings and not connection.connection.dbapi_connection.autocommit:  # type: ignore[union-attr]
-            connection.exec_driver_sql(settings)
+    def apply_settings(connection: Connection) -> None:
+        setup_sql = transaction_setup_sql(connection)
+        if setup_sql and not connection.connection.dbapi_connection.autocommit:  # type: ignore[union-attr]
+            connection.exec_driver_sql(setup_sql)
 
 
-def set_in_transactions(record: ConnectionPoolEntry, made: Any, options: str) -> None:
-    """Let a new connection that has not got these options get them in each transaction, and prepare nothing."""
-    record.info[_SETTINGS] = _for_a_transaction(options)
-    driver = getattr(made, "driver_connection", made)
+def apply_options_per_transaction(record: ConnectionPoolEntry, dbapi_connection: Any, options: str) -> None:
+    """Apply startup options at the start of each transaction of a new connection, and disable prepared statements."""
+    record.info[_SETUP_SQL_KEY] = _options_to_sql(options)
+    driver = getattr(dbapi_connection, "driver_connection", dbapi_connection)
     if hasattr(driver, "prepare_threshold"):
         driver.prepare_threshold = None
 
 
 def transaction_setup_sql(connection: Connection) -> str:
-    """The statement that has to come first in each transaction; empty for a connection to the server itself."""
-    found: str = connection.info.get(_SETTINGS, "")
-    return found
+    """Return the statement that must start each transaction, or an empty string if the session keeps its settings."""
+    sql: str = connection.info.get(_SETUP_SQL_KEY, "")
+    return sql
 
 
 def disable_prepare_behind_pooler(connection: Connection) -> None:
-    """On a connection that the application's engine has opened, if there is a pooler; asks once for each.
+    """Disable prepared statements on an application's connection to a pooler. Each connection is checked only once.
 
-    psycopg prepares what it has run five times, under names that mean another statement in another session: where the
-    parameters fit, that one would run instead, and nobody would be told.
+    psycopg prepares a statement after five executions, under a name that may refer to a different statement in another
+    server session. If the parameters fit, that other statement would silently run instead.
     """
-    if connection.dialect.name != "postgresql" or _KNOWN in connection.info:
+    if connection.dialect.name != "postgresql" or _CHECKED_KEY in connection.info:
         return
-    connection.info[_KNOWN] = True
+    connection.info[_CHECKED_KEY] = True
     driver: Any = connection.connection.driver_connection
     if getattr(driver, "prepare_threshold", None) is not None:
-        pid = connection.exec_driver_sql(_PROCESS).scalar_one()
-        if pid != _named_process(driver):
+        actual_pid = connection.exec_driver_sql(_SELECT_PID).scalar_one()
+        if actual_pid != _announced_pid(driver):
             driver.prepare_threshold = None
 
 
-def is_pooled(made: Any) -> bool:
-    """Whether a new connection, as SQLAlchemy has it from the driver, leads to a pooler."""
-    before, made.autocommit = made.autocommit, True
-    cursor = made.cursor()
-    cursor.execute(_PROCESS)
-    (pid,) = cursor.fetchone()
+def is_pooled(dbapi_connection: Any) -> bool:
+    """Return True if a connection leads to a pooler. The connection must not be in a transaction."""
+    was_autocommit, dbapi_connection.autocommit = dbapi_connection.autocommit, True
+    cursor = dbapi_connection.cursor()
+    cursor.execute(_SELECT_PID)
+    (actual_pid,) = cursor.fetchone()
     cursor.close()
-    made.autocommit = before
-    return bool(pid != _named_process(getattr(made, "driver_connection", made)))
+    dbapi_connection.autocommit = was_autocommit
+    return bool(actual_pid != _announced_pid(getattr(dbapi_connection, "driver_connection", dbapi_connection)))
 
 
-_PROCESS: Final = "SELECT pg_backend_pid()"
+def _announced_pid(driver: Any) -> int:
+    """Return the server's process ID that the driver received when it connected."""
+    pid: int = driver.get_server_pid() if hasattr(driver, "get_server_pid") else driver.info.backend_pid
+    return pid
 
 
-def _named_process(driver: Any) -> int:
-    """What the driver was told when it connected."""
-    named: int = driver.get_server_pid() if hasattr(driver, "get_server_pid") else driver.info.backend_pid
-    return named
+def _is_rejection_of_options(message: str) -> bool:
+    """Return True for the errors with which PgBouncer, Neon and RDS Proxy reject startup options.
 
-
-def _refuses_options(text: str) -> bool:
-    """Whether a connection was refused for its settings: in the words of PgBouncer, of Neon, and of RDS Proxy.
-
-    >>> _refuses_options("FATAL: unsupported startup parameter: options")
+    >>> _is_rejection_of_options("FATAL: unsupported startup parameter: options")
     True
-    >>> _refuses_options("ERROR: unsupported startup parameter in options: lock_timeout. Please use …")
+    >>> _is_rejection_of_options("ERROR: unsupported startup parameter in options: lock_timeout. Please use …")
     True
-    >>> _refuses_options("FATAL: Feature not supported: RDS Proxy currently doesn't support command-line options.")
+    >>> _is_rejection_of_options("Feature not supported: RDS Proxy currently doesn't support command-line options.")
     True
-    >>> _refuses_options("FATAL: password authentication failed")
+    >>> _is_rejection_of_options("FATAL: password authentication failed")
     False
     """
-    return re.search("startup parameter|command-line options", text) is not None
+    return re.search("startup parameter|command-line options", message) is not None
 
 
-def _for_a_transaction(options: str) -> str:
-    """``-c name=value …`` as one statement whose settings end with the transaction.
+def _options_to_sql(options: str) -> str:
+    """Convert startup options to one statement whose settings last until the end of the transaction.
 
-    >>> _for_a_transaction(r"-c search_path=a\\ b --jit=off")
+    >>> _options_to_sql(r"-c search_path=a\\ b --jit=off")
     "SELECT set_config('search_path', 'a b', true), set_config('jit', 'off', true)"
     """
     if not options:
         return ""
-    found = {name: re.sub(r"\\(.)", r"\1", value).replace("'", "''") for name, value in _OPTION.findall(options)}
-    return "SELECT " + ", ".join(f"set_config('{name}', '{value}', true)" for name, value in found.items())
+    settings = {
+        name: re.sub(r"\\(.)", r"\1", value).replace("'", "''") for name, value in _STARTUP_OPTION.findall(options)
+    }
+    return "SELECT " + ", ".join(f"set_config('{name}', '{value}', true)" for name, value in settings.items())

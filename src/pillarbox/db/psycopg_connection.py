@@ -1,7 +1,7 @@
-"""psycopg's connection as a relay needs it: a deadline on every answer, and rows in binary where asked for.
+"""A psycopg connection with a client-side timeout and optional binary results.
 
-The driver alone waits for ever for a server that is frozen but connected. Text is its format for rows, and hexadecimal
-text is a slow way for payloads.
+By default, psycopg waits forever for a server that is frozen but still connected. It also fetches rows as text, which
+is slow for payloads because they are encoded in hexadecimal.
 """
 
 from __future__ import annotations
@@ -9,64 +9,64 @@ from __future__ import annotations
 import time
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import psycopg
 from sqlalchemy import Connection
 
 T = TypeVar("T")
-_CHECK_EVERY = 0.5
+_TIMEOUT_CHECK_INTERVAL: Final = 0.5
 
 
 class RelayConnection(psycopg.Connection[Any]):
-    """A connection that closes itself and raises OperationalError when an answer takes too long (seconds)."""
+    """A connection that closes and raises OperationalError if a response takes over ``response_timeout`` seconds."""
 
-    answer_within: float = 30.0
+    response_timeout: float = 30.0
     binary_rows: bool = False
 
-    def wait(self, gen: Any, *arguments: Any, **options: Any) -> Any:
-        """Drive one exchange with the server. The driver resumes ``gen`` at each interval even if nothing came."""
-        options.setdefault("interval", _CHECK_EVERY)
-        return super().wait(self._until_deadline(gen), *arguments, **options)
+    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        """Run one exchange with the server. psycopg resumes ``gen`` after each interval, even if no data arrived."""
+        kwargs.setdefault("interval", _TIMEOUT_CHECK_INTERVAL)
+        return super().wait(self._with_timeout(gen), *args, **kwargs)
 
-    def cursor(self, *arguments: Any, **options: Any) -> Any:
-        """A cursor; in binary while ``binary_rows`` is set."""
+    def cursor(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a cursor, which fetches binary results while ``binary_rows`` is set."""
         if self.binary_rows:
-            options.setdefault("binary", True)
-        return super().cursor(*arguments, **options)
+            kwargs.setdefault("binary", True)
+        return super().cursor(*args, **kwargs)
 
-    def _until_deadline(self, exchange: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
-        deadline = time.monotonic() + self.answer_within
+    def _with_timeout(self, exchange: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+        deadline = time.monotonic() + self.response_timeout
         try:
-            wanted = next(exchange)
+            wait_for = next(exchange)
             while True:
-                ready = yield wanted
+                ready = yield wait_for
                 if not ready and time.monotonic() > deadline:
-                    self.pgconn.finish()  # the state of the exchange is unknown: nobody may use this connection again
-                    raise psycopg.OperationalError(f"no answer from the server within {self.answer_within:g} s")
-                wanted = exchange.send(ready)
-        except StopIteration as done:
-            result: T = done.value
+                    self.pgconn.finish()  # The protocol's state is unknown, so the connection must not be reused.
+                    raise psycopg.OperationalError(f"no answer from the server within {self.response_timeout:g} s")
+                wait_for = exchange.send(ready)
+        except StopIteration as finished:
+            result: T = finished.value
             return result
 
 
-def connect(answer_within: float, *arguments: Any, **parameters: Any) -> RelayConnection:
-    """Connect like ``psycopg.connect``."""
-    connection = RelayConnection.connect(*arguments, **parameters)
-    connection.answer_within = answer_within
+def connect(response_timeout: float, *args: Any, **kwargs: Any) -> RelayConnection:
+    """Open a :class:`RelayConnection` with the arguments of ``psycopg.connect``."""
+    connection = RelayConnection.connect(*args, **kwargs)
+    connection.response_timeout = response_timeout
     return connection
 
 
-def adopt(connection: Any, answer_within: float) -> None:
-    """Give a connection that the application has made the same deadline; one of a class of its own stays as it is."""
+def add_timeout(connection: Any, response_timeout: float) -> None:
+    """Convert a plain psycopg connection to a :class:`RelayConnection`. Instances of subclasses are left unchanged."""
     if type(connection) is psycopg.Connection:
         connection.__class__ = RelayConnection
-        connection.answer_within = answer_within  # type: ignore[attr-defined]
+        connection.response_timeout = response_timeout  # type: ignore[attr-defined]
 
 
 @contextmanager
 def binary_rows(connection: Connection) -> Iterator[None]:
-    """Statements inside get their rows in binary, if the connection is one of ours."""
+    """Fetch binary results inside the block, if the connection is a :class:`RelayConnection`."""
     driver = connection.connection.driver_connection
     if not isinstance(driver, RelayConnection):
         yield

@@ -1,4 +1,4 @@
-"""Rows from a driver without SQLAlchemy's result objects: at tens of thousands a second, each object counts."""
+"""Helpers for statements that go directly to the driver. On hot paths, SQLAlchemy's row objects cost too much."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 def fetch(connection: Connection, sql: str, parameters: tuple[Any, ...] = ()) -> Sequence[tuple[Any, ...]]:
-    """Run a query in the driver's own parameter style and fetch all its rows as the driver gives them."""
+    """Run a query that uses the driver's placeholders, and return the driver's rows."""
     result = connection.exec_driver_sql(sql, parameters)
     assert result.cursor is not None
     rows: Sequence[tuple[Any, ...]] = result.cursor.fetchall()
@@ -21,43 +21,42 @@ def fetch(connection: Connection, sql: str, parameters: tuple[Any, ...] = ()) ->
 
 
 def chunked(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
-    """Slices of at most ``size``."""
-    return (items[i : i + size] for i in range(0, len(items), size))
+    """Split a sequence into slices of at most ``size`` items."""
+    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def chunked_by_weight(items: Sequence[T], size: int, weight: Callable[[T], int], limit: int) -> Iterator[Sequence[T]]:
-    """Slices of at most ``size`` items that weigh ``limit`` together; what weighs more by itself is a slice alone.
+    """Split a sequence into slices of at most ``size`` items, whose total weight is at most ``limit``.
+
+    An item that is heavier than ``limit`` gets its own slice.
 
     >>> [*chunked_by_weight([1, 1, 1, 5, 9, 1], 2, int, 6)]
     [[1, 1], [1, 5], [9], [1]]
     """
-    start = total = 0
-    for at, item in enumerate(items):
-        more = weight(item)
-        if at > start and (at - start == size or total + more > limit):
-            yield items[start:at]
-            start, total = at, 0
-        total += more
+    start = total_weight = 0
+    for index, item in enumerate(items):
+        item_weight = weight(item)
+        if index > start and (index - start == size or total_weight + item_weight > limit):
+            yield items[start:index]
+            start, total_weight = index, 0
+        total_weight += item_weight
     if start < len(items):
         yield items[start:]
 
 
 def array_literal(values: Iterable[int | None]) -> str:
-    """A PostgreSQL array literal; cheaper than a list, of which the driver looks at every element.
-
-    Made from the list's own text, which is the quickest way there: numbers only, so that no word but None is in it.
-    """
+    """Format integers as a PostgreSQL array. This is much faster than letting the driver adapt each item of a list."""
     return "{" + str([*values])[1:-1].replace("None", "NULL") + "}"
 
 
 def with_paramstyle(sql: str, paramstyle: str) -> str:
-    """The statement with the driver's own marks in place of ``?``."""
+    """Replace each ``?`` in a statement with the placeholder of a DB-API ``paramstyle``."""
     if paramstyle in ("format", "pyformat"):
         return sql.replace("%", "%%").replace("?", "%s")
-    return sql if paramstyle == "qmark" else _numbered(sql)
+    return sql if paramstyle == "qmark" else _number_placeholders(sql)
 
 
 @cache
-def _numbered(sql: str) -> str:
+def _number_placeholders(sql: str) -> str:
     head, *tail = sql.split("?")
-    return head + "".join(f"${place}{part}" for place, part in enumerate(tail, start=1))
+    return head + "".join(f"${number}{fragment}" for number, fragment in enumerate(tail, start=1))

@@ -1,4 +1,7 @@
-"""From what the caller hands over, a session or a connection, to the connection that its transaction runs on."""
+"""Find the connection behind the session that an application passes to the outbox or the inbox.
+
+This module also detects calls to the async API that were never awaited.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,12 @@ from sqlalchemy.exc import (
 )
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
 from sqlalchemy.ext.horizontal_shard import ShardedSession
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from pillarbox.db.errors import ErrorKind, classify_error, mask_database_url, translate_error
-from pillarbox.db.multi_engine import chooses_engine, engines_by_table, written_by
+from pillarbox.db.multi_engine import engines_written_to, overrides_get_bind
 from pillarbox.db.pooler import disable_prepare_behind_pooler
+from pillarbox.db.private_sqlalchemy import get_bind_during_flush, get_session_binds, get_shards
 from pillarbox.db.schema import outbox_event
 from pillarbox.errors import (
     DatabaseUnavailableError,
@@ -31,32 +35,39 @@ from pillarbox.errors import (
     SessionTypeError,
 )
 
+T = TypeVar("T")
+
 Target = Session | scoped_session[Any] | Connection
-"""What the synchronous faces take."""
+"""The types that ``Outbox`` and ``Inbox`` accept as a session."""
 
 AsyncTarget = AsyncSession | async_scoped_session[Any] | AsyncConnection
-"""What the asynchronous faces take."""
+"""The types that ``AsyncOutbox`` and ``AsyncInbox`` accept as a session."""
 
-R = TypeVar("R")
+_CONCURRENT_USE_CODE: Final = "isce"
+"""SQLAlchemy's error code for a session that two threads or tasks use at once. Its own message is clear enough."""
 
-_USED_BY_TWO: Final = "isce"
-"""SQLAlchemy's code for a session that two tasks or threads use at once: its own message says so."""
+_UNTRANSLATED_ERRORS: Final = (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN)
 
 
 class ApiClass(NamedTuple):
-    """The public class that was called, and its twin of the other colour: for messages."""
+    """The names, for error messages, of the public class that was called and of its sync or async counterpart."""
 
     name: str
-    twin: str
+    counterpart: str
 
     @property
-    def thing(self) -> str:
-        """``outbox`` or ``inbox``."""
+    def feature(self) -> str:
+        """Either ``outbox`` or ``inbox``."""
         return self.name.removeprefix("Async").lower()
+
+    @property
+    def record(self) -> str:
+        """The name of the row that the class writes."""
+        return "event" if self.feature == "outbox" else "inbox record"
 
 
 def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
-    """The engine of a ``bind`` argument."""
+    """Return the synchronous engine for a ``bind`` argument."""
     if bind is None or isinstance(bind, Engine):
         return bind
     if isinstance(bind, AsyncEngine):
@@ -66,184 +77,186 @@ def sync_engine(bind: Engine | AsyncEngine | None) -> Engine | None:
     )
 
 
-def connection_of(target: Target, bind: Engine | None, face: ApiClass) -> Connection:
-    """The open connection of the caller's transaction, begun if it was not.
+def same_engine(first: Engine, second: Engine) -> bool:
+    """Return True if the engines are the same, or are copies that ``execution_options()`` made from the same engine."""
+    return first.dialect is second.dialect
 
-    Raises SessionTypeError (PB-027), SessionClosedError (PB-022), EngineMismatchError (PB-021), NoTransactionError (PB-020, for an Engine),
-    DatabaseUnavailableError (PB-004) when the connection was lost earlier in the transaction.
+
+def connection_of(target: Target, bind: Engine | None, api: ApiClass) -> Connection:
+    """Return the connection of the caller's transaction. A session begins its transaction if necessary.
+
+    Raises:
+        NoTransactionError: ``target`` is an engine (PB-020).
+        EngineMismatchError: The session does not write to ``bind``, or has several engines to choose from (PB-021).
+        SessionClosedError: The session or connection is closed (PB-022).
+        SessionTypeError: ``target`` is async, or is not a session or connection (PB-027).
+        DatabaseUnavailableError: Connecting failed, or the connection was lost during the transaction (PB-004).
     """
     if isinstance(target, scoped_session):
         target = target()
     if isinstance(target, Session):
-        connection = _of_session(target, bind, face)
+        connection = _get_session_connection(target, bind, api)
     elif isinstance(target, Connection):
         connection = target
     else:
-        _refuse(target, face, "a Session or Connection")
+        _raise_wrong_type(target, api, "a Session or Connection")
     if connection.closed:
         raise SessionClosedError("The connection is closed.")
     if connection.invalidated:
         raise DatabaseUnavailableError(
-            "The connection to the database was lost in this transaction; what it wrote is gone.",
+            "The connection to the database was lost in this transaction, so its changes were rolled back.",
             fix="Roll back and run the transaction again.",
         )
     if bind is not None and not same_engine(connection.engine, bind):
-        raise _foreign(face, bind, [connection])
+        raise _engine_mismatch(api, bind, [connection])
     try:
         disable_prepare_behind_pooler(connection)
     except DBAPIError as error:
-        if classify_error(error) in (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN):
+        if classify_error(error) in _UNTRANSLATED_ERRORS:
             raise
         raise translate_error(error, connection.engine.url) from error
     return connection
 
 
-def same_engine(one: Engine, other: Engine) -> bool:
-    """``engine.execution_options(…)`` makes copies that share pool and dialect: these are the same."""
-    return one.dialect is other.dialect
-
-
-# Sessions ---------------------------------------------------------------------------------------------------------
-
-
-def _of_session(session: Session, bind: Engine | None, face: ApiClass) -> Connection:
+def _get_session_connection(session: Session, bind: Engine | None, api: ApiClass) -> Connection:
     try:
-        return session.connection(bind_arguments=_bind_arguments(session, bind, face))
+        return session.connection(bind_arguments=_choose_bind(session, bind, api))
     except (PendingRollbackError, UnboundExecutionError):
         raise
     except DBAPIError as error:
-        if classify_error(error) in (ErrorKind.LOCK_CONFLICT, ErrorKind.UNKNOWN):
+        if classify_error(error) in _UNTRANSLATED_ERRORS:
             raise
-        raise translate_error(error, _url(session, bind)) from error
+        raise translate_error(error, _session_url(session, bind)) from error
     except (InvalidRequestError, ResourceClosedError) as error:
-        if error.code == _USED_BY_TWO:
+        if error.code == _CONCURRENT_USE_CODE:
             raise
-        raise SessionClosedError(f"The session takes no more statements: {error}.") from error
+        raise SessionClosedError(f"The session cannot run any more statements: {error}.") from error
 
 
-def _bind_arguments(session: Session, bind: Engine | None, face: ApiClass) -> dict[str, Any]:
-    """Which of the session's engines to write to: the one that has the transaction's rows, as far as there are any."""
-    written = written_by(session)
+def _choose_bind(session: Session, bind: Engine | None, api: ApiClass) -> dict[str, Any]:
+    """Return the ``bind_arguments`` that select the session's engine, preferring one that it has already written to."""
+    written_to = engines_written_to(session)
+    candidates: Sequence[Engine | Connection]
     if bind is not None:
-        for candidate in (known := [*written, *_engines_of(session)]):
+        for candidate in (candidates := [*written_to, *_list_write_engines(session)]):
             if same_engine(candidate.engine, bind):
                 return {"bind": candidate}
-        raise _foreign(face, bind, known)
-    own: Sequence[Engine | Connection] = written if len(written) == 1 else _engines_of(session)
-    if own and not all(same_engine(candidate.engine, own[0].engine) for candidate in own):
+        raise _engine_mismatch(api, bind, candidates)
+    candidates = written_to if len(written_to) == 1 else _list_write_engines(session)
+    if candidates and not all(same_engine(candidate.engine, candidates[0].engine) for candidate in candidates):
         raise EngineMismatchError(
-            f"The session has several engines ({_urls(own)}); the {_WHAT[face.thing]} must go where the business row "
-            "goes.",
-            fix=f"Say which: {face.name}({'consumer, ' if face.thing == 'inbox' else ''}bind=engine).",
+            f"The session has several engines ({_format_urls(candidates)}), and the {api.record} must be written with "
+            "the same one as your business data.",
+            fix=f"Choose it with {api.name}({'consumer, ' if api.feature == 'inbox' else ''}bind=engine).",
         )
-    return {"bind": own[0]} if own else {}
+    return {"bind": candidates[0]} if candidates else {}
 
 
-_WHAT: Final = {"outbox": "event", "inbox": "mark"}
+def _list_write_engines(session: Session) -> list[Engine | Connection]:
+    if isinstance(session, ShardedSession):  # Its get_bind() requires a mapped object.
+        return get_shards(session)
+    if overrides_get_bind(session):
+        return [get_bind_during_flush(session, insert(outbox_event))]
+    return [bind for bind in (session.bind, *get_session_binds(session)) if bind is not None]
 
 
-def _foreign(face: ApiClass, bind: Engine, used: Sequence[Engine | Connection]) -> EngineMismatchError:
-    fix = f"Use a session of the engine given to {face.name}(bind=...): {_WHAT[face.thing]} and row commit together."
-    if any(one.engine.url == bind.url for one in used):
-        fix = "These are two engines for one address, a transaction each: bind the one that writes the rows, or none."
+def _engine_mismatch(api: ApiClass, bind: Engine, actual: Sequence[Engine | Connection]) -> EngineMismatchError:
+    if any(other.engine.url == bind.url for other in actual):
+        fix = (
+            "These are two engines for the same URL, and each has its own transaction. Bind the engine that writes "
+            "your data, or omit bind."
+        )
+    else:
+        fix = f"Use a session of the engine in {api.name}(bind=...), so that the {api.record} commits with your data."
     return EngineMismatchError(
-        f"The {face.thing} is bound to {mask_database_url(bind.url)}; what writes here is {_urls(used)}.", fix=fix
+        f"The {api.feature} is bound to {mask_database_url(bind.url)}, but this transaction writes to "
+        f"{_format_urls(actual)}.",
+        fix=fix,
     )
 
 
-def _engines_of(session: Session) -> list[Engine | Connection]:
-    """Where the session writes: what its own ``get_bind`` says, or its bind and the values of ``binds``."""
-    if isinstance(session, ShardedSession):  # its get_bind needs a mapped object, and no public attribute lists shards
-        return list(vars(session)["_ShardedSession__shards"].values())
-    if chooses_engine(session):
-        return [_engine_of_a_flush(session)]
-    return [one for one in (session.bind, *engines_by_table(session)) if one is not None]
+def _session_url(session: Session, bind: Engine | None) -> URL:
+    engine = bind or next(iter(_list_write_engines(session)), None)
+    return engine.engine.url if engine is not None else make_url("sqlite://")
 
 
-def _engine_of_a_flush(session: Session) -> Engine | Connection:
-    """Sessions that route reads to a replica tell a write by ``_flushing``, as SQLAlchemy's own recipe does: there, an
-    INSERT outside of a flush goes to the replica."""
-    before, session._flushing = session._flushing, True
-    try:
-        return session.get_bind(clause=insert(outbox_event))
-    finally:
-        session._flushing = before
+def _format_urls(binds: Sequence[Engine | Connection]) -> str:
+    return ", ".join(sorted({mask_database_url(bind.engine.url) for bind in binds})) or "none"
 
 
-def _url(session: Session, bind: Engine | None) -> URL:
-    found = bind or next(iter(_engines_of(session)), None)
-    return found.engine.url if found is not None else make_url("sqlite://")
+def _raise_wrong_type(target: object, api: ApiClass, expected: str) -> NoReturn:
+    actual = type(target).__name__
+    if isinstance(target, (Engine, AsyncEngine)):
+        raise NoTransactionError(
+            f"{api.name} got an {actual}, which has no transaction.", fix="Pass the session or connection."
+        )
+    if isinstance(target, (Session, scoped_session, Connection, AsyncSession, async_scoped_session, AsyncConnection)):
+        raise SessionTypeError(
+            f"{api.name} takes {expected}, got {actual}.", fix=f"Use {api.counterpart} with this {actual}."
+        )
+    raise SessionTypeError(f"{api.name} takes {expected} first, got {actual}.", fix="Pass the session, then the event.")
 
 
-def _urls(engines: Sequence[Engine | Connection]) -> str:
-    return ", ".join(sorted({mask_database_url(one.engine.url) for one in engines})) or "none"
-
-
-# Colours ----------------------------------------------------------------------------------------------------------
+# Async sessions
 
 
 class AsyncHandle(NamedTuple):
-    """An async session or connection, as its sync self and the way to run a function with it."""
+    """The synchronous session or connection inside an async one, and the async one's ``run_sync`` method."""
 
     sync: Session | Connection
-    run: Callable[[Callable[[Any], R]], Any]
+    run: Callable[[Callable[[Any], Any]], Any]
 
 
-def unwrap_async(target: AsyncTarget, face: ApiClass) -> AsyncHandle:
-    """Take an async session or connection apart. Raises SessionTypeError (PB-027) and SessionClosedError (PB-022)."""
+def unwrap_async(target: AsyncTarget, api: ApiClass) -> AsyncHandle:
+    """Return the handle of an async session or connection. For other arguments, raise as :func:`connection_of` does."""
     if isinstance(target, async_scoped_session):
         target = target()
     if isinstance(target, AsyncSession):
         return AsyncHandle(target.sync_session, target.run_sync)
     if isinstance(target, AsyncConnection):
         if target.sync_connection is None or target.closed:
-            raise SessionClosedError("The connection is closed, or was not opened yet.")
+            raise SessionClosedError("The connection is closed, or has not been opened yet.")
         return AsyncHandle(target.sync_connection, target.run_sync)
-    return _refuse(target, face, "an AsyncSession or AsyncConnection")
+    return _raise_wrong_type(target, api, "an AsyncSession or AsyncConnection")
 
 
-def _refuse(target: object, face: ApiClass, wanted: str) -> NoReturn:
-    kind = type(target).__name__
-    if isinstance(target, (Engine, AsyncEngine)):
-        raise NoTransactionError(
-            f"{face.name} got an {kind}, which has no transaction.", fix="Pass the session or connection."
-        )
-    if isinstance(target, (Session, scoped_session, Connection, AsyncSession, async_scoped_session, AsyncConnection)):
-        raise SessionTypeError(f"{face.name} takes {wanted}, got {kind}.", fix=f"Use {face.twin} with this {kind}.")
-    raise SessionTypeError(f"{face.name} takes {wanted} first, got {kind}.", fix="Pass the session, then the event.")
-
-
-# JOINED An async call that was made but not awaited: it wrote nothing, so the commit must not pass.
-_PENDING: Final = "pillarbox.pending"
-
-T = TypeVar("T")
-Info = MutableMapping[Any, Any]
+_PENDING_CALLS_KEY: Final = "pillarbox.pending"
 
 
 class PendingCall(Coroutine[Any, Any, T]):
-    """A coroutine that counts as pending, with the session or connection it is for, until it is awaited."""
+    """A coroutine that is listed as pending until it is awaited.
 
-    __slots__ = ("_coroutine", "_start", "_waiting", "what")
+    A call that is never awaited writes nothing, so a transaction with pending calls must not commit.
 
-    def __init__(self, waiting: list[PendingCall[Any]], what: str, start: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self.what = what
-        self._waiting = waiting
+    Args:
+        pending: The list from :func:`pending_calls_of`.
+        description: The call's name in the error message.
+        start: Creates the coroutine that does the work.
+    """
+
+    __slots__ = ("_coroutine", "_pending", "_start", "description")
+
+    def __init__(
+        self, pending: list[PendingCall[Any]], description: str, start: Callable[[], Coroutine[Any, Any, T]]
+    ) -> None:
+        self.description = description
+        self._pending = pending
         self._start = start
         self._coroutine: Coroutine[Any, Any, T] | None = None
-        waiting.append(self)
+        pending.append(self)
 
-    def _begun(self) -> Coroutine[Any, Any, T]:
+    def _ensure_started(self) -> Coroutine[Any, Any, T]:
         if self._coroutine is None:
-            if self in self._waiting:
-                self._waiting.remove(self)
+            if self in self._pending:
+                self._pending.remove(self)
             self._coroutine = self._start()
         return self._coroutine
 
     def __await__(self) -> Generator[Any, Any, T]:
-        return self._begun().__await__()
+        return self._ensure_started().__await__()
 
     def send(self, value: Any) -> Any:
-        return self._begun().send(value)
+        return self._ensure_started().send(value)
 
     def throw(
         self,
@@ -251,46 +264,47 @@ class PendingCall(Coroutine[Any, Any, T]):
         value: BaseException | object = None,
         traceback: TracebackType | None = None,
     ) -> Any:
-        return self._begun().throw(kind, value, traceback) if value is not None else self._begun().throw(kind)  # type: ignore[arg-type]
+        if value is None:
+            return self._ensure_started().throw(kind)
+        return self._ensure_started().throw(kind, value, traceback)  # type: ignore[arg-type]
 
     def close(self) -> None:
         if self._coroutine is not None:
             self._coroutine.close()
 
 
-def pending_calls_of(side: Session | Connection) -> list[PendingCall[Any]]:
-    """The calls pending for a session or connection; for a session the first call arranges the check before commit."""
-    info: Info = side.info
-    if _PENDING not in info:
-        info[_PENDING] = []
-        if isinstance(side, Session):
-            event.listen(side, "before_commit", _before_commit)
-            event.listen(side, "after_soft_rollback", _after_rollback)
-    found: list[PendingCall[Any]] = info[_PENDING]
-    return found
+def pending_calls_of(target: Session | Connection) -> list[PendingCall[Any]]:
+    """Return the list of pending calls. For a session, also make sure that the list is checked before each commit."""
+    if _PENDING_CALLS_KEY not in target.info:
+        target.info[_PENDING_CALLS_KEY] = []
+        if isinstance(target, Session):
+            event.listen(target, "before_commit", _before_commit)
+            event.listen(target, "after_soft_rollback", _after_rollback)
+    pending: list[PendingCall[Any]] = target.info[_PENDING_CALLS_KEY]
+    return pending
 
 
-def not_awaited_error(info: Info) -> NotAwaitedError | None:
-    """The error for calls that are still pending."""
-    waiting = info.get(_PENDING)
-    if not waiting:
+def not_awaited_error(info: MutableMapping[Any, Any]) -> NotAwaitedError | None:
+    """Return an error if the ``info`` of a session or connection lists any pending calls."""
+    pending = info.get(_PENDING_CALLS_KEY)
+    if not pending:
         return None
-    names = ", ".join(dict.fromkeys(one.what for one in waiting))
-    return NotAwaitedError(f"{len(waiting)} call(s) were not awaited, so nothing of them is written: {names}.")
+    descriptions = ", ".join(dict.fromkeys(call.description for call in pending))
+    return NotAwaitedError(f"{len(pending)} call(s) were not awaited, so they wrote nothing: {descriptions}.")
 
 
-def discard_pending_calls(info: Info) -> None:
-    """A transaction that is rolled back takes its pending calls with it."""
-    if _PENDING in info:
-        info[_PENDING].clear()
+def discard_pending_calls(info: MutableMapping[Any, Any]) -> None:
+    """Clear the list of pending calls after a rollback."""
+    if _PENDING_CALLS_KEY in info:
+        info[_PENDING_CALLS_KEY].clear()
 
 
 def _before_commit(session: Session) -> None:
-    found = None if session.in_nested_transaction() else not_awaited_error(session.info)
-    if found is not None:
-        raise found
+    error = None if session.in_nested_transaction() else not_awaited_error(session.info)
+    if error is not None:
+        raise error
 
 
-def _after_rollback(session: Session, previous: Any) -> None:
-    if previous.parent is None:
+def _after_rollback(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
         discard_pending_calls(session.info)

@@ -1,4 +1,4 @@
-"""Short transactions on the relay's own engine, tried again when the database asks for that."""
+"""Run short transactions on Pillarbox's own engines, and retry them after lock conflicts and lost connections."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 from sqlalchemy import Connection, Engine, exc
 
+from pillarbox.db.dialects import SQLITE
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import ErrorKind, classify_error, translate_error
 from pillarbox.errors import UsedAfterForkError
@@ -19,19 +20,26 @@ log = get_logger("pillarbox.db")
 T = TypeVar("T")
 
 MAX_TRIES: Final = 6
-_FIRST_PAUSE: Final = 0.01
+_FIRST_DELAY: Final = 0.01
 
 
 class Transactions:
-    """Runs functions of a connection in one transaction each.
+    """Runs each function that it is given in its own transaction. It is thread-safe.
 
-    A deadlock, lock time-out or serialisation failure undid the transaction: it runs again, at most ``tries`` times in
-    all, with growing pauses. A lost connection runs it once more on a new one, so that a restart of the database or a
-    stale connection is not an outage; for that, a function must bear to be repeated after its commit went through
-    unheard. An error that nobody knows may be the connection's, too (a prepared statement that is gone, a proxy's own
-    code), and counts as that. After that: DatabaseUnavailableError (PB-004), or one of its kinds.
+    After a deadlock, lock timeout or serialization failure, the function is retried with exponential backoff.
 
-    Safe between threads; ``pause`` and ``chance`` are for tests.
+    After a lost connection, it is retried once on a new connection, so that a database restart or a stale connection is
+    not reported as an outage. The first commit may have succeeded, so the function must be idempotent. Unrecognized
+    errors are handled the same way, because they may come from the connection (a missing prepared statement, or a
+    proxy's own error code).
+
+    When no retry is left, the methods raise DatabaseUnavailableError (PB-004) or one of its subclasses.
+
+    Args:
+        engine: An engine from ``relay_engine``.
+        tries: The maximum number of attempts, including the first.
+        sleep: Waits for a number of seconds.
+        jitter: Returns a random number between 0 and 1.
     """
 
     def __init__(
@@ -39,57 +47,55 @@ class Transactions:
         engine: Engine,
         *,
         tries: int = MAX_TRIES,
-        pause: Callable[[float], None] = time.sleep,
-        chance: Callable[[], float] = random.random,
+        sleep: Callable[[float], None] = time.sleep,
+        jitter: Callable[[], float] = random.random,
     ) -> None:
         self._engine = engine
-        self._reader = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})
+        self._read_engine = engine.execution_options(**{BEGIN_OPTION: "DEFERRED"})
         self._tries = tries
-        self._pause = pause
-        self._chance = chance
+        self._sleep = sleep
+        self._jitter = jitter
         self._pid = os.getpid()
-        # The driver's own errors, too: SQLAlchemy lets those of setting the isolation level through as they are.
-        self._errors = (exc.DBAPIError, exc.TimeoutError, OSError, engine.dialect.loaded_dbapi.Error)
+        # SQLAlchemy does not wrap the driver's errors from setting the isolation level.
+        self._database_errors = (exc.DBAPIError, exc.TimeoutError, OSError, engine.dialect.loaded_dbapi.Error)
 
     def write(self, work: Callable[[Connection], T]) -> T:
         """Run ``work`` and commit."""
-        return self.repeat(lambda: _in_one(self._engine, work))
+        return self.repeat(lambda: _run_in_transaction(self._engine, work))
 
     def read(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work``, which changes nothing (SQLite then takes no write lock)."""
-        return self.repeat(lambda: _in_one(self._reader, work))
+        """Run ``work``, which must not write. On SQLite, this does not take the write lock."""
+        return self.repeat(lambda: _run_in_transaction(self._read_engine, work))
 
     def close(self) -> None:
-        """Nothing is kept open between transactions."""
+        """Do nothing. No connection is held between transactions."""
 
     def repeat(self, attempt: Callable[[], T]) -> T:
-        """Run ``attempt`` by these rules; it must leave nothing open behind when it fails."""
+        """Call ``attempt`` with the same retry rules. It must end its own transaction, even when it fails."""
         if os.getpid() != self._pid:
             raise UsedAfterForkError("A store that was opened before os.fork() is used in the child process.")
-        reconnects = 1
-        for left in reversed(range(self._tries)):
+        has_reconnected = False
+        for failures in range(self._tries):
             try:
                 return attempt()
-            except self._errors as error:
-                fault = classify_error(error)
-                if (
-                    fault in (ErrorKind.UNAVAILABLE, ErrorKind.READ_ONLY, ErrorKind.UNKNOWN)
-                    and self._engine.dialect.name != "sqlite"
-                ):
-                    self._engine.dispose()  # after a failover the same name leads to another server
-                reconnect = fault in (ErrorKind.UNAVAILABLE, ErrorKind.UNKNOWN) and reconnects > 0
-                reconnects -= reconnect
-                if not left or not (fault is ErrorKind.LOCK_CONFLICT or reconnect):
+            except self._database_errors as error:
+                kind = classify_error(error)
+                may_be_disconnected = kind in (ErrorKind.UNAVAILABLE, ErrorKind.UNKNOWN)
+                if (may_be_disconnected or kind is ErrorKind.READ_ONLY) and self._engine.dialect.name != SQLITE.name:
+                    self._engine.dispose()  # After a failover, the same host name leads to a different server.
+                should_retry = kind is ErrorKind.LOCK_CONFLICT or (may_be_disconnected and not has_reconnected)
+                has_reconnected |= may_be_disconnected
+                if not should_retry or failures + 1 == self._tries:
                     raise translate_error(error, self._engine.url) from error
-                log.debug("transaction runs again (%s): %s", fault.name, error)
+                log.debug("retrying a transaction (%s): %s", kind.name, error)
             except RuntimeError as error:
-                if "cryptography" not in str(error):  # PyMySQL's way to say that a login needs that package
+                if "cryptography" not in str(error):  # PyMySQL raises this if a login needs that package.
                     raise
                 raise translate_error(error, self._engine.url) from error
-            self._pause(_FIRST_PAUSE * 2 ** (self._tries - 1 - left) * (0.5 + self._chance()))
-        raise AssertionError("the last try returns or raises")
+            self._sleep(_FIRST_DELAY * 2**failures * (0.5 + self._jitter()))
+        raise AssertionError("the last attempt returns or raises")
 
 
-def _in_one(engine: Engine, work: Callable[[Connection], T]) -> T:
+def _run_in_transaction(engine: Engine, work: Callable[[Connection], T]) -> T:
     with engine.begin() as connection:
         return work(connection)

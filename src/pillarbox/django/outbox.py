@@ -219,20 +219,20 @@ class _CursorExecutor:
     def __init__(self, cursor: Any) -> None:
         self._cursor = cursor
 
-    def inserted(self, sql: str, parameters: Sequence[object]) -> int:
+    def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
         self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
         return int(self._cursor.lastrowid or 0)
 
-    def counted(self, sql: str, parameters: Sequence[object]) -> int:
+    def execute_count(self, sql: str, parameters: Sequence[object]) -> int:
         self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
         if self._cursor.rowcount < 0:  # In psycopg's pipeline mode, entering a nested pipeline waits for the results.
             with self._cursor.connection.pipeline():
                 pass
         return int(self._cursor.rowcount)
 
-    def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
+    def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
         self._cursor.executemany(render_sql(sql, "format", PLAIN), [tuple(row) for row in parameters])
 
-    def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+    def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         self._cursor.execute(render_sql(sql, "format", PLAIN), tuple(parameters))
         return list(self._cursor.fetchall())

@@ -150,7 +150,7 @@ def write(
 
 def clear_expired_delay(executor: Executor, dialect_name: str, rows: Sequence[Row]) -> Sequence[Row]:
     """Remove the rows' delay if it has already expired according to the database's clock."""
-    due = next((row.later.due for row in rows if row.later is not None), None)
+    due = next((row.schedule.due for row in rows if row.schedule is not None), None)
     if due is None or not is_past(executor, dialect_name, due):
         return rows
     return [row._replace(later=None) for row in rows]

@@ -18,7 +18,7 @@ def test_a_connection_that_is_lost_while_it_is_set_up_is_an_outage_and_tried_onc
         attempts += 1
         raise pymysql.OperationalError(2013, "Lost connection to MySQL server during query")
 
-    transactions = Transactions(create_engine("mysql+pymysql://u:p@127.0.0.1:1/d"), pause=lambda seconds: None)
+    transactions = Transactions(create_engine("mysql+pymysql://u:p@127.0.0.1:1/d"), sleep=lambda seconds: None)
     with pytest.raises(DatabaseUnavailableError, match="Lost connection"):
         transactions.repeat(attempt)
     assert attempts == 2

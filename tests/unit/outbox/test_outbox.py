@@ -190,16 +190,16 @@ class Recorder:
     def __init__(self) -> None:
         self.statements: list[tuple[str, int]] = []
 
-    def inserted(self, sql: str, parameters: Sequence[object]) -> int:
+    def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
         assert sql.count("?") == len(parameters)
         self.statements.append((sql, sum(len(one) for one in parameters if isinstance(one, bytes))))
         return 41
 
-    def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
+    def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
         assert all(sql.count("?") == len(one) for one in parameters)
         self.statements.append((sql, len(parameters)))
 
-    def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+    def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         assert sql.count("?") == len(parameters)
         self.statements.append((sql, len(parameters)))
         first = parameters[0] if isinstance(parameters[0], list) else parameters

@@ -1,1 +1,1 @@
-"""Writing events: the statements of one ``add``."""
+"""The SQL that stores events in the application's transaction."""

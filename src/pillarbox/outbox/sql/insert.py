@@ -1,133 +1,469 @@
-"""Writing events: the statements of one ``add``, and nothing else. No guard, no encoding, no commit.
+"""The INSERT statements behind ``Outbox.add``. This module does not validate, encode or commit.
 
-==========  ==========================  =====================================================
-server      one event                   many events
-==========  ==========================  =====================================================
-PostgreSQL  1 statement                 1 statement
-MySQL       2 inserts                   3 for each MiB: insert, read the ids, insert
-SQLite      2 inserts                   3: insert, read the ids (500 at a time), insert
-==========  ==========================  =====================================================
+Each event becomes one row in ``outbox_event``, plus one row for each destination in ``outbox_ready`` (or in
+``outbox_parked``, if the event is scheduled for later). Row IDs follow the order of the list on every database.
 
-MySQL reads the ids by event id with a plain SELECT, which sees the transaction's own rows and locks nothing:
-``INSERT … SELECT`` under the caller's REPEATABLE READ would take next-key locks. Consecutive ids are not assumed
-(``auto_increment_increment``, Galera). Row ids follow the order of the list on every server.
+==========  ===========  ==================================================================
+Database    One event    Several events
+==========  ===========  ==================================================================
+PostgreSQL  1 statement  1 statement
+MySQL       2 inserts    For each MiB: insert the events, read their IDs, insert deliveries
+SQLite      2 inserts    Insert the events, read their IDs, insert the deliveries
+==========  ===========  ==================================================================
 
-An event that goes later is written to the parked table instead, in as many statements (:mod:`.writers.scheduled`).
-
-The statements go through a small :class:`Executor`, so that a cursor other than SQLAlchemy's can run them.
+An event that will be published from the transaction log is "log-only": it has no delivery rows, and stores its key hash
+in ``outbox_event.log_key_hash`` instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 from sqlalchemy import Connection, CursorResult
 
 from pillarbox.db import modes
-from pillarbox.db.naming import PLAIN, Naming, add_prefix
-from pillarbox.db.raw_sql import with_paramstyle
-from pillarbox.outbox.sql import scheduled
-from pillarbox.outbox.sql.alone import write_alone
-from pillarbox.outbox.sql.mysql import write_mysql
-from pillarbox.outbox.sql.postgres import write_postgresql
-from pillarbox.outbox.sql.rows import Executor, Row, Write, as_text, build_row, naive
-from pillarbox.outbox.sql.sqlite import write_sqlite
+from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, Dialect, dialect_of
+from pillarbox.db.naming import MAX_CACHED_SQL_LENGTH, PLAIN, Naming, add_prefix
+from pillarbox.db.raw_sql import chunked, chunked_by_weight, with_paramstyle
+from pillarbox.events.destination import Destination
+from pillarbox.events.message import Message
+from pillarbox.events.partitions import PARTITIONS, hash_of, key_hash_of, partition_of
 
-__all__ = ["ConnectionExecutor", "Executor", "Row", "build_row", "find_stored_ids", "insert", "insert_with", "is_past"]
+COLUMNS: Final = (
+    "event_id, event_type, schema_version, aggregate_type, aggregate_id, event_key, occurred_at, headers, "
+    "content_type, payload, destination, routing_key, more_destinations"
+)
+"""The columns of ``outbox_event`` in the order of the fields of ``Message``, followed by ``more_destinations``."""
 
-WRITERS: Final[dict[str, Write]] = {
-    "postgresql": write_postgresql,
-    "mysql": write_mysql,
-    "mariadb": write_mysql,
-    "sqlite": write_sqlite,
-}
+PLACEHOLDERS: Final = ", ".join("?" * 13)
+
+_OCCURRED_AT_INDEX: Final = Message._fields.index("occurred_at")
+_PAYLOAD_INDEX: Final = Message._fields.index("payload")
+_IDS_PER_QUERY: Final = 500
+
+_INSERT_READY: Final = "INSERT INTO outbox_ready (partition_no, id, destination_no, key_hash) "
+_READY_VALUES: Final = "(?, ?, ?, ?)"
+_INSERT_SCHEDULED: Final = (
+    "INSERT INTO outbox_parked"
+    " (partition_no, key_hash, id, destination_no, state, due_at, attempts, destination_hash, error, error_at) "
+)
+_SCHEDULED_VALUES: Final = "(?, ?, ?, ?, 'SCHEDULED', ?, 0, ?, '', {now})"
 
 
-def is_past(execute: Executor, dialect_name: str, due: datetime) -> bool:
-    """Whether the database's clock has passed ``due`` (UTC)."""
-    shown = {"postgresql": due, "sqlite": as_text(due)}.get(dialect_name, naive(due))
-    return bool(execute.returned(scheduled.PAST[dialect_name], (shown,))[0][0])
+class Schedule(NamedTuple):
+    """When a scheduled event is due, in UTC. The relay uses the destination hashes to find the holds that apply."""
+
+    due: datetime
+    destination_hashes: tuple[int, ...]
 
 
-def insert(connection: Connection, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
-    """Insert events and their deliveries in the connection's transaction; returns their row ids in order.
+class Row(NamedTuple):
+    """An event that is ready to be inserted. Rows that are inserted together are all unscheduled or all due at once."""
 
-    In a ``mode`` in which the log carries them away they are written alone, and no ids are read.
+    message: Message
+    more_destinations: str | None
+    destination_count: int
+    key_hash: int
+    partition_no: int
+    schedule: Schedule | None = None
+
+
+def build_row(
+    message: Message,
+    more: Sequence[Destination] = (),
+    *,
+    ordered: bool = True,
+    partitions: int = PARTITIONS,
+    due: datetime | None = None,
+) -> Row:
+    """Compute the key hash, partition and schedule of a message.
+
+    Args:
+        message: The encoded event, including its first destination.
+        more: The other destinations.
+        ordered: If False, the event does not wait for earlier events with the same key.
+        partitions: The number of partitions of the outbox.
+        due: The earliest time to publish the event, in UTC.
     """
-    return insert_with(ConnectionExecutor(connection), connection.dialect.name, rows, mode)
+    key_hash = key_hash_of(message.key, message.event_id, ordered=ordered)
+    more_json = json.dumps(list(map(list, more)), ensure_ascii=False, separators=(",", ":")) if more else None
+    schedule = None
+    if due is not None:
+        names = (message.destination, *(destination.name for destination in more))
+        schedule = Schedule(due, tuple(map(hash_of, names)))
+    return Row(message, more_json, 1 + len(more), key_hash, partition_of(key_hash, partitions), schedule)
 
 
-def insert_with(execute: Executor, dialect_name: str, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
-    """The same through any executor."""
-    if not rows:
-        return []
-    if mode not in modes.LOG_ONLY or rows[0].later is not None:
-        return WRITERS[dialect_name](execute, rows)
-    write_alone(execute, dialect_name, rows)
-    return []
+# Executing statements
 
 
-def find_stored_ids(execute: Executor, event_ids: Sequence[str]) -> list[str]:
-    """Those of the ids that are in the table, in order."""
-    found: set[str] = set()
-    for start in range(0, len(event_ids), 500):
-        part = event_ids[start : start + 500]
-        sql = f"SELECT event_id FROM outbox_event WHERE event_id IN ({', '.join('?' * len(part))}) LIMIT {len(part)}"
-        found.update(one[0] for one in execute.returned(sql, part))
-    return [event_id for event_id in event_ids if event_id in found]
+class Executor(Protocol):
+    """Runs SQL with ``?`` placeholders on the application's connection, which may be SQLAlchemy's or Django's.
+
+    Attributes:
+        bytes_as_hex: True if the driver does not accept bytes as parameters (aiomysql 0.3 with PyMySQL 1.2).
+    """
+
+    bytes_as_hex: bool
+
+    def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
+        """Run an INSERT and return the ID of its first row, or 0 if the driver does not report one."""
+        ...
+
+    def execute_count(self, sql: str, parameters: Sequence[object]) -> int:
+        """Run a statement and return the number of rows that it wrote. This is cheaper than RETURNING."""
+        ...
+
+    def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
+        """Run a statement once for each list of parameters."""
+        ...
+
+    def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        """Run a statement and return its rows."""
+        ...
 
 
 class ConnectionExecutor:
-    """SQLAlchemy's connection as an executor. Statements pass as driver SQL: nothing is compiled per call.
+    """An :class:`Executor` for a SQLAlchemy connection. It inserts the table prefix and bypasses SQL compilation.
 
-    ``naming`` puts the outbox's prefix in; the connection is the application's, where no listener does.
+    Attributes:
+        statements: The number of inserts that succeeded. After an error, it shows whether an event is partly written.
     """
 
-    __slots__ = ("_connection", "_naming", "_style", "bytes_as_hex", "statements")
+    __slots__ = ("_connection", "_naming", "_paramstyle", "bytes_as_hex", "statements")
 
     def __init__(self, connection: Connection, naming: Naming = PLAIN) -> None:
         self._connection = connection
         self._naming = naming
+        self._paramstyle = connection.dialect.paramstyle
         self.statements = 0
-        """How many have succeeded: after a failure, whether part of the write stands in the transaction."""
-        self._style = connection.dialect.paramstyle
         self.bytes_as_hex = connection.dialect.driver == "aiomysql"
 
-    def inserted(self, sql: str, parameters: Sequence[object]) -> int:
-        result = self._connection.exec_driver_sql(render_sql(sql, self._style, self._naming), tuple(parameters))
+    def execute_insert(self, sql: str, parameters: Sequence[object]) -> int:
+        result = self._connection.exec_driver_sql(render_sql(sql, self._paramstyle, self._naming), tuple(parameters))
         self.statements += 1
         return result.lastrowid or 0
 
-    def insert_each(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
-        self._connection.exec_driver_sql(render_sql(sql, self._style, self._naming), [tuple(one) for one in parameters])
+    def execute_many(self, sql: str, parameters: Sequence[Sequence[object]]) -> None:
+        self._connection.exec_driver_sql(render_sql(sql, self._paramstyle, self._naming), list(map(tuple, parameters)))
         self.statements += 1
 
-    def counted(self, sql: str, parameters: Sequence[object]) -> int:
-        return self._run(sql, parameters).rowcount
+    def execute_count(self, sql: str, parameters: Sequence[object]) -> int:
+        return self._execute(sql, parameters).rowcount
 
-    def returned(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
-        return self._run(sql, parameters).all()
+    def fetch_all(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        return self._execute(sql, parameters).all()
 
-    def _run(self, sql: str, parameters: Sequence[object]) -> CursorResult[Any]:
-        sql = render_sql(sql, self._style, self._naming)
+    def _execute(self, sql: str, parameters: Sequence[object]) -> CursorResult[Any]:
+        sql = render_sql(sql, self._paramstyle, self._naming)
         if self._connection.dialect.driver == "psycopg":
-            # It sends lists as text, and escapes their bytes once too often where standard_conforming_strings is off.
+            # Send payloads in binary. As text, psycopg escapes them twice if standard_conforming_strings is off.
             sql = sql.replace("%s AS bytea[]", "%b AS bytea[]")
         return self._connection.exec_driver_sql(sql, tuple(parameters))
 
 
-_KEPT: Final = 4_096
-"""Longer statements, of many events at once, are made anew each time."""
-
-
 def render_sql(sql: str, paramstyle: str, naming: Naming) -> str:
-    """The statement as the driver gets it; made once for each text."""
-    return _said(sql, paramstyle, naming.qualifier) if len(sql) <= _KEPT else with_paramstyle(naming(sql), paramstyle)
+    """Return a statement with the table prefix and the driver's placeholders. Short statements are cached."""
+    if len(sql) <= MAX_CACHED_SQL_LENGTH:
+        return _render_cached(sql, paramstyle, naming.qualifier)
+    return with_paramstyle(naming(sql), paramstyle)
 
 
 @lru_cache(maxsize=1_024)
-def _said(sql: str, paramstyle: str, front: str) -> str:
-    return with_paramstyle(add_prefix(sql, front), paramstyle)
+def _render_cached(sql: str, paramstyle: str, qualifier: str) -> str:
+    return with_paramstyle(add_prefix(sql, qualifier), paramstyle)
+
+
+# Entry points
+
+
+def insert(connection: Connection, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
+    """Call :func:`insert_with` on a SQLAlchemy connection."""
+    return insert_with(ConnectionExecutor(connection), connection.dialect.name, rows, mode)
+
+
+def insert_with(executor: Executor, dialect_name: str, rows: Sequence[Row], mode: str = modes.POLLING) -> list[int]:
+    """Insert events and their deliveries, and return the row IDs in order.
+
+    In a log-only ``mode``, unscheduled events get no deliveries and the result is empty.
+    """
+    if not rows:
+        return []
+    if mode not in modes.LOG_ONLY or rows[0].schedule is not None:
+        return _INSERT_FUNCTIONS[dialect_name](executor, rows)
+    insert_log_only(executor, dialect_name, rows)
+    return []
+
+
+def insert_log_only(executor: Executor, dialect_name: str, rows: Sequence[Row], only_if: str = "true") -> bool:
+    """Insert events without deliveries.
+
+    On PostgreSQL, nothing is inserted and the result is False unless the SQL condition ``only_if`` is true. MySQL
+    ignores the condition.
+    """
+    if dialect_name != POSTGRES.name:
+        for chunk in _split_for_mysql(rows):
+            _insert_mysql_events(executor, chunk, log_only=True)
+        return True
+    values = [(*row.message, row.more_destinations, row.key_hash) for row in rows]
+    if len(values) == 1:
+        return executor.execute_count(_PG_ONE_LOG_ONLY.format(only_if), values[0]) > 0
+    return executor.execute_count(_PG_MANY_LOG_ONLY.format(only_if), _as_arrays(values)) > 0
+
+
+def add_ready_rows(executor: Executor, rows: Sequence[Row]) -> None:
+    """Insert the deliveries of events that were already inserted as log-only."""
+    for chunk in _split_for_mysql(rows):
+        deliveries = _ready_parameters(chunk, _read_row_ids(executor, chunk))
+        executor.execute_many(f"{_INSERT_READY}VALUES {_READY_VALUES}", deliveries)
+
+
+def is_past(executor: Executor, dialect_name: str, due: datetime) -> bool:
+    """Return True if the database's clock has reached ``due``, which must be in UTC."""
+    dialect = dialect_of(dialect_name)
+    sql = f"SELECT {dialect.now} >= {dialect.cast_to_timestamp('?')}"
+    return bool(executor.fetch_all(sql, (dialect.timestamp_parameter(due),))[0][0])
+
+
+def find_stored_ids(executor: Executor, event_ids: Sequence[str]) -> list[str]:
+    """Return the event IDs that exist in ``outbox_event``, in the given order."""
+    stored: set[str] = set()
+    for chunk in chunked(event_ids, _IDS_PER_QUERY):
+        stored.update(row[0] for row in _select_by_event_id(executor, "event_id", chunk))
+    return [event_id for event_id in event_ids if event_id in stored]
+
+
+def _select_by_event_id(executor: Executor, columns: str, event_ids: Sequence[str]) -> Sequence[Sequence[Any]]:
+    # Without an explicit LIMIT, MySQL's sql_select_limit could truncate the result.
+    count = len(event_ids)
+    sql = f"SELECT {columns} FROM outbox_event WHERE event_id IN ({', '.join('?' * count)}) LIMIT {count}"
+    return executor.fetch_all(sql, event_ids)
+
+
+def _order_row_ids(rows: Sequence[Row], id_pairs: Sequence[Sequence[Any]]) -> list[int]:
+    """Return the row IDs from (event ID, row ID) pairs, in the order of ``rows``."""
+    row_ids = {pair[0]: pair[1] for pair in id_pairs}
+    return [row_ids[row.message.event_id] for row in rows]
+
+
+# PostgreSQL
+
+_PG_EVENT_TYPES: Final = (
+    *("text", "text", "integer", "text", "text", "text", "timestamptz", "text"),
+    *("text", "bytea", "text", "text", "text"),
+)
+
+
+def _pg_unnest(extra_columns: str, *extra_types: str) -> str:
+    """Return a FROM item that turns one array parameter for each column into the numbered rows ``g``."""
+    arrays = ", ".join(f"CAST(? AS {type_name}[])" for type_name in (*_PG_EVENT_TYPES, *extra_types))
+    return f"unnest({arrays}) WITH ORDINALITY AS g({COLUMNS}, {extra_columns}, ordinal)"
+
+
+def _pg_insert_many(source: str, insert_deliveries: str) -> str:
+    # The row IDs are allocated after the sort, so they follow the list. RETURNING has no guaranteed order, so the
+    # deliveries are joined by event ID.
+    return (
+        f"WITH g AS (SELECT * FROM {source}), e AS (INSERT INTO outbox_event ({COLUMNS}, recorded_at) "
+        f"SELECT {COLUMNS}, clock_timestamp() FROM g ORDER BY ordinal RETURNING id, event_id), "
+        f"r AS ({insert_deliveries}) SELECT event_id, id FROM e"
+    )
+
+
+_PG_WITH_EVENT: Final = (
+    f"WITH e AS (INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, clock_timestamp())"
+    " RETURNING id) "
+)
+# This common case takes a third less server time than the general one with generate_series.
+_PG_ONE_DESTINATION: Final = (
+    f"{_PG_WITH_EVENT}{_INSERT_READY}SELECT CAST(? AS smallint), e.id, 0, CAST(? AS bigint) FROM e RETURNING id"
+)
+_PG_SEVERAL_DESTINATIONS: Final = (
+    f"{_PG_WITH_EVENT}{_INSERT_READY}SELECT CAST(? AS smallint), e.id, d.destination_no, CAST(? AS bigint)"
+    " FROM e CROSS JOIN generate_series(0, CAST(? AS integer) - 1) AS d(destination_no) RETURNING id"
+)
+_PG_ONE_SCHEDULED: Final = (
+    f"{_PG_WITH_EVENT}{_INSERT_SCHEDULED}SELECT CAST(? AS smallint), CAST(? AS bigint), e.id, d.ordinal - 1,"
+    " 'SCHEDULED', CAST(? AS timestamptz), 0, d.destination_hash, '', clock_timestamp()"
+    " FROM e CROSS JOIN unnest(CAST(? AS bigint[])) WITH ORDINALITY AS d(destination_hash, ordinal) RETURNING id"
+)
+_PG_MANY: Final = _pg_insert_many(
+    _pg_unnest("partition_no, key_hash, destination_count", "smallint", "bigint", "integer"),
+    f"{_INSERT_READY}SELECT g.partition_no, e.id, d.destination_no, g.key_hash FROM e JOIN g ON g.event_id = e.event_id"
+    " CROSS JOIN LATERAL generate_series(0, g.destination_count - 1) AS d(destination_no)",
+)
+# The destination hashes are passed as comma-separated text, because nested arrays must all have the same length.
+_PG_MANY_SCHEDULED: Final = _pg_insert_many(
+    _pg_unnest("partition_no, key_hash, due, hashes", "smallint", "bigint", "timestamptz", "text"),
+    f"{_INSERT_SCHEDULED}SELECT g.partition_no, g.key_hash, e.id, d.ordinal - 1, 'SCHEDULED', g.due, 0,"
+    " d.destination_hash, '', clock_timestamp() FROM e JOIN g ON g.event_id = e.event_id CROSS JOIN LATERAL"
+    " unnest(CAST(string_to_array(g.hashes, ',') AS bigint[])) WITH ORDINALITY AS d(destination_hash, ordinal)",
+)
+_PG_INSERT_LOG_ONLY: Final = f"INSERT INTO outbox_event ({COLUMNS}, log_key_hash, recorded_at)"
+_PG_ONE_LOG_ONLY: Final = (
+    f"{_PG_INSERT_LOG_ONLY} SELECT {', '.join(f'CAST(? AS {name})' for name in (*_PG_EVENT_TYPES, 'bigint'))},"
+    " clock_timestamp() WHERE {}"
+)
+_PG_MANY_LOG_ONLY: Final = (
+    f"{_PG_INSERT_LOG_ONLY} SELECT {COLUMNS}, log_key_hash, clock_timestamp()"
+    f" FROM {_pg_unnest('log_key_hash', 'bigint')} WHERE {{}} ORDER BY ordinal"
+)
+
+
+def _insert_postgres(executor: Executor, rows: Sequence[Row]) -> list[int]:
+    if len(rows) > 1:
+        return _insert_postgres_many(executor, rows)
+    message, more, destination_count, key_hash, partition_no, schedule = rows[0]
+    parameters = (*message, more, partition_no, key_hash)
+    if schedule is not None:
+        result = executor.fetch_all(_PG_ONE_SCHEDULED, (*parameters, schedule.due, list(schedule.destination_hashes)))
+    elif destination_count == 1:
+        result = executor.fetch_all(_PG_ONE_DESTINATION, parameters)
+    else:
+        result = executor.fetch_all(_PG_SEVERAL_DESTINATIONS, (*parameters, destination_count))
+    return [result[0][0]]
+
+
+def _insert_postgres_many(executor: Executor, rows: Sequence[Row]) -> list[int]:
+    values: list[tuple[object, ...]] = []
+    for message, more, destination_count, key_hash, partition_no, schedule in rows:
+        if schedule is None:
+            values.append((*message, more, partition_no, key_hash, destination_count))
+        else:
+            hashes = ",".join(map(str, schedule.destination_hashes))
+            values.append((*message, more, partition_no, key_hash, schedule.due, hashes))
+    sql = _PG_MANY if rows[0].schedule is None else _PG_MANY_SCHEDULED
+    return _order_row_ids(rows, executor.fetch_all(sql, _as_arrays(values)))
+
+
+def _as_arrays(values: Sequence[Sequence[object]]) -> list[list[object]]:
+    """Transpose rows of values into one list for each column."""
+    return [list(column) for column in zip(*values, strict=True)]
+
+
+# MySQL and SQLite, which insert the events and the deliveries in separate statements
+
+_MYSQL_STATEMENT_BYTES: Final = 1_048_576  # Below every default of max_allowed_packet (4 MiB in MySQL 5.7).
+_MYSQL_STATEMENT_ROWS: Final = 1_000  # A longer IN list can exceed range_optimizer_max_mem_size and cause a scan.
+
+_MYSQL_INSERT_EVENT: Final = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES "
+_MYSQL_INSERT_LOG_ONLY: Final = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at, log_key_hash) VALUES "
+_MYSQL_EVENT_VALUES: Final = f"({PLACEHOLDERS}, {MYSQL.now})"
+_MYSQL_EVENT_VALUES_HEX: Final = f"({', '.join(['?'] * 9 + ['UNHEX(?)'] + ['?'] * 3)}, {MYSQL.now})"
+_MYSQL_SCHEDULED_VALUES: Final = _SCHEDULED_VALUES.format(now=MYSQL.now)
+
+_SQLITE_INSERT_EVENT: Final = f"INSERT INTO outbox_event ({COLUMNS}, recorded_at) VALUES ({PLACEHOLDERS}, {SQLITE.now})"
+_SQLITE_INSERT_READY: Final = f"{_INSERT_READY}VALUES {_READY_VALUES}"
+_SQLITE_INSERT_SCHEDULED: Final = f"{_INSERT_SCHEDULED}VALUES {_SCHEDULED_VALUES.format(now=SQLITE.now)}"
+
+
+def _insert_mysql(executor: Executor, rows: Sequence[Row]) -> list[int]:
+    if len(rows) == 1:
+        # LAST_INSERT_ID() is not safe. Another task or an audit listener may use the connection between the inserts.
+        row_ids = [_insert_mysql_events(executor, rows) or _read_row_ids(executor, rows)[0]]
+        _insert_mysql_deliveries(executor, rows, row_ids)
+        return row_ids
+    row_ids = []
+    for chunk in _split_for_mysql(rows):
+        _insert_mysql_events(executor, chunk)
+        chunk_ids = _read_row_ids(executor, chunk)
+        _insert_mysql_deliveries(executor, chunk, chunk_ids)
+        row_ids += chunk_ids
+    return row_ids
+
+
+def _insert_mysql_events(executor: Executor, rows: Sequence[Row], *, log_only: bool = False) -> int:
+    """Insert the events with one statement, and return the first row ID."""
+    parameters: list[object] = []
+    for row in rows:
+        event = _event_parameters(row, MYSQL)
+        if executor.bytes_as_hex:
+            event[_PAYLOAD_INDEX] = row.message.payload.hex()
+        if log_only:
+            event.append(row.key_hash)
+        parameters += event
+    sql, values = _MYSQL_INSERT_EVENT, _MYSQL_EVENT_VALUES_HEX if executor.bytes_as_hex else _MYSQL_EVENT_VALUES
+    if log_only:
+        sql, values = _MYSQL_INSERT_LOG_ONLY, f"{values[:-1]}, ?)"
+    return executor.execute_insert(sql + ", ".join([values] * len(rows)), parameters)
+
+
+def _insert_mysql_deliveries(executor: Executor, rows: Sequence[Row], row_ids: Sequence[int]) -> None:
+    if rows[0].schedule is None:
+        sql, values, deliveries = _INSERT_READY, _READY_VALUES, _ready_parameters(rows, row_ids)
+    else:
+        sql, values = _INSERT_SCHEDULED, _MYSQL_SCHEDULED_VALUES
+        deliveries = _scheduled_parameters(rows, row_ids, MYSQL)
+    parameters = [value for delivery in deliveries for value in delivery]
+    executor.execute_insert(f"{sql}VALUES {', '.join([values] * len(deliveries))}", parameters)
+
+
+def _split_for_mysql(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
+    """Split the rows so that no statement exceeds ``max_allowed_packet``. A very large event gets its own statement."""
+    return chunked_by_weight(rows, _MYSQL_STATEMENT_ROWS, _estimate_escaped_size, _MYSQL_STATEMENT_BYTES)
+
+
+def _estimate_escaped_size(row: Row) -> int:
+    return 2 * len(row.message.payload) + 4 * len(row.message.headers or "") + 500
+
+
+def _insert_sqlite(executor: Executor, rows: Sequence[Row]) -> list[int]:
+    """Insert row by row. SQLite has no network round trips that larger statements would save."""
+    if len(rows) == 1 and rows[0].destination_count == 1:
+        row_ids = [executor.execute_insert(_SQLITE_INSERT_EVENT, _event_parameters(rows[0], SQLITE))]
+    else:
+        executor.execute_many(_SQLITE_INSERT_EVENT, [_event_parameters(row, SQLITE) for row in rows])
+        row_ids = [row_id for chunk in chunked(rows, _IDS_PER_QUERY) for row_id in _read_row_ids(executor, chunk)]
+    if rows[0].schedule is None:
+        sql, deliveries = _SQLITE_INSERT_READY, _ready_parameters(rows, row_ids)
+    else:
+        sql, deliveries = _SQLITE_INSERT_SCHEDULED, _scheduled_parameters(rows, row_ids, SQLITE)
+    if len(deliveries) == 1:
+        executor.execute_insert(sql, deliveries[0])
+    else:
+        executor.execute_many(sql, deliveries)
+    return row_ids
+
+
+def _read_row_ids(executor: Executor, rows: Sequence[Row]) -> list[int]:
+    """Look up the row IDs of events that this transaction inserted.
+
+    A plain SELECT takes no locks, whereas ``INSERT ... SELECT`` would take next-key locks under MySQL's REPEATABLE
+    READ. The IDs cannot be calculated, because they are not consecutive with ``auto_increment_increment`` or Galera.
+    """
+    return _order_row_ids(rows, _select_by_event_id(executor, "event_id, id", [row.message.event_id for row in rows]))
+
+
+def _event_parameters(row: Row, dialect: Dialect) -> list[object]:
+    parameters: list[object] = [*row.message, row.more_destinations]
+    parameters[_OCCURRED_AT_INDEX] = dialect.timestamp_parameter(row.message.occurred_at)
+    return parameters
+
+
+def _ready_parameters(rows: Sequence[Row], row_ids: Sequence[int]) -> list[tuple[object, ...]]:
+    return [
+        (row.partition_no, row_id, destination_no, row.key_hash)
+        for row, row_id in zip(rows, row_ids, strict=True)
+        for destination_no in range(row.destination_count)
+    ]
+
+
+def _scheduled_parameters(rows: Sequence[Row], row_ids: Sequence[int], dialect: Dialect) -> list[tuple[object, ...]]:
+    return [
+        (row.partition_no, row.key_hash, row_id, number, dialect.timestamp_parameter(row.schedule.due), name_hash)
+        for row, row_id in zip(rows, row_ids, strict=True)
+        if row.schedule is not None
+        for number, name_hash in enumerate(row.schedule.destination_hashes)
+    ]
+
+
+_INSERT_FUNCTIONS: Final = {
+    "postgresql": _insert_postgres,
+    "mysql": _insert_mysql,
+    "mariadb": _insert_mysql,
+    "sqlite": _insert_sqlite,
+}

@@ -1,10 +1,11 @@
-"""Writing events the way the outbox's mode says, which may change while the application runs.
+"""Decide whether new events get ready rows or are log-only, while an operator may be changing the outbox's mode.
 
-Ready rows are right in every mode. An event alone is right only while somebody will read the log, so that permission
-is a lease: it is checked *after* the insert, and the way back to polling waits until every lease has ended.
+Ready rows are correct in every mode. A log-only event is only published if the transaction log is still being read. So
+a writer treats a log-only mode like a lease: it caches the mode for ``modes.CACHE_SECONDS`` and checks it again *after*
+the insert. The switch back to polling waits until all those caches have expired.
 
-On PostgreSQL the search path may lead each statement to another tenant's outbox, in another mode. So there the
-statement that writes an event alone looks at the mode beside its own table, too.
+On PostgreSQL, the ``search_path`` may send each statement to a different tenant's outbox, in a different mode. So there
+the log-only INSERT also checks the mode itself.
 """
 
 from __future__ import annotations
@@ -14,90 +15,109 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from pillarbox.db import modes
+from pillarbox.db.dialects import POSTGRES, SQLITE, dialect_of
 from pillarbox.errors import UnsupportedWithDebeziumError
-from pillarbox.outbox.sql.alone import make_ready, write_alone
-from pillarbox.outbox.sql.insert import Executor, Row, insert_with
+from pillarbox.outbox.sql.insert import Executor, Row, add_ready_rows, insert_log_only, insert_with
 
 MODE_REFRESH_INTERVAL: Final = 60.0
-"""Seconds between two looks at the mode while it is polling."""
+"""How long a mode with ready rows is cached, in seconds."""
 
-_MODE: Final = "SELECT mode FROM outbox_meta WHERE singleton = 1"
-_MODE_LOCKED: Final = f"{_MODE} LOCK IN SHARE MODE"  # sees past the snapshot
-_AGE: Final = (
+_SELECT_MODE: Final = "SELECT mode FROM outbox_meta WHERE singleton = 1"
+_MYSQL_SELECT_LATEST_MODE: Final = f"{_SELECT_MODE} LOCK IN SHARE MODE"  # A locking read bypasses the snapshot.
+_PG_SNAPSHOT_AGE: Final = (
     "CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 0"
     " ELSE EXTRACT(EPOCH FROM clock_timestamp() - transaction_timestamp()) END"
 )
-_MODE_AND_AGE: Final = f"SELECT mode, {_AGE} FROM outbox_meta WHERE singleton = 1"
+_PG_SELECT_MODE_AND_AGE: Final = f"SELECT mode, {_PG_SNAPSHOT_AGE} FROM outbox_meta WHERE singleton = 1"
 
 
 class Writer:
-    """For one outbox, and any number of threads. ``mode`` is what a first look has found."""
+    """Inserts events into one outbox as its current mode requires. It is thread-safe.
+
+    Args:
+        dialect_name: The name of the SQLAlchemy dialect.
+        mode: The mode that the caller last read. A log-only mode is read again before it is used.
+        monotonic: The clock for the cached mode.
+    """
 
     def __init__(self, dialect_name: str, mode: str, monotonic: Callable[[], float] = time.monotonic) -> None:
-        self._dialect = dialect_name
+        self._dialect = dialect_of(dialect_name)
         self._monotonic = monotonic
-        self._known = (mode, float("-inf") if mode in modes.LOG_ONLY else monotonic() + MODE_REFRESH_INTERVAL)
+        # The mode and its expiry time are one tuple, so that threads replace both at once.
+        self._cache = (mode, float("-inf") if mode in modes.LOG_ONLY else monotonic() + MODE_REFRESH_INTERVAL)
 
-    def write(self, execute: Executor, rows: Sequence[Row], before: str, ask: Executor | None = None) -> str:
-        """Insert the rows; returns the mode, which is ``before`` for the transaction's next events.
+    def write(
+        self, executor: Executor, rows: Sequence[Row], transaction_mode: str, mode_reader: Executor | None = None
+    ) -> str:
+        """Insert the rows, and return the ``transaction_mode`` for the next call in the same transaction.
 
-        A transaction that has an event alone goes on that way: a ready row behind it could be sent first. The way back
-        waits for its end. ``ask`` runs the questions, if another executor is to.
+        Once a transaction has a log-only event, its later events are log-only too. A later event with a ready row could
+        be published first. The switch back to polling waits for such a transaction to end.
+
+        Args:
+            executor: Runs the inserts.
+            rows: The events.
+            transaction_mode: The result of the previous call in this transaction, or ``modes.POLLING``.
+            mode_reader: Runs the queries for the mode. Defaults to ``executor``.
         """
-        if self._dialect != "sqlite" and any(row.later or row.more_destinations for row in rows):
-            self._check_for_relay(ask or execute)
-        if not rows or rows[0].later is not None or self._dialect == "sqlite":
-            insert_with(execute, self._dialect, rows, before)
-            return before
-        if before in modes.LOG_ONLY:
-            self._go_on(execute, rows, ask or execute)
-            return before
-        mode = self._mode(ask or execute)
-        if mode not in modes.LOG_ONLY or not self._begin(execute, rows, mode):
-            insert_with(execute, self._dialect, rows)
+        mode_reader = mode_reader or executor
+        has_log = self._dialect is not SQLITE
+        if has_log and any(row.schedule or row.more_destinations for row in rows):
+            self._reject_if_debezium(mode_reader)
+        if not rows or rows[0].schedule is not None or not has_log:
+            insert_with(executor, self._dialect.name, rows, transaction_mode)
+            return transaction_mode
+        if transaction_mode in modes.LOG_ONLY:
+            self._continue_log_only(executor, rows, mode_reader)
+            return transaction_mode
+        mode = self._get_mode(mode_reader)
+        if mode not in modes.LOG_ONLY or not self._start_log_only(executor, rows, mode):
+            insert_with(executor, self._dialect.name, rows)
             return modes.POLLING
-        if self._mode(ask or execute) == mode:
+        if self._get_mode(mode_reader) == mode:
             return mode
-        make_ready(execute, rows)
+        add_ready_rows(executor, rows)
         return modes.POLLING
 
-    def _check_for_relay(self, execute: Executor) -> None:
-        self._mode(execute)
-        if self._known[0] == modes.CDC:
+    def _reject_if_debezium(self, executor: Executor) -> None:
+        self._get_mode(executor)
+        if self._cache[0] == modes.CDC:
             raise UnsupportedWithDebeziumError(
-                "Debezium sends this outbox: it knows neither available_at nor several destinations."
+                "Debezium publishes this outbox, and it supports neither available_at nor several destinations."
             )
 
-    def _begin(self, execute: Executor, rows: Sequence[Row], mode: str) -> bool:
-        """Write a transaction's first events alone; False if this outbox may be in another mode."""
-        is_so = f"({_MODE}) = '{mode}' AND {_AGE} < {modes.CACHE_SECONDS}"
-        return write_alone(execute, self._dialect, rows, is_so)
+    def _start_log_only(self, executor: Executor, rows: Sequence[Row], mode: str) -> bool:
+        """Insert a transaction's first log-only events. Insert nothing and return False if the mode may differ."""
+        mode_is_current = f"({_SELECT_MODE}) = '{mode}' AND {_PG_SNAPSHOT_AGE} < {modes.CACHE_SECONDS}"
+        return insert_log_only(executor, self._dialect.name, rows, mode_is_current)
 
-    def _go_on(self, execute: Executor, rows: Sequence[Row], ask: Executor) -> None:
-        if not write_alone(execute, self._dialect, rows, f"({_MODE}) <> '{modes.POLLING}'"):
-            insert_with(execute, self._dialect, rows)
-        elif self._dialect != "postgresql" and self._mode(ask) not in modes.LOG_ONLY:
-            # The way back waits for the earlier rows, unless a savepoint has taken them back; then for this lock.
-            found = ask.returned(_MODE_LOCKED, ())
-            if not found or found[0][0] == modes.POLLING:
-                make_ready(execute, rows)
+    def _continue_log_only(self, executor: Executor, rows: Sequence[Row], mode_reader: Executor) -> None:
+        if not insert_log_only(executor, self._dialect.name, rows, f"({_SELECT_MODE}) <> '{modes.POLLING}'"):
+            insert_with(executor, self._dialect.name, rows)
+        elif self._dialect is not POSTGRES and self._get_mode(mode_reader) not in modes.LOG_ONLY:
+            # The switch to polling waits for this transaction's earlier events. If those were rolled back to a
+            # savepoint, the switch has either finished or will now wait for this lock.
+            latest = mode_reader.fetch_all(_MYSQL_SELECT_LATEST_MODE, ())
+            if not latest or latest[0][0] == modes.POLLING:
+                add_ready_rows(executor, rows)
 
-    def _mode(self, execute: Executor) -> str:
-        mode, until = self._known
+    def _get_mode(self, executor: Executor) -> str:
+        """Return the cached mode, refreshing it if necessary. Return ``modes.POLLING`` if the snapshot is too old."""
+        mode, expires_at = self._cache
         now = self._monotonic()
-        if now < until:
+        if now < expires_at:
             return mode
-        mode, age = self._ask(execute)
-        until = now - age + modes.CACHE_SECONDS if mode in modes.LOG_ONLY else now + MODE_REFRESH_INTERVAL
-        self._known = (mode, until)
-        return mode if now < until else modes.POLLING
+        mode, age = self._query_mode(executor)
+        expires_at = now - age + modes.CACHE_SECONDS if mode in modes.LOG_ONLY else now + MODE_REFRESH_INTERVAL
+        self._cache = (mode, expires_at)
+        return mode if now < expires_at else modes.POLLING
 
-    def _ask(self, execute: Executor) -> tuple[str, float]:
-        """The mode, and how many seconds old that answer may be: the caller's snapshot may be an old one."""
-        if self._dialect == "postgresql":
-            found = execute.returned(_MODE_AND_AGE, ())
-            return (found[0][0], float(found[0][1])) if found else (modes.POLLING, 0.0)
-        found = execute.returned(_MODE, ())
-        if found and found[0][0] in modes.LOG_ONLY:
-            found = execute.returned(_MODE_LOCKED, ())
-        return found[0][0] if found else modes.POLLING, 0.0
+    def _query_mode(self, executor: Executor) -> tuple[str, float]:
+        """Return the mode, and the age in seconds of the snapshot that it was read from."""
+        if self._dialect is POSTGRES:
+            result = executor.fetch_all(_PG_SELECT_MODE_AND_AGE, ())
+            return (result[0][0], float(result[0][1])) if result else (modes.POLLING, 0.0)
+        result = executor.fetch_all(_SELECT_MODE, ())
+        if result and result[0][0] in modes.LOG_ONLY:
+            result = executor.fetch_all(_MYSQL_SELECT_LATEST_MODE, ())
+        return result[0][0] if result else modes.POLLING, 0.0

@@ -355,7 +355,7 @@ def _database(
     engine: Engine, pause: Callable[[float], None], check: Check | None = None, last_words: LastWords | None = None
 ) -> Database:
     """SQLite keeps no connection: its reads cost no round trip, and its transactions have kinds of their own."""
-    rules = Transactions(engine, pause=pause)
+    rules = Transactions(engine, sleep=pause)
     return rules if engine.dialect.name == "sqlite" else KeptConnection(engine, rules, check, last_words)
 
 

@@ -52,7 +52,7 @@ def test_a_lock_conflict_runs_the_transaction_again(impatient: Engine, holder: C
         pauses.append(seconds)
         holder.commit()
 
-    Transactions(impatient, pause=pause).write(touch)
+    Transactions(impatient, sleep=pause).write(touch)
     assert len(pauses) == 1
     with impatient.connect() as connection:
         assert connection.exec_driver_sql("SELECT attempts FROM outbox_ready").scalar() == 2
@@ -62,7 +62,7 @@ def test_a_lock_conflict_runs_the_transaction_again(impatient: Engine, holder: C
 def test_a_lock_conflict_that_stays_ends_as_an_error_with_a_fix(impatient: Engine, holder: Connection) -> None:
     pauses: list[float] = []
     with pytest.raises(DatabaseBusyError, match="lock") as caught:
-        Transactions(impatient, tries=2, pause=pauses.append, chance=lambda: 0.5).write(touch)
+        Transactions(impatient, tries=2, sleep=pauses.append, jitter=lambda: 0.5).write(touch)
     assert pauses == [0.01]
     assert isinstance(caught.value, DatabaseUnavailableError)
 
@@ -124,5 +124,5 @@ def test_a_server_that_is_away_is_reported_at_once_and_used_again_when_it_is_bac
         outage = relay_engine(outbox.engine.url.set(port=1))
     pauses: list[float] = []
     with pytest.raises(DatabaseUnavailableError):
-        Transactions(outage, pause=pauses.append).read(lambda connection: None)
+        Transactions(outage, sleep=pauses.append).read(lambda connection: None)
     assert len(pauses) == 1
