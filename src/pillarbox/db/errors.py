@@ -1,6 +1,7 @@
-"""What a database error means: try again, wait for the server, or stop because something is wrong.
+"""Classify the errors of database drivers, and translate them to Pillarbox's exceptions without revealing passwords.
 
-The drivers' own codes decide, never their wording, except where there is no code (PostgreSQL's refusals at connect).
+Errors are classified by their code. The message is used only where there is no specific code, such as when PostgreSQL
+rejects a connection.
 """
 
 from __future__ import annotations
@@ -27,20 +28,20 @@ from pillarbox.masking import MASK, mask_url, mask_whole_url
 
 
 class ErrorKind(Enum):
-    """The classes of database errors that make a difference to us."""
+    """The kinds of database errors that Pillarbox handles differently."""
 
-    LOCK_CONFLICT = "a lock conflict: the transaction was undone and may be run again"
-    UNAVAILABLE = "the connection or the server is gone, or the server has no room"
-    READ_ONLY = "this server does not take writes: a replica, or a failover is under way"
-    ACCESS_DENIED = "user, password or permission"
-    NO_DATABASE = "the URL names a database that does not exist"
-    NO_TABLE = "the tables are not there"
-    NO_COLUMN = "the tables are of another schema version"
-    SERVER_SETTING = "a setting of the server makes it refuse our statements"
-    UNKNOWN = "none of these: an application sees it as it is, a relay waits for its end"
+    LOCK_CONFLICT = "a deadlock, lock timeout or serialization failure, after which the transaction can be retried"
+    UNAVAILABLE = "the connection was lost, or the server is down or out of resources"
+    READ_ONLY = "the server is a replica, or a failover is in progress"
+    ACCESS_DENIED = "the user or password is wrong, or a privilege is missing"
+    NO_DATABASE = "the database in the URL does not exist"
+    NO_TABLE = "a table does not exist"
+    NO_COLUMN = "a column does not exist, so the tables have a different schema version"
+    SERVER_SETTING = "a server setting prevents Pillarbox's statements"
+    UNKNOWN = "any other error; an application receives it unchanged, and a relay retries"
 
 
-_MYSQL: Final = {
+_MYSQL_CODES: Final = {
     **dict.fromkeys((1205, 1213, 1020, 1614, 3101, 3572), ErrorKind.LOCK_CONFLICT),
     **dict.fromkeys((1290, 1792, 1836), ErrorKind.READ_ONLY),
     **dict.fromkeys(
@@ -50,18 +51,19 @@ _MYSQL: Final = {
     1665: ErrorKind.SERVER_SETTING,  # binlog_format STATEMENT with READ COMMITTED
     1146: ErrorKind.NO_TABLE,
     1054: ErrorKind.NO_COLUMN,
-    # Full disk or memory, too many connections, shutting down, time limit of a statement, cluster not ready.
+    # The disk or memory is full, there are too many connections, the server is shutting down or its cluster is not
+    # ready, a statement timed out, or the network failed.
     **dict.fromkeys((3, 1021, 1037, 1038, 1040, 1041, 1047, 1053, 1077, 1114, 1129, 1135, 1152), ErrorKind.UNAVAILABLE),
     **dict.fromkeys(
         (1158, 1159, 1160, 1161, 1180, 1184, 1203, 1226, 1317, 1927, 1969, 3024, 3032, 4031), ErrorKind.UNAVAILABLE
     ),
     **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2014, 2026, 2045, 2055), ErrorKind.UNAVAILABLE),
-    **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL: no server behind it, or none in time
+    **dict.fromkeys((9001, 9002, 9006), ErrorKind.UNAVAILABLE),  # ProxySQL could not reach a backend server.
 }
 _MYSQL_CLIENT_ERRORS: Final = range(2000, 3000)
-_MYSQL_FULL: Final = (3, 1021, 1114)
-_POSTGRES_FULL: Final = "53100"
-_POSTGRES: Final = {
+_MYSQL_DISK_FULL: Final = (3, 1021, 1114)
+_POSTGRES_DISK_FULL: Final = "53100"
+_POSTGRES_CODES: Final = {
     **dict.fromkeys(("40001", "40P01", "55P03"), ErrorKind.LOCK_CONFLICT),
     "25006": ErrorKind.READ_ONLY,
     **dict.fromkeys(("28000", "28P01", "42501"), ErrorKind.ACCESS_DENIED),
@@ -70,27 +72,28 @@ _POSTGRES: Final = {
     "42703": ErrorKind.NO_COLUMN,
     "25P03": ErrorKind.UNAVAILABLE,
 }
-_PREPARED_ELSEWHERE: Final = ("26000", "42P05")
-"""PostgreSQL knows no prepared statement of this name, or has another one."""
-_POSTGRES_LOST_CLASSES: Final = ("08", "53", "57", "58")
-_SQLITE: Final = {
+_PREPARED_STATEMENT_ERRORS: Final = ("26000", "42P05")
+"""PostgreSQL's codes for a prepared statement that does not exist, or already exists."""
+_POSTGRES_UNAVAILABLE_CLASSES: Final = ("08", "53", "57", "58")
+_SQLITE_CODES: Final = {
     **dict.fromkeys((5, 6), ErrorKind.LOCK_CONFLICT),
     **dict.fromkeys((3, 8, 23), ErrorKind.ACCESS_DENIED),
     **dict.fromkeys((10, 11, 13, 14, 26), ErrorKind.UNAVAILABLE),
 }
-_REFUSED_AT_CONNECT: Final = re.compile(
+_ACCESS_DENIED_MESSAGE: Final = re.compile(
     r"authentication failed|no password supplied|no pg_hba\.conf entry|role .{1,200} does not exist|permission denied"
     r"|not permitted to log in",
     re.I,
 )
-_NO_DATABASE_AT_CONNECT: Final = re.compile(r"database .{1,200} does not exist", re.I)
-_OPTION_AS_PASSWORD: Final = re.compile(r"[0-9]{1,5}(?:/[^?]*+)?\?[^=]*+=")  # from user@host:5432/db?password=a@b
+_NO_DATABASE_MESSAGE: Final = re.compile(r"database .{1,200} does not exist", re.I)
+_OPTION_AS_PASSWORD: Final = re.compile(r"[0-9]{1,5}(?:/[^?]*+)?\?[^=]*+=")
+"""Matches what SQLAlchemy mistakes for the password in ``user@host:5432/db?password=a@b``."""
 
-_PREPARE_NOTHING: Final = (
-    "A pooler gives each transaction another connection, where this engine's prepared statements are not: give the URL"
-    " instead of the engine, or make the engine as docs/in-the-field.md says about PgBouncer."
+_POOLER_ADVICE: Final = (
+    "A pooler runs each transaction in a different session, which does not have this engine's prepared statements. Pass"
+    " the URL instead of the engine, or configure the engine for PgBouncer as described in docs/in-the-field.md."
 )
-_INSTALL: Final = {
+_INSTALL_COMMANDS: Final = {
     "pymysql": "pip install 'pillarbox[mysql]'",
     "psycopg": "pip install 'pillarbox[postgres]'",
     "cryptography": "pip install 'PyMySQL[rsa]'",
@@ -98,113 +101,114 @@ _INSTALL: Final = {
 
 
 def classify_error(error: BaseException) -> ErrorKind:
-    """The class of an error that SQLAlchemy or a driver raised."""
+    """Return the kind of an error that SQLAlchemy or a driver raised."""
     if isinstance(error, (exc.TimeoutError, OSError)):
         return ErrorKind.UNAVAILABLE
     if isinstance(error, exc.DBAPIError):
         if error.connection_invalidated:
             return ErrorKind.UNAVAILABLE
         return classify_error(error.orig) if error.orig is not None else ErrorKind.UNKNOWN
-    return _fault_of_driver(error)
+    return _classify_driver_error(error)
 
 
 def rejects_all_writes(error: BaseException) -> bool:
-    """True when the server is read-only or its disk is full: whoever writes next is refused, too."""
+    """Return True if the error shows that the server is read-only or its disk is full."""
     if not isinstance(error, exc.DBAPIError) or error.orig is None:
         return False
     state = getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None)
     code = error.orig.args[0] if error.orig.args else None
-    return classify_error(error) is ErrorKind.READ_ONLY or code in _MYSQL_FULL or state == _POSTGRES_FULL
+    return classify_error(error) is ErrorKind.READ_ONLY or code in _MYSQL_DISK_FULL or state == _POSTGRES_DISK_FULL
 
 
-def _fault_of_driver(error: BaseException) -> ErrorKind:
-    if error.args and isinstance(error.args[0], int):  # before sqlstate, which PyMySQL has, too, and which says less
-        return _MYSQL.get(error.args[0], ErrorKind.UNKNOWN)
+def _classify_driver_error(error: BaseException) -> ErrorKind:
+    if error.args and isinstance(error.args[0], int):  # PyMySQL also has a sqlstate, but its number is more specific.
+        return _MYSQL_CODES.get(error.args[0], ErrorKind.UNKNOWN)
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if isinstance(state, str):
-        return _POSTGRES.get(state) or (
-            ErrorKind.UNAVAILABLE if state[:2] in _POSTGRES_LOST_CLASSES else ErrorKind.UNKNOWN
+        return _POSTGRES_CODES.get(state) or (
+            ErrorKind.UNAVAILABLE if state[:2] in _POSTGRES_UNAVAILABLE_CLASSES else ErrorKind.UNKNOWN
         )
     code = getattr(error, "sqlite_errorcode", None)
     if isinstance(code, int):
-        return _SQLITE.get(code & 0xFF) or _sqlite_by_text(str(error))
-    return _without_code(error)
+        return _SQLITE_CODES.get(code & 0xFF) or _classify_sqlite_message(str(error))
+    return _classify_without_code(error)
 
 
-def _sqlite_by_text(text: str) -> ErrorKind:
-    # SQLite has one code, 1, for everything that is wrong with a statement.
+def _classify_sqlite_message(text: str) -> ErrorKind:
+    # SQLite uses the code 1 for every invalid statement.
     if text.startswith("no such table"):
         return ErrorKind.NO_TABLE
     return ErrorKind.NO_COLUMN if "no such column" in text or "has no column named" in text else ErrorKind.UNKNOWN
 
 
-def _without_code(error: BaseException) -> ErrorKind:
-    # PyMySQL's InternalError without a code: what came from the server is not its protocol, the connection broke off.
+def _classify_without_code(error: BaseException) -> ErrorKind:
+    # PyMySQL raises InternalError without a code when a connection breaks in the middle of a packet.
     if type(error).__name__ not in {"OperationalError", "ConnectionTimeout", "InterfaceError", "InternalError"}:
         return ErrorKind.UNKNOWN
     text = str(error)
-    if _NO_DATABASE_AT_CONNECT.search(text):
+    if _NO_DATABASE_MESSAGE.search(text):
         return ErrorKind.NO_DATABASE
-    return ErrorKind.ACCESS_DENIED if _REFUSED_AT_CONNECT.search(text) else ErrorKind.UNAVAILABLE
+    return ErrorKind.ACCESS_DENIED if _ACCESS_DENIED_MESSAGE.search(text) else ErrorKind.UNAVAILABLE
 
 
 def translate_error(error: BaseException, url: str | URL) -> PillarboxError:
-    """The sentence for a user about an error met while using the database at ``url``; passwords are masked.
+    """Return the Pillarbox exception for an error that occurred while using the database at ``url``.
 
-    InvalidUrlError (PB-002), MissingDependencyError (PB-003), or a DatabaseUnavailableError (PB-004): TablesMissingError (PB-006), SchemaMismatchError
-    (PB-007), AccessDeniedError (PB-008), DatabaseBusyError (PB-031) and StatementRejectedError (PB-157) are kinds of it.
+    The result is an InvalidUrlError (PB-002), a MissingDependencyError (PB-003), or a DatabaseUnavailableError (PB-004)
+    or one of its subclasses. Its message does not contain the password.
     """
     if isinstance(error, PillarboxError):
         return error
-    where, reason = mask_database_url(url), server_message(error, url)
+    safe_url, reason = mask_database_url(url), server_message(error, url)
     if isinstance(error, ImportError):
-        return missing_driver(error.name or "", where)
+        return missing_driver(error.name or "", safe_url)
     if isinstance(error, RuntimeError) and "cryptography" in str(error):
-        return missing_driver("cryptography", where)
+        return missing_driver("cryptography", safe_url)
     if isinstance(error, (exc.ArgumentError, exc.NoSuchModuleError, ValueError)):
-        return InvalidUrlError(f"The database URL {where} cannot be used: {reason}.")
+        return InvalidUrlError(f"The database URL {safe_url} cannot be used: {reason}.")
     match classify_error(error):
         case ErrorKind.LOCK_CONFLICT:
-            return DatabaseBusyError(f"{where} refused the transaction because of a lock conflict: {reason}.")
+            return DatabaseBusyError(f"{safe_url} refused the transaction because of a lock conflict: {reason}.")
         case ErrorKind.ACCESS_DENIED:
-            return AccessDeniedError(f"{where} refused access: {reason}.", fix=_hidden(url))
+            return AccessDeniedError(f"{safe_url} refused access: {reason}.", fix=_masked_password_advice(url))
         case ErrorKind.NO_DATABASE:
             return TablesMissingError(
-                f"The database of {where} does not exist: {reason}.", fix="Create it, or correct the URL's last part."
+                f"The database of {safe_url} does not exist: {reason}.",
+                fix="Create it, or correct the database name in the URL.",
             )
         case ErrorKind.NO_TABLE:
-            return TablesMissingError(f"{where} has no Pillarbox tables: {reason}.")
+            return TablesMissingError(f"{safe_url} has no Pillarbox tables: {reason}.")
         case ErrorKind.NO_COLUMN:
-            return SchemaMismatchError(f"The tables of {where} are of another version: {reason}.")
+            return SchemaMismatchError(f"The tables of {safe_url} have a different schema version: {reason}.")
         case ErrorKind.SERVER_SETTING:
             return DatabaseUnavailableError(
-                f"{where} cannot be used: {reason}.", fix="Set binlog_format to ROW (or MIXED) on the server."
+                f"{safe_url} cannot be used: {reason}.", fix="Set binlog_format to ROW (or MIXED) on the server."
             )
         case ErrorKind.READ_ONLY:
             return DatabaseUnavailableError(
-                f"{where} does not take writes: {reason}.",
-                fix="Point the URL at the primary; after a failover it recovers alone.",
+                f"{safe_url} does not accept writes: {reason}.",
+                fix="Point the URL at the primary. After a failover, relays and consumers recover automatically.",
             )
         case _:
-            return _other_error(error, where, reason)
+            return _translate_other_error(error, safe_url, reason)
 
 
-def _other_error(error: BaseException, where: str, reason: str) -> DatabaseUnavailableError:
+def _translate_other_error(error: BaseException, safe_url: str, reason: str) -> DatabaseUnavailableError:
     """Suggest checking the address only if the server did not answer."""
     code = _server_code(error)
     if code is None:
-        return DatabaseUnavailableError(f"{where} does not answer as it should: {reason}.")
+        return DatabaseUnavailableError(f"{safe_url} does not answer as expected: {reason}.")
     if classify_error(error) is ErrorKind.UNAVAILABLE:
         return DatabaseUnavailableError(
-            f"{where} reported error {code}: {reason}.",
+            f"{safe_url} reported error {code}: {reason}.",
             fix="Resolve the cause that the server names, then try again. Relays and consumers retry automatically.",
         )
     statement = " ".join((getattr(error, "statement", None) or "").split())
-    # Only the beginning: it identifies the statement, and values come later.
+    # The beginning is enough to identify the statement, and it contains no values.
     rejected = f"the statement `{statement[:60]}{'…' if statement[60:] else ''}`" if statement else "a statement"
     return StatementRejectedError(
-        f"{where} rejected {rejected} with error {code}: {reason}.",
-        fix=_PREPARE_NOTHING if code in _PREPARED_ELSEWHERE else None,
+        f"{safe_url} rejected {rejected} with error {code}: {reason}.",
+        fix=_POOLER_ADVICE if code in _PREPARED_STATEMENT_ERRORS else None,
     )
 
 
@@ -219,39 +223,42 @@ def _server_code(error: BaseException) -> int | str | None:
     return next(filter(None, codes), None)
 
 
-def _hidden(url: str | URL) -> str | None:
-    """What to do about a password that SQLAlchemy hid before it came here; None where that was not so."""
+def _masked_password_advice(url: str | URL) -> str | None:
+    """Return advice if the URL's password is SQLAlchemy's mask instead of the real password."""
     if make_url(url).password != MASK:
         return None
     return (
-        f"The password in this URL is {MASK}: str(engine.url) hides it. Give the engine itself, or"
+        f"The password in this URL is {MASK}, because str(engine.url) hides it. Pass the engine itself, or"
         " engine.url.render_as_string(hide_password=False)."
     )
 
 
-def missing_driver(module: str, where: str) -> MissingDependencyError:
-    """The error for a client library that cannot be imported, with the line that installs it."""
-    install = _INSTALL.get(
-        module.split(".")[0].lower(), f"pip install {module}" if module else "install the driver of the URL"
-    )
+def missing_driver(module: str, safe_url: str) -> MissingDependencyError:
+    """Return the error for a driver that cannot be imported, with the command that installs it."""
+    fallback = f"pip install {module}" if module else "Install the driver that the URL names."
     return MissingDependencyError(
-        f"The database driver {module or '?'} for {where} is not installed.", fix=f"{install}"
+        f"The database driver {module or '?'} for {safe_url} is not installed.",
+        fix=_INSTALL_COMMANDS.get(module.split(".")[0].lower(), fallback),
     )
 
 
 def parse_url(url: str | URL) -> URL:
-    """Parse a database URL. Raises InvalidUrlError (PB-002) if that fails, or would take part of a password for the host."""
+    """Parse a database URL.
+
+    Raises:
+        InvalidUrlError: The URL is malformed, or part of its password would be mistaken for the host (PB-002).
+    """
     try:
-        parsed = make_url(url.rstrip() if isinstance(url, str) else url)  # a secret's file ends with a newline
-    except (exc.ArgumentError, ValueError):  # a port that is not a number is a ValueError
+        parsed = make_url(url.rstrip() if isinstance(url, str) else url)  # Secret files often end with a newline.
+    except (exc.ArgumentError, ValueError):  # A port that is not a number is a ValueError.
         # SQLAlchemy's message quotes the text, so it must not appear in a traceback either.
         raise InvalidUrlError(f"The database URL {mask_database_url(url)} cannot be parsed.") from None
     # SQLAlchemy ends the password at the first "@". The driver would look up the rest in DNS and quote it in errors.
-    misplaced = "@" in (parsed.host or "")
+    has_unescaped_at = "@" in (parsed.host or "")
     if isinstance(url, str) and parsed.password is not None:
-        misplaced |= any("@" in part for part in (parsed.database or "", *parsed.query))
-        misplaced |= _OPTION_AS_PASSWORD.match(parsed.password) is not None
-    if misplaced:
+        has_unescaped_at |= any("@" in part for part in (parsed.database or "", *parsed.query))
+        has_unescaped_at |= _OPTION_AS_PASSWORD.match(parsed.password) is not None
+    if has_unescaped_at:
         raise InvalidUrlError(
             f"The database URL {mask_database_url(url)} has an '@' that is not percent-encoded.",
             fix="Write each @ in a password or an option as %40.",
@@ -260,23 +267,22 @@ def parse_url(url: str | URL) -> URL:
 
 
 def mask_database_url(url: str | URL) -> str:
-    """The parts of the URL that are safe to print."""
+    """Return the URL as text that is safe to print."""
     return mask_whole_url(url if isinstance(url, str) else url.render_as_string(hide_password=False))
 
 
 def server_message(error: BaseException, url: str | URL) -> str:
     """Return the message of the server or driver on one line, without the URL's password."""
-    found = error.orig if isinstance(error, exc.DBAPIError) and error.orig is not None else error
-    arguments = found.args
-    text = str(arguments[1]) if len(arguments) > 1 and isinstance(arguments[0], int) else str(found)
-    first = " ".join(text.split()) or type(found).__name__
-    return mask_url(_without_secrets(first, url), 500).rstrip(".")
+    cause = error.orig if isinstance(error, exc.DBAPIError) and error.orig is not None else error
+    message = str(cause.args[1]) if len(cause.args) > 1 and isinstance(cause.args[0], int) else str(cause)
+    single_line = " ".join(message.split()) or type(cause).__name__
+    return mask_url(_mask_password(single_line, url), 500).rstrip(".")
 
 
-def _without_secrets(text: str, url: str | URL) -> str:
+def _mask_password(text: str, url: str | URL) -> str:
     try:
         parsed = make_url(url)
-    except (exc.ArgumentError, ValueError):  # a port that is no number is a ValueError
+    except (exc.ArgumentError, ValueError):  # A port that is not a number is a ValueError.
         return text
     password = parsed.password
     return text.replace(password, MASK) if password and len(password) > 2 and password != parsed.username else text

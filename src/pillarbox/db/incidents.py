@@ -1,4 +1,4 @@
-"""Notes: what relays noticed and what people said. Read by the index (kind, reported_at)."""
+"""Read and write ``outbox_incident``, which records problems that relays detected and how operators responded."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from sqlalchemy import Connection, delete, insert, select, text, update
 from pillarbox.db import clock
 from pillarbox.db.schema import outbox_incident, sanitize_text
 
+# The kinds of incidents
+
 DATABASE_REWOUND: Final = "database-rewound"
-"""Row ids that the database has lost; the subject is the moment from which to reconcile."""
+"""The database lost committed events with these row IDs. The subject is the time from which to reconcile."""
 ORPHANS: Final = "orphans"
-"""Row ids among which there are orphans."""
+"""Some events in this range of row IDs have no ready row, parked row or receipt."""
 SWEPT: Final = "swept"
-"""Up to which row id relays have looked for orphans."""
+"""The row ID up to which relays have searched for orphans."""
 LOG_INCOMPLETE: Final = "log-incomplete"
-"""Row ids among which the log left events out; the subject is their number."""
+"""Some events in this range of row IDs were missing from the transaction log. The subject is their number."""
 BROKER: Final = "broker"
-"""The broker that the outbox publishes to. There is one such note, and this is also its ID."""
+"""The broker that the outbox publishes to. There is only one such row, and this is also its ID."""
 BROKER_CHANGED: Final = "broker-changed"
 """The broker at the recorded address reported a new cluster ID."""
 LOG_RECOVERED: Final = "log-recovered"
-"""A relay replaced a lost log position. The body is the cause, the subject is the number of events it queued."""
+"""A relay replaced a lost log position. The body is the cause, and the subject is the number of events it queued."""
 CDC_SKIPPED: Final = "cdc-skipped"
-"""Row IDs among which `cdc settle` found events that are not in Kafka; the subject is their number."""
+"""`cdc settle` found events in this range of row IDs that are not in Kafka. The subject is their number."""
 ACK: Final = "ack"
-"""Somebody is on the cause that the subject names."""
+"""An operator is working on the cause that the subject names."""
 SETTLED: Final = "settled"
-"""Somebody has dealt with all that there was of the cause that the subject names."""
-
-_C: Final = outbox_incident.c
+"""An operator has resolved all occurrences so far of the cause that the subject names."""
 
 
 class Incident(NamedTuple):
@@ -58,30 +58,38 @@ def write(
     ids: tuple[int, int] = (0, 0),
     incident_id: str | None = None,
 ) -> None:
-    """Add a note; with the ``incident_id`` of one that is there, correct that, which keeps its time."""
+    """Insert an incident. If one with this ``incident_id`` exists, update it instead and keep its time and author.
+
+    Args:
+        connection: A connection in a transaction.
+        kind: One of the constants in this module.
+        by: The relay or operator that reports the incident.
+        subject: A short text whose meaning depends on ``kind``.
+        body: The details.
+        ids: The first and last affected row ID.
+        incident_id: Defaults to a new UUID.
+    """
     values = {
         "subject": sanitize_text(subject)[:255],
         "body": sanitize_text(body),
         "first_id": ids[0],
         "last_id": ids[1],
     }
-    if (
-        incident_id
-        and connection.execute(update(outbox_incident).where(_C.incident_id == incident_id).values(values)).rowcount
-    ):
-        return
-    new = {"incident_id": incident_id or str(uuid4()), "kind": kind, "reported_by": sanitize_text(by)[:255]}
-    connection.execute(insert(outbox_incident).values(reported_at=text(clock.now(connection)), **values, **new))
+    if incident_id:
+        update_existing = update(outbox_incident).where(outbox_incident.c.incident_id == incident_id).values(values)
+        if connection.execute(update_existing).rowcount:
+            return
+    values |= {"incident_id": incident_id or str(uuid4()), "kind": kind, "reported_by": sanitize_text(by)[:255]}
+    connection.execute(insert(outbox_incident).values(reported_at=text(clock.now(connection)), **values))
 
 
 def newest(connection: Connection, kind: str, limit: int = 50) -> list[Incident]:
-    """The newest first."""
-    rows = connection.execute(
-        select(outbox_incident).where(_C.kind == kind).order_by(_C.reported_at.desc()).limit(limit)
-    )
-    return [Incident(*row)._replace(reported_at=clock.aware(row.reported_at)) for row in rows]
+    """Return the most recent incidents of one kind, newest first. This uses the index ``outbox_incident_kind``."""
+    columns = outbox_incident.c
+    query = select(outbox_incident).where(columns.kind == kind).order_by(columns.reported_at.desc()).limit(limit)
+    return [Incident(*row)._replace(reported_at=clock.aware(row.reported_at)) for row in connection.execute(query)]
 
 
 def remove(connection: Connection, incident_id: str) -> None:
-    """It does not hold any more."""
-    connection.execute(delete(outbox_incident).where(_C.incident_id == incident_id))
+    """Delete an incident that no longer applies."""
+    connection.execute(delete(outbox_incident).where(outbox_incident.c.incident_id == incident_id))

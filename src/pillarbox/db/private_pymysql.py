@@ -10,6 +10,6 @@ from typing import Any
 
 
 def set_socket_timeouts(connection: Any, *, read: float, write: float) -> None:
-    """Change the timeouts, in seconds, of an open PyMySQL connection. Connections of other drivers are left unchanged."""
+    """Change the timeouts, in seconds, of an open PyMySQL connection. Other drivers' connections are left unchanged."""
     if hasattr(connection, "_read_timeout"):  # PyMySQL applies both values again for each packet.
         connection._read_timeout, connection._write_timeout = read, write

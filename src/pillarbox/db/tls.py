@@ -1,4 +1,4 @@
-"""TLS options of database connections: each one takes effect, or the connection is refused.
+"""Make sure that every TLS option of a database connection takes effect, or that the connection is refused.
 
 The MySQL drivers spell the options differently and ignore several combinations. PyMySQL, for example, drops ``ssl_ca``
 next to ``ssl_verify_cert``, and aiomysql continues in plain text if the server has no TLS. So the options are read into
@@ -19,6 +19,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, event
 
 from pillarbox.db.credentials import resolve_credentials
+from pillarbox.db.private_sqlalchemy import get_pool_entry
 from pillarbox.errors import ConfigError
 
 MYSQL_MODES: Final = {
@@ -30,16 +31,16 @@ MYSQL_MODES: Final = {
 }
 """MySQL's ``ssl_mode`` for each ``sslmode`` of libpq, from the weakest to the strongest."""
 
-_OPTIONAL: Final = ("disable", "prefer")
-_VALUES: Final = ("ca", "capath", "cert", "key", "password", "cipher")
+_MODES_WITHOUT_REQUIRED_TLS: Final = ("disable", "prefer")
+_TEXT_OPTIONS: Final = ("ca", "capath", "cert", "key", "password", "cipher")
 _SYNONYMS: Final = {
     "key_password": "password",
     "verify_mode": "verify_cert",
     "check_hostname": "verify_identity",
     "verify_server_cert": "verify_identity",
 }
-_YES: Final = ("1", "true", "yes", "on", "required")
-_NO: Final = ("0", "false", "no", "off", "none")
+_TRUE_VALUES: Final = ("1", "true", "yes", "on", "required")
+_FALSE_VALUES: Final = ("0", "false", "no", "off", "none")
 _CLIENT_SSL: Final = 0x800  # a capability flag of MySQL's protocol
 _SSL_CONNECTION_ERROR: Final = 2026  # MySQL's client error code
 _LIBPQ_FILES: Final = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir")
@@ -54,7 +55,12 @@ _LIBPQ_DEFAULTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """``mode`` is an ``sslmode`` of libpq, also for MySQL. ``options`` has the other options by the driver's names."""
+    """The TLS configuration of a connection.
+
+    Attributes:
+        mode: One of libpq's ``sslmode`` values, even for MySQL.
+        options: The other options, with the driver's names.
+    """
 
     mode: str = "prefer"
     options: Mapping[str, Any] = field(default_factory=dict, repr=False)
@@ -69,7 +75,7 @@ def enforce_tls(engine: Engine) -> None:
         event.listen(engine, "do_connect", _prepare_asyncpg if engine.driver == "asyncpg" else _prepare_libpq)
         return
     dialect, connect = engine.dialect, engine.dialect.connect
-    failure = dialect.loaded_dbapi.OperationalError
+    operational_error = dialect.loaded_dbapi.OperationalError
 
     def connect_with_tls(*arguments: Any, **parameters: Any) -> Any:
         tls = read_mysql_tls(parameters, dialect.driver)
@@ -77,87 +83,91 @@ def enforce_tls(engine: Engine) -> None:
         try:
             if dialect.driver == "mysqldb":
                 parameters |= _mysqlclient_arguments(tls, dialect.loaded_dbapi.version_info[0])
-            elif tls.mode not in _OPTIONAL:
-                parameters["ssl"] = _context(tls)
+            elif tls.mode not in _MODES_WITHOUT_REQUIRED_TLS:
+                parameters["ssl"] = _build_ssl_context(tls)
             elif tls.mode == "disable" and dialect.driver == "pymysql":
                 parameters["ssl_disabled"] = True
         except OSError as error:
-            raise failure(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
+            raise operational_error(_SSL_CONNECTION_ERROR, f"The TLS files cannot be read: {error}") from error
         connection = connect(*arguments, **parameters)
-        # asyncmy does not expose the flags. It fails by itself.
-        offered = getattr(dialect.get_driver_connection(connection), "server_capabilities", _CLIENT_SSL) & _CLIENT_SSL
-        if tls.mode not in _OPTIONAL and not offered:
+        # asyncmy does not expose the server's capabilities, but it fails by itself if the server has no TLS.
+        offers_tls = (
+            getattr(dialect.get_driver_connection(connection), "server_capabilities", _CLIENT_SSL) & _CLIENT_SSL
+        )
+        if tls.mode not in _MODES_WITHOUT_REQUIRED_TLS and not offers_tls:
             connection.close()
-            raise failure(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
+            raise operational_error(_SSL_CONNECTION_ERROR, "SSL is required but the server doesn't support it")
         return connection
 
-    # Not a do_connect listener: this must see the arguments after all listeners, also those that are added later.
+    # A do_connect listener would not work here, because listeners that are added later may still change the arguments.
     dialect.connect = connect_with_tls  # type: ignore[method-assign]
 
 
 def tls_in_use(connection: Connection) -> Tls | None:
-    """The TLS options that this connection was opened with; None if a function of the application opened it (MySQL)."""
+    """Return a connection's TLS configuration, or None for a MySQL connection that a ``creator`` opened."""
     engine = connection.engine
     if engine.dialect.name == "postgresql":
         driver: Any = connection.connection.driver_connection
-        given = driver.info.dsn_parameters if engine.driver == "psycopg2" else driver.info.get_parameters()
+        supplied = driver.info.dsn_parameters if engine.driver == "psycopg2" else driver.info.get_parameters()
         options = {
             name: value
-            for name, value in given.items()
+            for name, value in supplied.items()
             if (name.startswith("ssl") and value != _LIBPQ_DEFAULTS.get(name))
             or (name, value) == ("channel_binding", "require")
         }
         return Tls(options.pop("sslmode", "prefer"), options)
-    login = resolve_credentials(engine, connection.connection._connection_record)
-    if isinstance(login, Mapping):
-        return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **login}, engine.driver)
-    with closing(login):
+    credentials = resolve_credentials(engine, get_pool_entry(connection))
+    if isinstance(credentials, Mapping):
+        return read_mysql_tls({**engine.dialect.create_connect_args(engine.url)[1], **credentials}, engine.driver)
+    with closing(credentials):
         return None
 
 
 def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
-    """Read the TLS options among the arguments of a MySQL driver and in its option file. Raises ConfigError (PB-001).
+    """Read the TLS options from a MySQL driver's arguments and option file. Raise ConfigError if they are invalid.
 
     >>> read_mysql_tls({"ssl": {"ca": "ca.pem"}, "ssl_verify_identity": "false"}, "pymysql").mode
     'verify-ca'
     """
-    given = _from_option_file(parameters) | {
+    supplied = _from_option_file(parameters) | {
         name.removeprefix("ssl_"): value for name, value in parameters.items() if _is_tls_option(name)
     }
-    nested = given.pop("ssl") if isinstance(given.get("ssl"), Mapping) else {}
-    given = {_SYNONYMS.get(name, name): value for name, value in [*given.items(), *nested.items()] if value is not None}
-    if isinstance(context := given.get("ssl"), ssl.SSLContext):
-        if len(given) > 1:
-            raise ConfigError("The database has an SSLContext and other TLS options.", fix="Give only one of the two.")
-        verifies = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
-        return Tls("verify-full" if context.check_hostname else verifies, {"context": context})
-    options = {name: value for name in _VALUES if (value := given.pop(name, None))}
+    nested = supplied.pop("ssl") if isinstance(supplied.get("ssl"), Mapping) else {}
+    supplied = {
+        _SYNONYMS.get(name, name): value for name, value in [*supplied.items(), *nested.items()] if value is not None
+    }
+    if isinstance(context := supplied.get("ssl"), ssl.SSLContext):
+        if len(supplied) > 1:
+            raise ConfigError("The database has an SSLContext and other TLS options.", fix="Pass only one of the two.")
+        fallback_mode = "require" if context.verify_mode == ssl.CERT_NONE else "verify-ca"
+        return Tls("verify-full" if context.check_hostname else fallback_mode, {"context": context})
+    options = {name: value for name in _TEXT_OPTIONS if (value := supplied.pop(name, None))}
     enabled, disabled, verify_cert, verify_identity = (
-        _read_flag(name, given.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
+        _read_flag(name, supplied.pop(name, None)) for name in ("ssl", "disabled", "verify_cert", "verify_identity")
     )
-    chosen = "disable" if disabled or enabled is False else _read_mode(given.get("mode"))
-    if unknown := sorted(given.keys() - {"mode"}):
+    explicit_mode = "disable" if disabled or enabled is False else _read_mode(supplied.get("mode"))
+    if unknown := sorted(supplied.keys() - {"mode"}):
         raise ConfigError(
             f"The database's TLS option {unknown[0]!r} is not supported.",
-            fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _VALUES)}, or give an SSLContext as ssl.",
+            fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _VALUES)}, or pass an SSLContext as ssl.",
         )
     has_ca = "ca" in options or "capath" in options
     if verify_identity:
-        needed = "verify-full"
-    elif has_ca and chosen is None and verify_cert is not False:
+        implied_mode = "verify-full"
+    elif has_ca and explicit_mode is None and verify_cert is not False:
         # A CA in the ssl dictionary implies a check of the host name in PyMySQL, but not in mysqlclient.
-        needed = "verify-full" if nested and verify_identity is None and driver != "mysqldb" else "verify-ca"
+        implied_mode = "verify-full" if nested and verify_identity is None and driver != "mysqldb" else "verify-ca"
     elif verify_cert:
-        needed = "verify-ca"
+        implied_mode = "verify-ca"
     else:
-        needed = "require" if options or nested or enabled else "disable"
-    mode = max(needed, _read_mode(given.get("mode")) or "disable", key=list(MYSQL_MODES).index)
-    if chosen in _OPTIONAL and mode not in _OPTIONAL:
+        implied_mode = "require" if options or nested or enabled else "disable"
+    mode = max(implied_mode, _read_mode(supplied.get("mode")) or "disable", key=list(MYSQL_MODES).index)
+    if explicit_mode in _MODES_WITHOUT_REQUIRED_TLS and mode not in _MODES_WITHOUT_REQUIRED_TLS:
         raise ConfigError(
-            f"The database's options set TLS to {MYSQL_MODES[chosen]}, but other options need TLS.",
+            f"The database's options set TLS to {MYSQL_MODES[explicit_mode]}, but other options need TLS.",
             fix="Remove ssl_disabled and set ssl_mode to REQUIRED, VERIFY_CA or VERIFY_IDENTITY, or remove the others.",
         )
-    return Tls(chosen or "prefer") if mode in _OPTIONAL else Tls(mode, options)
+    return Tls(explicit_mode or "prefer") if mode in _MODES_WITHOUT_REQUIRED_TLS else Tls(mode, options)
 
 
 def _is_tls_option(name: str) -> bool:
@@ -165,11 +175,11 @@ def _is_tls_option(name: str) -> bool:
 
 
 def _read_flag(name: str, value: object) -> bool | None:
-    """Values from a URL are strings, and the drivers take the string "false" for true."""
+    """Values from a URL are strings, and the drivers treat the string "false" as true."""
     text = str(int(value) if isinstance(value, int) else value).lower()
-    if value is None or text in _NO:
+    if value is None or text in _FALSE_VALUES:
         return None if value is None else False
-    if text in _YES or value == ssl.CERT_REQUIRED:
+    if text in _TRUE_VALUES or value == ssl.CERT_REQUIRED:
         return True
     raise ConfigError(f"The database's TLS option {name!r} is neither true nor false.", fix="Write true or false.")
 
@@ -200,10 +210,10 @@ def _from_option_file(parameters: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _context(tls: Tls) -> ssl.SSLContext:
+def _build_ssl_context(tls: Tls) -> ssl.SSLContext:
     options = tls.options
-    if isinstance(given := options.get("context"), ssl.SSLContext):
-        return given
+    if isinstance(supplied := options.get("context"), ssl.SSLContext):
+        return supplied
     context = ssl.create_default_context(cafile=options.get("ca"), capath=options.get("capath"))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13 would reject the certificates that MySQL generates
     context.check_hostname = tls.mode == "verify-full"
@@ -221,7 +231,9 @@ def _context(tls: Tls) -> ssl.SSLContext:
 def _mysqlclient_arguments(tls: Tls, major_version: int) -> dict[str, Any]:
     arguments: dict[str, Any] = {"ssl": dict(tls.options)} if tls.options else {}
     if tls.options.keys() & {"context", "password"}:
-        raise ConfigError("mysqlclient takes neither an SSLContext nor a key's password.", fix="Use mysql+pymysql://.")
+        raise ConfigError(
+            "mysqlclient supports neither an SSLContext nor a key's password.", fix="Use mysql+pymysql://."
+        )
     if tls.mode == "prefer":
         return arguments
     if major_version >= 2:
@@ -231,9 +243,9 @@ def _mysqlclient_arguments(tls: Tls, major_version: int) -> dict[str, Any]:
 
 def _prepare_libpq(_dialect: object, _record: object, _arguments: object, parameters: Any) -> None:
     """Without ``sslmode``, libpq ignores certificates if the server offers no TLS, or if the handshake fails."""
-    chosen = parameters.keys() & {"sslmode", "service"} or os.environ.keys() & {"PGSSLMODE", "PGSERVICE"}
+    explicit_mode = parameters.keys() & {"sslmode", "service"} or os.environ.keys() & {"PGSSLMODE", "PGSERVICE"}
     has_files = any(map(parameters.get, _LIBPQ_FILES)) and parameters.get("sslrootcert") != "system"
-    if has_files and not chosen:
+    if has_files and not explicit_mode:
         parameters["sslmode"] = "verify-ca" if parameters.get("sslrootcert") else "require"
 
 
