@@ -149,7 +149,7 @@ def read_mysql_tls(parameters: Mapping[str, Any], driver: str) -> Tls:
     if unknown := sorted(supplied.keys() - {"mode"}):
         raise ConfigError(
             f"The database's TLS option {unknown[0]!r} is not supported.",
-            fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _VALUES)}, or pass an SSLContext as ssl.",
+            fix=f"Use ssl_mode and {', '.join(f'ssl_{name}' for name in _TEXT_OPTIONS)}, or pass an SSLContext as ssl.",
         )
     has_ca = "ca" in options or "capath" in options
     if verify_identity:

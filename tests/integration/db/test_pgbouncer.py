@@ -124,7 +124,7 @@ def test_an_engine_that_prepares_what_others_have_prepared_is_told_of_the_pooler
     @consumer.on("order.created")
     async def apply(event: Received, session: AsyncSession) -> None: ...
 
-    with pytest.raises(DatabaseUnavailableError, match="A pooler gives each transaction another connection"):
+    with pytest.raises(DatabaseUnavailableError, match="A pooler runs each transaction in a different session"):
         consumer.start()
 
 

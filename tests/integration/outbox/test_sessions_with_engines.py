@@ -111,7 +111,7 @@ def test_a_row_in_one_database_and_its_event_or_mark_in_another_are_refused_by_t
             Inbox("two", engine).once(session, name)
         if not row_first:
             session.add(Order(name=name))
-        with pytest.raises(EngineMismatchError, match=r"PB-021.*commit apart.*twophase"):
+        with pytest.raises(EngineMismatchError, match=r"PB-021.*commit separately.*twophase"):
             session.commit()
     assert (orders(other, name), events(engine, name)) == (0, 0)
     with engine.begin() as connection:
@@ -136,7 +136,7 @@ def test_rows_in_two_databases_are_two_transactions_which_is_said(engine: Engine
         session.add(Order(name=name))
         session.execute(text("/* an audit */ INSERT INTO orders (name) VALUES (:name)"), {"name": name})
         Outbox(engine).add(session, event(name), to="orders")
-        with pytest.warns(PillarboxWarning, match="as many transactions"):
+        with pytest.warns(PillarboxWarning, match="which commit separately"):
             session.commit()
     assert (orders(engine, name), orders(other, name), events(engine, name)) == (1, 1, 1)
 
@@ -230,6 +230,6 @@ def test_a_sharded_session_stores_the_event_in_the_shard_of_its_row(engine: Engi
     commit(Outbox(other), flush=False)
     with pytest.raises(EngineMismatchError, match="several engines"):
         commit(Outbox(), flush=False)
-    with pytest.raises(EngineMismatchError, match="commit apart"):
+    with pytest.raises(EngineMismatchError, match="commit separately"):
         commit(Outbox(engine), flush=True)
     assert (orders(other, name), events(other, name), events(engine, name)) == (2, 2, 0)

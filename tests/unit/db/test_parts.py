@@ -59,7 +59,7 @@ def test_a_lease_without_sense_is_refused(lease: float) -> None:
     ("url", "message"),
     [
         ("nonsense", "cannot be parsed"),
-        ("oracle://host/db", "not one that relay and commands work with"),
+        ("oracle://host/db", "Relays and commands do not support the driver"),
         ("sqlite://", "in-memory"),
         ("sqlite:///:memory:", "in-memory"),
         ("kafka://host", "cannot be used"),

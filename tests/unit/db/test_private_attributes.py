@@ -1,0 +1,71 @@
+"""The private attributes of SQLAlchemy and PyMySQL that Pillarbox uses still exist and still mean the same.
+
+If one of these tests fails after a library upgrade, adapt ``pillarbox.db.private_sqlalchemy`` or
+``pillarbox.db.private_pymysql`` before you raise the version bound in ``pyproject.toml``.
+"""
+
+import sqlite3
+from contextlib import closing
+from typing import Any
+
+import pymysql
+from sqlalchemy import Connection, Engine, create_engine, insert
+from sqlalchemy.ext.horizontal_shard import ShardedSession
+from sqlalchemy.orm import Session
+
+from pillarbox.db import private_pymysql, private_sqlalchemy
+from pillarbox.db.schema import outbox_event
+
+
+def test_sqlalchemy_stores_the_engines_isolation_level() -> None:
+    with create_engine("sqlite://", isolation_level="AUTOCOMMIT").connect() as connection:
+        assert private_sqlalchemy.get_engine_isolation_level(connection) == "AUTOCOMMIT"
+
+
+def test_sqlalchemy_links_a_copy_of_an_engine_to_its_original() -> None:
+    engine = create_engine("sqlite://")
+    assert private_sqlalchemy.get_root_engine(engine.execution_options(a=1).execution_options(b=2)) is engine
+
+
+def test_sqlalchemy_keeps_the_connect_arguments_in_the_pools_creator() -> None:
+    arguments = private_sqlalchemy.get_connect_arguments(create_engine("sqlite://", connect_args={"timeout": 7}))
+    assert arguments is not None, "Pool._creator no longer closes over cparams"
+    assert (arguments[0], arguments[1]["timeout"]) == ([":memory:"], 7)
+
+
+def test_sqlalchemy_can_call_a_custom_creator_outside_the_pool() -> None:
+    engine = create_engine("sqlite://", creator=lambda: sqlite3.connect(":memory:"))
+    assert private_sqlalchemy.get_connect_arguments(engine) is None
+    with engine.connect() as connection:
+        entry = private_sqlalchemy.get_pool_entry(connection)
+        assert entry.dbapi_connection is connection.connection.dbapi_connection
+        with closing(private_sqlalchemy.call_creator(engine, entry)) as opened:
+            assert isinstance(opened, sqlite3.Connection)
+            assert opened is not entry.dbapi_connection
+
+
+def test_sqlalchemy_lists_the_binds_and_shards_of_a_session() -> None:
+    engine = create_engine("sqlite://")
+    assert private_sqlalchemy.get_session_binds(Session(binds={outbox_event: engine})) == [engine]
+    chooser: Any = lambda *_args, **_kwargs: "a"  # noqa: E731
+    sharded = ShardedSession(chooser, identity_chooser=chooser, execute_chooser=chooser, shards={"a": engine})
+    assert private_sqlalchemy.get_shards(sharded) == [engine]
+
+
+def test_sqlalchemy_marks_a_flush_with_the_attribute_that_routing_sessions_read() -> None:
+    primary, replica = create_engine("sqlite://"), create_engine("sqlite://")
+
+    class RoutingSession(Session):
+        def get_bind(self, *_args: Any, **_kwargs: Any) -> Engine | Connection:
+            return primary if self._flushing else replica
+
+    session = RoutingSession()
+    assert private_sqlalchemy.get_bind_during_flush(session, insert(outbox_event)) is primary
+    assert session.get_bind() is replica
+
+
+def test_pymysql_stores_its_socket_timeouts() -> None:
+    connection: Any = pymysql.Connection(defer_connect=True, read_timeout=1, write_timeout=2)
+    assert (connection._read_timeout, connection._write_timeout) == (1, 2)
+    private_pymysql.set_socket_timeouts(connection, read=3, write=4)
+    assert (connection._read_timeout, connection._write_timeout) == (3, 4)
