@@ -43,7 +43,7 @@ def call_creator(engine: Engine, record: ConnectionPoolEntry) -> Any:
 
 def get_pool_entry(connection: Connection) -> ConnectionPoolEntry:
     """Return the pool's entry for a connection. ``do_connect`` listeners expect it as an argument."""
-    record = connection.connection._connection_record
+    record: ConnectionPoolEntry | None = connection.connection._connection_record
     assert record is not None
     return record
 
