@@ -153,7 +153,7 @@ def clear_expired_delay(executor: Executor, dialect_name: str, rows: Sequence[Ro
     due = next((row.schedule.due for row in rows if row.schedule is not None), None)
     if due is None or not is_past(executor, dialect_name, due):
         return rows
-    return [row._replace(later=None) for row in rows]
+    return [row._replace(schedule=None) for row in rows]
 
 
 def _check_transaction(connection: Connection, driver: Driver, state: TransactionState) -> None:
