@@ -23,7 +23,7 @@ from bench.raw import consumer as raw_consumer
 from bench.servers import DATABASES, fresh_database, server_of
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.consumer import Consumer, ConsumerSettings, Received
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 
 SINGLE, BATCH = "one by one", "in batches"

@@ -25,7 +25,7 @@ from bench import machine
 from bench.servers import DATABASES, fresh_database, server_of
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import Inbox
 
 EFFECTS = Table("bench_effect", MetaData(), Column("id", BigInteger, primary_key=True, autoincrement=False))
 PEER = Path(__file__).with_name("peer_faststream_outbox.py")

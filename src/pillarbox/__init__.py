@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pillarbox.events.event import Event
     from pillarbox.events.types import event_type
     from pillarbox.events.upcasting import upcaster
-    from pillarbox.inbox.inbox import AsyncInbox, Inbox
+    from pillarbox.inbox.deduplication import AsyncInbox, Inbox
     from pillarbox.outbox import AsyncOutbox, Outbox, Queued
     from pillarbox.outbox.after_commit import after_commit
     from pillarbox.relay import Relay, RelaySettings
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 _MODULE_BY_NAME = {
-    "AsyncInbox": "pillarbox.inbox.inbox",
+    "AsyncInbox": "pillarbox.inbox.deduplication",
     "AsyncOutbox": "pillarbox.outbox",
     "Consumer": "pillarbox.consumer",
     "ConsumerSettings": "pillarbox.consumer",
@@ -40,7 +40,7 @@ _MODULE_BY_NAME = {
     "Event": "pillarbox.events.event",
     "Exchange": "pillarbox.events.destination",
     "FailurePolicy": "pillarbox.consumer",
-    "Inbox": "pillarbox.inbox.inbox",
+    "Inbox": "pillarbox.inbox.deduplication",
     "Outbox": "pillarbox.outbox",
     "Pillarbox": "pillarbox.application",
     "PillarboxError": "pillarbox.errors",

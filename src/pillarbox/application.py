@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, a
 from pillarbox import test_mode
 from pillarbox.brokers.publishing import Publisher
 from pillarbox.consumer import Broker, Consumer, ConsumerSettings, FailurePolicy
-from pillarbox.consumer.engine import is_async_url
+from pillarbox.db.consumer_engine import is_async_url
 from pillarbox.db.credentials import Database, url_of
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.sessions import AsyncTarget, Target

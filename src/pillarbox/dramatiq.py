@@ -1,6 +1,6 @@
-"""Dramatiq: messages that are sent exactly if their transaction commits, and applied once.
+"""Dramatiq integration: send a message only if its transaction commits, and apply it once.
 
-See docs/frameworks/celery.md.
+See docs/frameworks/celery.md, which also covers Dramatiq.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from uuid import UUID
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import BrokerIdentity, Confirmed, Outcome, PublisherCapabilities, Rejected
 from pillarbox.brokers.registry import importing
-from pillarbox.consumer.once import Function, OnceHandler, Sessions, check_function
+from pillarbox.consumer.once import Function, OnceHandler, SessionFactory, check_function
 from pillarbox.db.sessions import AsyncTarget, Target
 from pillarbox.errors import InvalidConsumerError, InvalidEventError, SerializationError
 from pillarbox.events.codec import JSON
@@ -22,7 +22,7 @@ from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import storable_id
 from pillarbox.events.message import AmqpProperties, Message
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import Inbox
 from pillarbox.outbox import Outbox
 from pillarbox.outbox.outbox import OutgoingEvent, run_in_session
 
@@ -30,29 +30,45 @@ with importing("dramatiq"):
     import dramatiq
     from dramatiq.middleware import CurrentMessage, MiddlewareError
 
-_BATCH_SECONDS: Final = 5.0
+__all__ = ["DramatiqPublisher", "configure", "once", "send"]
+
+_BATCH_TIMEOUT_SECONDS: Final = 5.0
 
 Sendable = dramatiq.Actor[..., Any] | dramatiq.Message[Any] | dramatiq.pipeline
 
 
-class _Setup(CurrentMessage):
-    def __init__(self, sessions: Sessions | None, outbox: Outbox) -> None:
+class _PillarboxMiddleware(CurrentMessage):
+    """Holds the configuration, and gives ``@once`` access to the current message."""
+
+    def __init__(self, sessions: SessionFactory | None, outbox: Outbox) -> None:
         self.sessions = sessions
         self.outbox = outbox
 
 
-def configure(broker: dramatiq.Broker, sessions: Sessions | None = None, *, outbox: Outbox | None = None) -> None:
-    """Add the middleware that ``send`` and ``@once`` need to the broker of ``dramatiq.set_broker``."""
-    broker.add_middleware(_Setup(sessions, outbox or Outbox()))
+def configure(broker: dramatiq.Broker, sessions: SessionFactory | None = None, *, outbox: Outbox | None = None) -> None:
+    """Add the middleware that ``send`` and ``@once`` need.
+
+    Args:
+        broker: The broker that you pass to ``dramatiq.set_broker()``.
+        sessions: The sessionmaker for ``@once``. If this is omitted, each ``@once`` needs its own.
+        outbox: The outbox for ``send``. Defaults to ``Outbox()``.
+
+    Example::
+
+        broker = RedisBroker(url="redis://redis")
+        dramatiq.set_broker(broker)
+        configure(broker, sessionmaker(engine))
+    """
+    broker.add_middleware(_PillarboxMiddleware(sessions, outbox or Outbox()))
 
 
-def _setup() -> _Setup:
-    for one in reversed(dramatiq.get_broker().middleware):
-        if isinstance(one, _Setup):
-            return one
+def _get_middleware() -> _PillarboxMiddleware:
+    for middleware in reversed(dramatiq.get_broker().middleware):
+        if isinstance(middleware, _PillarboxMiddleware):
+            return middleware
     raise InvalidConsumerError(
-        "Dramatiq's broker does not know Pillarbox.",
-        fix="Call pillarbox.dramatiq.configure(broker, sessions) beside dramatiq.set_broker(broker).",
+        "The Dramatiq broker is not configured for Pillarbox.",
+        fix="Call pillarbox.dramatiq.configure(broker, sessions) next to dramatiq.set_broker(broker).",
     )
 
 
@@ -61,9 +77,29 @@ def send(session: Target, actor: Sendable, /, *args: Any, **kwargs: Any) -> str:
 @overload
 def send(session: AsyncTarget, actor: Sendable, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, str]: ...
 def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs: Any) -> Any:
-    """``actor.send(*args, **kwargs)`` in the transaction of ``session``; returns the message's id. Async: await it.
+    """Store an actor call in the session's transaction. A relay sends the message after the commit.
 
-    It also takes a pipeline, or ``actor.message_with_options(args=…, delay=…)``. Raises like :meth:`.Outbox.add`.
+    Args:
+        session: The SQLAlchemy session or connection that writes your business data. If it is async, await the call.
+        actor: An actor, a pipeline, or a message from ``actor.message_with_options()``.
+        *args: The actor's positional arguments. Omit them for a message or pipeline.
+        **kwargs: The actor's keyword arguments. Omit them for a message or pipeline.
+
+    Returns:
+        The message's ID.
+
+    Raises:
+        InvalidEventError: ``actor`` has another type (PB-010).
+        SerializationError: Dramatiq cannot encode the arguments.
+        InvalidConsumerError: ``configure()`` has not been called (PB-041).
+        PillarboxError: The other errors of ``Outbox.add()``.
+
+    Example::
+
+        with Session(engine) as session, session.begin():
+            session.add(order)
+            send(session, send_receipt, order.id)
+            send(session, send_survey.message_with_options(args=(order.id,), delay=3_600_000))
     """
     if isinstance(actor, dramatiq.Actor):
         message = actor.message(*args, **kwargs)
@@ -71,24 +107,28 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
         message = actor if isinstance(actor, dramatiq.Message) else actor.messages[0]
     else:
         raise InvalidEventError(
-            f"send() takes an actor with its arguments, or a message or pipeline without; got {type(actor).__name__}.",
+            "send() takes an actor and its arguments, or a message or pipeline without arguments, "
+            f"got {type(actor).__name__}.",
             fix="Write send(session, actor, *args).",
         )
-    outbox, (event, to, due) = _setup().outbox, _outgoing(message)
-    return run_in_session(session, "send()", lambda sync: str(outbox.add(sync, event, to, available_at=due).id))
+    outbox = _get_middleware().outbox
+    event, to, available_at = _make_event(message)
+    return run_in_session(
+        session, "send()", lambda sync: str(outbox.add(sync, event, to, available_at=available_at).id)
+    )
 
 
-def _outgoing(message: dramatiq.Message[Any]) -> OutgoingEvent:
-    due = None
+def _make_event(message: dramatiq.Message[Any]) -> OutgoingEvent:
+    available_at = None
     if delay := message.options.get("delay"):
-        due = datetime.now(UTC) + (delay if isinstance(delay, timedelta) else timedelta(milliseconds=delay))
+        available_at = datetime.now(UTC) + (delay if isinstance(delay, timedelta) else timedelta(milliseconds=delay))
         message = message.copy(options={"delay": None})
     try:
         body = message.encode()
     except (TypeError, ValueError) as error:
         raise SerializationError(
-            f"The call of {message.actor_name} cannot be written: {error}.",
-            fix="Pass ids and plain values, not objects.",
+            f"The arguments of {message.actor_name} cannot be serialized: {error}.",
+            fix="Pass IDs and plain values, not objects.",
         ) from error
     priority = message.options.get("broker_priority")
     event = Event(
@@ -98,13 +138,31 @@ def _outgoing(message: dramatiq.Message[Any]) -> OutgoingEvent:
         content_type=JSON if isinstance(dramatiq.get_encoder(), dramatiq.JSONEncoder) else "application/octet-stream",
         headers=None if priority is None else AmqpProperties(priority=priority).as_header(),
     )
-    return OutgoingEvent(event, Exchange("", message.queue_name), due)
+    return OutgoingEvent(event, Exchange("", message.queue_name), available_at)
 
 
-def once(consumer: str, sessions: Sessions | None = None) -> Callable[[Function], Function]:
-    """Below ``@actor``: run it in a transaction, once for each message id. A parameter ``session`` is given that one.
+def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Function], Function]:
+    """Run an actor in a transaction, at most once for each message ID. Put this decorator below ``@dramatiq.actor``.
 
-    Whatever it raises rolls back, the mark too: a retry runs. A duplicate returns None.
+    A parameter named ``session`` receives the transaction's session. If the actor raises an exception, its inbox record
+    is rolled back with its writes, so a retry runs normally. For a duplicate, the actor returns None.
+
+    Args:
+        consumer: The name under which message IDs are recorded in the inbox.
+        sessions: A sessionmaker. Defaults to the one passed to ``configure()``.
+
+    Returns:
+        A decorator for the actor's function.
+
+    Raises:
+        InvalidHandlerError: The decorated object is not a plain function (PB-040).
+
+    Example::
+
+        @dramatiq.actor
+        @once("billing")
+        def create_invoice(order_id: int, session: Session) -> None:
+            session.add(Invoice(order_id=order_id))
     """
     inbox = Inbox(consumer)
 
@@ -113,45 +171,54 @@ def once(consumer: str, sessions: Sessions | None = None) -> Callable[[Function]
         handler = OnceHandler(inbox, function)
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            setup = _setup()
-            message = setup.get_current_message()
-            # Called as a plain function, perhaps by another actor, it has no id.
-            ids = [storable_id(str(message.message_id))] if message and _is_for(message.actor_name, function) else []
-            with handler.open(sessions or setup.sessions) as session, handler.transaction(session, ids) as new:
-                result = handler.call(session, args, kwargs) if new == ids else None
+            middleware = _get_middleware()
+            message = middleware.get_current_message()
+            ids: list[str] = []  # stays empty if the function is called directly, for example by another actor
+            if message and _implements_actor(function, message.actor_name):
+                ids = [storable_id(str(message.message_id))]
+            with (
+                handler.open_session(sessions or middleware.sessions) as session,
+                handler.transaction(session, ids) as new_ids,
+            ):
+                result = handler.call(session, args, kwargs) if new_ids == ids else None
                 if message and ids and result is not None:
-                    _check_not_piped(message)
+                    _check_result_is_not_piped(message)
                 return result
 
-        return handler.dress(run)
+        return handler.wraps(run)
 
     return decorate
 
 
-def _check_not_piped(message: dramatiq.Message[Any]) -> None:
+def _check_result_is_not_piped(message: dramatiq.Message[Any]) -> None:
     if target := message.options.get("pipe_target"):
         options = dramatiq.get_broker().get_actor(message.actor_name).options
         if not (target["options"].get("pipe_ignore") or options.get("pipe_ignore")):
             raise InvalidConsumerError(
-                f"{message.actor_name} passes its result down a pipeline, and after a crash nothing would remember it.",
-                fix="Return nothing, and send(session, next_actor, result) in the actor.",
+                f"{message.actor_name} passes its result down a pipeline, but the result would be lost in a crash.",
+                fix="Return nothing, and call send(session, next_actor, result) in the actor.",
             )
 
 
-def _is_for(actor_name: str, function: Function) -> bool:
-    """Whether the function is that actor's. Where a decorator hides whose it is, it counts as such."""
-    owners = [name for name, actor in dramatiq.get_broker().actors.items() if unwrap(actor.fn) is unwrap(function)]
-    return not owners or actor_name in owners
+def _implements_actor(function: Function, actor_name: str) -> bool:
+    """Return whether the function belongs to this actor. If a decorator hides its actor, assume that it does."""
+    names = [name for name, actor in dramatiq.get_broker().actors.items() if unwrap(actor.fn) is unwrap(function)]
+    return not names or actor_name in names
 
 
 class DramatiqPublisher:
-    """The broker of a relay, for Redis: ``relay_for(engine, DramatiqPublisher(broker))``. It refuses other events.
+    """Lets a relay publish through a Dramatiq broker object, which is necessary for Redis.
 
-    Its time-outs are those of the broker's client.
+    It rejects events that are not Dramatiq messages, and uses the timeouts of the broker's client. Only the relay calls
+    its methods.
 
-    >>> from dramatiq.brokers.stub import StubBroker
-    >>> DramatiqPublisher(StubBroker()).capabilities.scheme
-    'dramatiq'
+    Args:
+        broker: The application's Dramatiq broker.
+
+    Example:
+        >>> from dramatiq.brokers.stub import StubBroker
+        >>> from pillarbox import relay_for
+        >>> relay = relay_for("sqlite:///shop.db", DramatiqPublisher(StubBroker()))
     """
 
     capabilities = PublisherCapabilities(scheme="dramatiq", positions=False, headers=False, one_in_flight_per_key=True)
@@ -160,10 +227,10 @@ class DramatiqPublisher:
         self._broker = broker
 
     def open(self) -> None:
-        """Nothing: the broker connects when it is used."""
+        """Do nothing, because the broker connects on first use."""
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiablePublisher. A broker other than Redis is identified only by its type."""
+        """Identify a Redis broker by its address and database, and any other broker only by its type."""
         pool = getattr(getattr(self._broker, "client", None), "connection_pool", None)
         options = getattr(pool, "connection_kwargs", {})
         if "host" not in options:
@@ -172,22 +239,19 @@ class DramatiqPublisher:
         return BrokerIdentity("dramatiq", (address,), f"database {options.get('db', 0)}")
 
     def close(self) -> None:
-        """Nothing: the broker is the application's."""
+        """Do nothing, because the application owns the broker."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Enqueue one after the other."""
-        return publish_one_by_one(messages, unordered, self._send, _BATCH_SECONDS)
+        """Enqueue the messages one at a time, and return an outcome for each."""
+        return publish_one_by_one(messages, unordered, self._enqueue, _BATCH_TIMEOUT_SECONDS)
 
-    def _send(self, message: Message) -> Outcome:
+    def _enqueue(self, message: Message) -> Outcome:
         try:
             decoded = dramatiq.Message.decode(message.payload)
         except dramatiq.DecodeError:
-            return Rejected("it is no message of Dramatiq's: other events need an outbox of their own", permanent=True)
+            return Rejected("the event is not a Dramatiq message; other events need a separate outbox", permanent=True)
         try:
             self._broker.enqueue(decoded)
-        except MiddlewareError as error:  # about this message only: as an outage, it would stop all other messages too
+        except MiddlewareError as error:  # specific to this message; reporting an outage would stop all others too
             return Rejected(f"a middleware refused it: {type(error).__name__}: {error}", permanent=False)
         return Confirmed()
-
-
-__all__ = ["DramatiqPublisher", "configure", "once", "send"]

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.db import clock
 from pillarbox.events.ids import EventIds
-from pillarbox.inbox.effects import Effects
+from pillarbox.inbox import Effects
 from pillarbox.outbox.sql import insert
 from pillarbox_lab.conformance.store_world import event
 from tests.acceptance.events import Shop

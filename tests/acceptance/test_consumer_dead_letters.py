@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.brokers.embedded.log import EmbeddedLog
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import BrokerUnderTest, ConsumerWorld, Thing, write_effect
 from tests.acceptance.processes import COMMAND, Inline, environment

@@ -3,7 +3,7 @@
 import pytest
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox.effects import Effects, idempotency_key
+from pillarbox.inbox import Effects, idempotency_key
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
 

@@ -1,7 +1,7 @@
 """`pillarbox prune --part inbox` as a user meets it."""
 
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox.sql.inbox import mark_many
+from pillarbox.inbox.deduplication_sql import insert_records
 from tests.acceptance.events import Shop
 from tests.acceptance.processes import Inline
 
@@ -9,7 +9,7 @@ from tests.acceptance.processes import Inline
 def marks(shop: Shop, count: int) -> None:
     engine = relay_engine(shop.database)
     with engine.begin() as connection:
-        mark_many(connection, "stock", [f"e-{number}" for number in range(count)])
+        insert_records(connection, "stock", [f"e-{number}" for number in range(count)])
     engine.dispose()
     shop.execute("UPDATE inbox_event SET applied_at = '2020-01-01 00:00:00.000'")
 

@@ -12,8 +12,8 @@ from pillarbox.brokers.kafka.url import parse_kafka_url
 from pillarbox.brokers.nats.url import parse_nats_url
 from pillarbox.brokers.url import parse_broker_url
 from pillarbox.config import load
-from pillarbox.consumer.engine import consumer_engine
 from pillarbox.dashboard import DashboardOptions
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import InvalidUrlError
 from tests.acceptance.events import Shop

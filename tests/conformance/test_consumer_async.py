@@ -10,7 +10,7 @@ from sqlalchemy import Engine, insert
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from pillarbox import Consumer, Received
-from pillarbox.consumer.engine import consumer_async_engine
+from pillarbox.db.consumer_engine import consumer_async_engine
 from pillarbox.errors import InvalidHandlerError, TablesMissingError
 from pillarbox_lab.conformance.consumer import DeliveryConformance, TransactionConformance
 from pillarbox_lab.conformance.consumer_batches import BatchConformance, BatchTransactionConformance
@@ -158,7 +158,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
         with caplog.at_level(logging.ERROR, "pillarbox.consumer"), consumer.start() as running:
             running.wait_until(lambda: consumer.stats.acknowledged == 1, WAIT)
         assert (len(tries), len(world.effects()), consumer.stats.timeouts) == (2, 1, 1)
-        assert "in wait_for_nothing" in next(r.getMessage() for r in caplog.records if "out of time" in r.getMessage())
+        assert "in wait_for_nothing" in next(r.getMessage() for r in caplog.records if "timed out" in r.getMessage())
 
     def test_a_stop_waits_for_handlers_and_cancels_them_at_the_deadline(self, world: AsyncWorld) -> None:
         consumer, entered = self.consumer(world, workers=2, shutdown_timeout=0.3), threading.Event()
@@ -172,7 +172,7 @@ class TestInOneLoop(InMemoryBroker, OnAsyncpg):
         world.send(world.message())
         running = consumer.start()
         assert entered.wait(WAIT)
-        with pytest.raises(TimeoutError, match="still runs"):
+        with pytest.raises(TimeoutError, match="is still running"):
             running.stop()
         running._thread.join(WAIT)
         assert (world.effects(), consumer.stats.acknowledged) == ([], 0)

@@ -9,7 +9,7 @@ from sqlalchemy import Engine
 
 from pillarbox.brokers.embedded.log import EmbeddedLog, NewRecord
 from pillarbox.brokers.registry import open_publisher
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
 from pillarbox_lab.conformance.consumer import ConsumerCapabilities, ConsumerConformance, DeadCopy

@@ -17,8 +17,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox.effects import ASK, SAME_KEY, EffectInDoubtError, Effects, InDoubt, Lookup
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import MANUAL, SAME_KEY, EffectInDoubtError, Effects, Inbox, InDoubt, Lookup
 from tests.payment_server import Bank
 
 SET_ASIDE = 3
@@ -46,7 +45,7 @@ def deliver(delivery: Delivery) -> int:
     policy: dict[str, InDoubt] = {
         "same key": SAME_KEY,
         "lookup": Lookup(lambda _key: bank.find(delivery.event_id), wait=0.0),
-        "ask": ASK,
+        "ask": MANUAL,
     }
     engine = relay_engine(delivery.database)
     effects = Effects("billing", engine if delivery.effects == delivery.database else delivery.effects)

@@ -23,7 +23,7 @@ from sqlalchemy import Engine, text
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.effects import idempotency_key
+from pillarbox.inbox import idempotency_key
 from pillarbox.ops.effects import Decision, in_doubt, resolve
 from tests.crash.paying import SET_ASIDE, Delivery
 from tests.paths import ROOT

@@ -6,7 +6,7 @@ from random import Random
 
 from sqlalchemy import Engine
 
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import Inbox
 from tests.property.broker import Arrival, Broker
 from tests.property.worlds import UNORDERED, Rows
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from pillarbox.cli.logs import JsonFormatter
 from pillarbox.cli.output import print_lines, table
-from pillarbox.consumer.decisions import MAX_REASON, reason_of
+from pillarbox.consumer.failure_handling import MAX_REASON_LENGTH, format_reason
 from pillarbox.dashboard import language
 from pillarbox.dashboard.payloads import masked
 from pillarbox.db import multi_engine
@@ -56,7 +56,7 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "text": (lambda text: mask_url(text, SIZE), ("?pwd", "://", "a://:", "password='")),
     "url": (lambda text: mask_whole_url(f"amqp://{text}"), ("?pwd", ":@", "[", "a")),
     "log": (log_error, ("?pwd", "a://b ", "\n", "\x1b")),
-    "error": (lambda text: reason_of(DeserializationError(text)), ("?pwd", " ")),
+    "error": (lambda text: format_reason(DeserializationError(text)), ("?pwd", " ")),
     "stored error": (lambda text: reason_id(sanitize_error(text)), ("?pwd", "1,")),
     "table": (lambda text: print_lines([table(["key"], [[text]])]), ("a", " ")),
     "payload": (lambda text: masked(json.dumps({"note": text})), ("?pwd", "a")),
@@ -98,7 +98,7 @@ def test_a_log_record_is_one_bounded_line_and_its_traceback_is_marked(text: str)
 @fuzz
 @given(hostile_text)
 def test_error_texts_can_be_stored_and_json_output_keeps_its_value(text: str) -> None:
-    for stored, limit in ((reason_of(ValueError(text)), MAX_REASON), (sanitize_error(text), MAX_ERROR)):
+    for stored, limit in ((format_reason(ValueError(text)), MAX_REASON_LENGTH), (sanitize_error(text), MAX_ERROR)):
         assert len(stored) <= limit
         assert b"\0" not in stored.encode()
     assert json.loads(printable_json(json.dumps(text, ensure_ascii=False))) == json.loads(json.dumps(text))

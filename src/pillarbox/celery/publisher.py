@@ -1,13 +1,23 @@
-"""Tasks to any broker of Celery's, through the application's own connection settings."""
+"""Convert Celery task calls to events, and publish those events to Celery's broker.
+
+Celery still routes and serializes each task. Pillarbox replaces only the last step, the send to the broker.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
-from celery import Celery
+from celery import Celery, Signature
+from celery.backends.rpc import RPCBackend
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu import Queue, compression, serialization
+from kombu.exceptions import EncodeError
 
 from pillarbox.brokers.ordering import publish_one_by_one
 from pillarbox.brokers.publishing import (
@@ -21,19 +31,138 @@ from pillarbox.brokers.publishing import (
     Unknown,
 )
 from pillarbox.brokers.registry import make_publisher
-from pillarbox.celery.recording import QUEUE
-from pillarbox.errors import BrokerUnavailableError
+from pillarbox.errors import BrokerUnavailableError, ConfigError, SerializationError
+from pillarbox.events.destination import Exchange
+from pillarbox.events.event import Event
+from pillarbox.events.ids import EventIds
 from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
+from pillarbox.outbox.outbox import OutgoingEvent
+
+QUEUE_HEADER: Final = "celeryQueue"
+"""The header with the name of the queue that Celery would have declared before sending."""
+
+_captured_events: ContextVar[list[OutgoingEvent] | None] = ContextVar("pillarbox.celery", default=None)
+
+
+# From a task call to events
+
+
+def capture_events(signature: Signature) -> tuple[str, list[OutgoingEvent]]:
+    """Call ``signature.apply_async()`` without sending anything. Return the result's ID and the unsent events."""
+    for app in (nested.app for nested in walk_signatures(signature)):
+        if app.conf.task_protocol != 2:
+            raise ConfigError("The outbox supports only Celery's task protocol 2.", fix="Remove task_protocol.")
+        if not isinstance(app.send_task, _SendTaskInterceptor):
+            app.send_task = _SendTaskInterceptor(app)
+    events: list[OutgoingEvent] = []
+    token = _captured_events.set(events)
+    try:
+        return signature.apply_async().id, events
+    finally:
+        _captured_events.reset(token)
+
+
+def walk_signatures(signature: Signature) -> Iterator[Signature]:
+    """Yield a signature and all signatures in its chains, groups and chords."""
+    yield signature
+    tasks = getattr(signature, "tasks", ())
+    for nested in (*([tasks] if isinstance(tasks, Signature) else tasks), getattr(signature, "body", None)):
+        if isinstance(nested, Signature):
+            yield from walk_signatures(nested)
+
+
+class _SendTaskInterceptor:
+    """Replaces ``app.send_task``. Outside ``capture_events``, it calls the original method unchanged.
+
+    Passing ``apply_async(producer=...)`` is not enough, because chains and chords ignore that argument.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._send_task = app.send_task
+        self._ids = EventIds()
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        events = _captured_events.get()
+        if events is None:
+            return self._send_task(*args, **options)
+        event_id = self._ids.new()
+        available_at = self._available_at(options.pop("countdown", None), options.pop("eta", None))
+        # A caller's task ID cannot be the event ID, because it may be repeated or may not be a UUID.
+        options["task_id"] = options.get("task_id") or str(event_id)
+        headers = {"eta": available_at and available_at.isoformat(), "ignore_result": options.get("ignore_result")}
+        options["headers"] = headers | (options.get("headers") or {})
+        # Do not contact the result backend now, because it may be unavailable. Workers use the header set above.
+        # The RPC backend is the exception: it must declare its reply queue before the task is sent.
+        if not isinstance(self._app.backend, RPCBackend):
+            options["ignore_result"] = True
+        options.pop("connection", None)
+        with self._app.producer_or_acquire(options.pop("producer", None)) as real_producer:
+            producer = _CapturingProducer(real_producer)
+            result = self._send_task(*args, producer=producer, **options)
+        events.extend(OutgoingEvent(replace(event, id=event_id), to, available_at) for event, to in producer.captured)
+        return result
+
+    def _available_at(self, countdown: float | None, eta: datetime | str | None) -> datetime | None:
+        if countdown:
+            return datetime.now(UTC) + timedelta(seconds=countdown)
+        return maybe_make_aware(maybe_iso8601(eta), self._app.timezone) if eta else None
+
+
+class _CapturingProducer:
+    """A Kombu producer that collects messages instead of publishing them."""
+
+    def __init__(self, real_producer: Any) -> None:
+        self._real_producer = real_producer
+        self.captured: list[tuple[Event[Any], Exchange]] = []
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real_producer, name)
+
+    def publish(self, body: object, *, headers: dict[str, Any], exchange: Any, **options: Any) -> None:
+        if "task" not in headers:
+            return  # a "task-sent" monitoring event, although the task has not been sent yet
+        try:
+            content_type, encoding, serialized = serialization.dumps(body, options["serializer"])
+            payload = serialized.encode(encoding) if isinstance(serialized, str) else serialized
+            if options["compression"]:
+                payload, headers["compression"] = compression.compress(payload, options["compression"])
+            properties = AmqpProperties(encoding, options.get("priority"), options.get("reply_to"), headers)
+            event_headers = properties.as_header()
+        except (EncodeError, TypeError) as error:
+            raise SerializationError(
+                f"The arguments of {headers['task']} cannot be serialized as {options['serializer']}: {error}.",
+                fix="Pass IDs and plain values, not objects.",
+            ) from error
+        event_headers[CORRELATION_ID] = options[CORRELATION_ID]
+        if queue_names := [entity.name for entity in options["declare"] or () if isinstance(entity, Queue)]:
+            event_headers[QUEUE_HEADER] = queue_names[0]
+        event = Event(payload, type=headers["task"], content_type=content_type, headers=event_headers)
+        self.captured.append((event, Exchange(getattr(exchange, "name", exchange), options["routing_key"] or "")))
+
+
+# From events to the broker
 
 
 class CeleryPublisher:
-    """The broker of a relay: ``relay_for(engine, CeleryPublisher(app))``. It declares queues as Celery does.
+    """Lets a relay publish tasks to any Celery broker, with the application's own connection settings.
 
-    What is no task goes to the broker at the URL ``events``, or is refused. Keep ``timeout`` (seconds for one answer)
-    at a quarter of the relay's ``broker_deadline`` or less. One publisher serves one relay.
+    It declares queues as Celery does. Each relay needs its own instance, and only the relay calls its methods.
 
-    >>> CeleryPublisher(Celery(broker="memory://", set_as_current=False)).capabilities.scheme
-    'celery'
+    Args:
+        app: The Celery application.
+        events: The URL of a second broker, for events that are not tasks. By default, such events are rejected.
+        timeout: The number of seconds to wait for one response from the broker. Keep this at or below a quarter of
+            the relay's ``broker_deadline``. Defaults to 5.
+
+    Raises:
+        InvalidUrlError: ``events`` is not a valid broker URL (PB-002).
+
+    Example:
+        >>> from celery import Celery
+        >>> from pillarbox import relay_for
+        >>> app = Celery("shop", broker="memory://", set_as_current=False)
+        >>> relay = relay_for("sqlite:///shop.db", CeleryPublisher(app))
     """
 
     capabilities = PublisherCapabilities(scheme="celery", positions=False, headers=True, one_in_flight_per_key=True)
@@ -43,16 +172,16 @@ class CeleryPublisher:
         self._timeout = timeout
         self._connection: Any = None
         self.events = events
-        self._other = make_publisher(events, deadline=2 * timeout) if events else None
-        self._other_is_open = False
+        self._event_publisher = make_publisher(events, deadline=2 * timeout) if events else None
+        self._event_publisher_is_open = False
 
     def open(self) -> None:
-        """Connect, or raise BrokerUnavailableError (PB-005). Of two brokers, each is connected when it is needed."""
-        if self._other is None:
+        """Connect, or raise BrokerUnavailableError (PB-005). With two brokers, each connects on first use instead."""
+        if self._event_publisher is None:
             self._connect()
 
     def identity(self) -> BrokerIdentity:
-        """See ports.IdentifiablePublisher. Celery reports no cluster ID, so a new address needs a deliberate switch."""
+        """Identify the broker by its address. Celery reports no cluster ID, so a new address counts as a new broker."""
         return self._identity
 
     @cached_property
@@ -62,50 +191,51 @@ class CeleryPublisher:
         # Failover URLs are alternatives for the same broker, and the first one identifies it.
         address = f"{info['hostname']}:{info['port']}".rpartition("@")[2].lower()
         namespace = f"{info['transport']} virtual host {info['virtual_host']}"
-        if isinstance(self._other, IdentifiablePublisher):
-            namespace += f", events to {self._other.identity()._replace(cluster_id='', version='')}"
+        if isinstance(self._event_publisher, IdentifiablePublisher):
+            namespace += f", events to {self._event_publisher.identity()._replace(cluster_id='', version='')}"
         return BrokerIdentity("celery", (address,), namespace)
 
     def close(self) -> None:
-        """Close, without waiting for Celery's broker."""
+        """Close the connections without waiting for Celery's broker."""
         self._disconnect()
-        if self._other is not None and self._other_is_open:
-            self._other_is_open = False
-            self._other.close()
+        if self._event_publisher is not None and self._event_publisher_is_open:
+            self._event_publisher_is_open = False
+            self._event_publisher.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Send tasks one after the other; confirmed is what the transport has taken without an error."""
-        if self._other is None:
-            return self._tasks(messages, unordered)
-        found: dict[int, Outcome] = {}
-        for tasks, send in ((True, self._tasks), (False, self._events)):
-            if places := [place for place, one in enumerate(messages) if _is_task(one) is tasks]:
-                free = [index for index, place in enumerate(places) if place in unordered]
-                found.update(zip(places, send([messages[place] for place in places], free), strict=True))
-        # The outage of one broker is that of its destinations only: the relay goes on with the other's.
+        """Publish a batch, one task at a time. A task is confirmed if the transport accepts it without an error."""
+        if self._event_publisher is None:
+            return self._publish_tasks(messages, unordered)
+        outcomes: dict[int, Outcome] = {}
+        for is_task, publish in ((True, self._publish_tasks), (False, self._publish_events)):
+            if indexes := [index for index, message in enumerate(messages) if _is_task(message) is is_task]:
+                subset = [messages[index] for index in indexes]
+                unordered_in_subset = [position for position, index in enumerate(indexes) if index in unordered]
+                outcomes.update(zip(indexes, publish(subset, unordered_in_subset), strict=True))
+        # Report an outage of one broker as an outage of its destinations, so that the relay keeps using the other.
         return [
-            one._replace(broker_reachable=True) if isinstance(one, (Unavailable, Unknown)) else one
-            for _, one in sorted(found.items())
+            outcome._replace(broker_reachable=True) if isinstance(outcome, (Unavailable, Unknown)) else outcome
+            for _, outcome in sorted(outcomes.items())
         ]
 
-    def _tasks(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
-        return publish_one_by_one(messages, unordered, self._send, self._timeout)
+    def _publish_tasks(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
+        return publish_one_by_one(messages, unordered, self._publish_task, self._timeout)
 
-    def _events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
-        assert self._other is not None
-        if not self._other_is_open:
+    def _publish_events(self, messages: Sequence[Message], unordered: Collection[int]) -> list[Outcome]:
+        assert self._event_publisher is not None
+        if not self._event_publisher_is_open:
             try:
-                self._other.open()
+                self._event_publisher.open()
             except BrokerUnavailableError as error:
                 return [Unavailable(error.message)] * len(messages)
-            self._other_is_open = True
-        return self._other.publish(messages, unordered)
+            self._event_publisher_is_open = True
+        return self._event_publisher.publish(messages, unordered)
 
     def _connect(self) -> None:
         if self._connection is not None:
             return
-        waits = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # Redis's, and AMQP's
-        options = {"confirm_publish": True, "max_retries": 0, **dict.fromkeys(waits, self._timeout)}
+        timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")  # for Redis and AMQP
+        options = {"confirm_publish": True, "max_retries": 0, **dict.fromkeys(timeouts, self._timeout)}
         connection = self._app.connection_for_write(connect_timeout=self._timeout, transport_options=options)
         try:
             self._connection = connection.ensure_connection(max_retries=0)
@@ -118,17 +248,18 @@ class CeleryPublisher:
         if connection is not None:
             connection.collect()
 
-    def _send(self, message: Message) -> Outcome:
+    def _publish_task(self, message: Message) -> Outcome:
         if not _is_task(message):
-            return Rejected("it is no task: name a broker for it, CeleryPublisher(app, events=URL)", permanent=True)
+            reason = "the event is not a Celery task; use CeleryPublisher(app, events=URL) to publish other events"
+            return Rejected(reason, permanent=True)
         headers = json.loads(message.headers or "{}")
-        own = AmqpProperties.read(headers[PROPERTIES])
+        properties = AmqpProperties.read(headers[PROPERTIES])
         try:
-            declare = [self._app.amqp.queues[headers[QUEUE]]] if QUEUE in headers else []
+            declare = [self._app.amqp.queues[headers[QUEUE_HEADER]]] if QUEUE_HEADER in headers else []
         except KeyError as error:
             return Rejected(f"task_queues has no queue {error}", permanent=False, route_wide=True)
         self._connect()
-        lost = (OSError, *self._connection.connection_errors)
+        connection_errors = (OSError, *self._connection.connection_errors)
         try:
             self._app.amqp.Producer(self._connection, auto_declare=False).publish(
                 message.payload,
@@ -136,19 +267,20 @@ class CeleryPublisher:
                 routing_key=message.routing_key,
                 declare=declare,
                 content_type=message.content_type,
-                content_encoding=own.content_encoding,
-                headers=own.headers,
-                priority=own.priority or 0,
+                content_encoding=properties.content_encoding,
+                headers=properties.headers,
+                priority=properties.priority or 0,
                 correlation_id=headers.get(CORRELATION_ID),
-                reply_to=own.reply_to or "",
+                reply_to=properties.reply_to or "",
                 delivery_mode=2,
                 timeout=self._timeout,
             )
         except Exception as error:
             self._disconnect()
-            if isinstance(error, lost):
+            if isinstance(error, connection_errors):
                 raise
-            return Rejected(f"{type(error).__name__}: {error}", permanent=False, route_wide=True)  # full, or read-only
+            # For example, the broker is out of memory or read-only.
+            return Rejected(f"{type(error).__name__}: {error}", permanent=False, route_wide=True)
         return Confirmed()
 
 

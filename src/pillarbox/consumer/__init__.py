@@ -2,9 +2,9 @@
 
 from pillarbox.brokers.registry import Broker
 from pillarbox.consumer.consumer import Consumer
-from pillarbox.consumer.lifecycle import Running
-from pillarbox.consumer.received import Received
+from pillarbox.consumer.decoding import Received
+from pillarbox.consumer.lifecycle import RunningConsumer
+from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.consumer.stats import ConsumerStats
 
-__all__ = ["Broker", "Consumer", "ConsumerSettings", "ConsumerStats", "FailurePolicy", "Received", "Running"]
+__all__ = ["Broker", "Consumer", "ConsumerSettings", "ConsumerStats", "FailurePolicy", "Received", "RunningConsumer"]

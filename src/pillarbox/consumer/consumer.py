@@ -13,10 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.brokers.registry import Broker, check_scheme
-from pillarbox.consumer.handler_signature import HandlerKind
-from pillarbox.consumer.handlers import make_handler
-from pillarbox.consumer.lifecycle import Running, draining_signals
-from pillarbox.consumer.received import Received
+from pillarbox.consumer.decoding import Received
+from pillarbox.consumer.handlers import HandlerKind, make_handler
+from pillarbox.consumer.lifecycle import RunningConsumer, shutdown_on_signals
 from pillarbox.consumer.runtime import ConsumerRuntime
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
 from pillarbox.db.credentials import Database
@@ -206,10 +205,10 @@ class Consumer:
             if __name__ == "__main__":
                 consumer.run()
         """
-        with draining_signals(self.stop, self._runtime.settings.shutdown_timeout):
+        with shutdown_on_signals(self.stop, self._runtime.settings.shutdown_timeout):
             self._runtime.run(on_ready=lambda: None)
 
-    def start(self, timeout: float = 30.0) -> Running:
+    def start(self, timeout: float = 30.0) -> RunningConsumer:
         """Consume in a background thread, and return once the database and the broker are connected.
 
         Args:
@@ -235,7 +234,9 @@ class Consumer:
         """
         runtime = self._runtime
         run = partial(runtime.run, retry_on_start=timeout == 0)
-        return Running(self.name, run, runtime.stop_flag, self.stats, runtime.settings.shutdown_timeout, timeout)
+        return RunningConsumer(
+            self.name, run, runtime.stop_flag, self.stats, runtime.settings.shutdown_timeout, timeout
+        )
 
     def stop(self) -> None:
         """Request a graceful shutdown and return immediately.

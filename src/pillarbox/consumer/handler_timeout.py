@@ -1,12 +1,13 @@
-"""Handlers under watch: one that takes too long is reported with its stack, and interrupted as well as Python allows.
+"""Interrupt handlers that exceed their timeout, and log their stack.
 
-A thread can be interrupted between two of its bytecodes, and in a statement that its database drops on request. In any
-other call into C (a socket without time-out, ``time.sleep``) it goes on until that returns; its transaction stays open
-so long, the mark in it keeps other copies of the event out, and the log says again and again that it still runs.
+Python can interrupt a thread between two bytecodes, and a database can cancel a running statement. Any other call into
+C, such as ``time.sleep`` or a socket read without a timeout, continues until it returns. During that time the
+handler's transaction stays open, its inbox record blocks duplicates of the event, and the watchdog keeps logging.
 """
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import sys
 import threading
@@ -17,195 +18,241 @@ from contextlib import contextmanager
 from typing import Any, Final, Protocol
 
 from sqlalchemy.engine import Connection
+from sqlalchemy.util import await_only
 
-from pillarbox.consumer.lifecycle import DrainInterrupted
 from pillarbox.errors import HandlerTimeoutError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
-AGAIN_SECONDS: Final = 10.0
-"""The least time between two reports on one handler."""
+MIN_REPORT_INTERVAL_SECONDS: Final = 10.0
+"""The minimum time between two log entries about the same handler call."""
 
-_CANCEL_SECONDS: Final = 5.0
+_CANCEL_TIMEOUT_SECONDS: Final = 5.0
+_NO_STACK: Final = "(the handler has finished)"
 
 
 class HandlerInterrupted(BaseException):
-    """Raised inside a handler that is out of time. Not an Exception, so that ``except Exception`` lets it pass."""
+    """Raised inside a handler to stop it. It is not an Exception, so that ``except Exception`` does not catch it."""
 
 
-class Interrupt(Protocol):
-    """How a running handler is stopped: by an exception in its thread, or by cancelling its task."""
+class ShutdownInterrupted(BaseException):
+    """A handler exceeded the shutdown timeout. It is rolled back, and the broker delivers its event again.
 
-    def fire(self) -> None:
-        """Ask for it, from any thread; only while the handler runs, and again if it goes on for long."""
+    Like KeyboardInterrupt, this is not an Exception, so that ``except Exception`` in a handler does not catch it.
+    """
+
+
+class Interrupter(Protocol):
+    """Stops one running handler."""
+
+    def interrupt(self) -> None:
+        """Interrupt the handler. Any thread may call this, more than once, but only while the handler runs."""
         ...
 
-    def retract(self) -> None:
-        """The handler has ended: what was asked for and has not happened yet must not happen any more."""
+    def cancel_pending(self) -> None:
+        """Withdraw an interrupt that has not been delivered, because the handler has finished."""
         ...
 
-    def stack(self) -> str:
-        """Where the handler is just now, for the log."""
+    def format_stack(self) -> str:
+        """Return the handler's current stack, for the log."""
         ...
 
 
-class ThreadInterrupt:
-    """An exception in this thread; ``cancel`` drops the statement that it may be waiting for."""
+class ThreadInterrupter:
+    """Raises an exception in the thread that created this object, and cancels its database statement."""
 
-    def __init__(self, cancel: Callable[[], None]) -> None:
-        self._thread = threading.get_ident()
-        self._cancel = cancel
+    def __init__(self, cancel_statement: Callable[[], None]) -> None:
+        self._thread_id = threading.get_ident()
+        self._cancel_statement = cancel_statement
 
-    def fire(self) -> None:
-        _set_exception(self._thread, HandlerInterrupted)
-        self._cancel()
+    def interrupt(self) -> None:
+        _raise_in_thread(self._thread_id, HandlerInterrupted)
+        self._cancel_statement()
 
-    def retract(self) -> None:
-        _set_exception(self._thread, None)
+    def cancel_pending(self) -> None:
+        _raise_in_thread(self._thread_id, None)
 
-    def stack(self) -> str:
-        frame = sys._current_frames().get(self._thread)
-        return "(it has ended)" if frame is None else "".join(traceback.format_stack(frame, limit=40)).rstrip()
+    def format_stack(self) -> str:
+        frame = sys._current_frames().get(self._thread_id)
+        return _NO_STACK if frame is None else "".join(traceback.format_stack(frame, limit=40)).rstrip()
 
 
-class RunningHandler:
-    """One call of a handler, from its beginning to its end."""
+class TaskInterrupter:
+    """Cancels the asyncio task of an async handler."""
 
-    def __init__(self, name: str, seconds: float | None, interrupt: Interrupt) -> None:
+    def __init__(self, task: asyncio.Future[Any]) -> None:
+        self._task = task
+        self._interrupted = False
+
+    def wait(self) -> None:
+        """Wait for the task from a greenlet. Raise HandlerInterrupted if ``interrupt()`` cancelled it."""
+        try:
+            await_only(self._task)
+        except asyncio.CancelledError as error:
+            if self._interrupted:
+                raise HandlerInterrupted from None
+            worker_task = asyncio.current_task(self._task.get_loop())
+            if worker_task is not None and worker_task.cancelling():
+                raise
+            # The worker was not cancelled, so this must fail the event and not stop the consumer.
+            raise RuntimeError("The handler awaited a task or future that was cancelled.") from error
+
+    def interrupt(self) -> None:
+        self._interrupted = True
+        self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+
+    def cancel_pending(self) -> None:
+        """Do nothing, because cancelling a finished task has no effect."""
+
+    def format_stack(self) -> str:
+        frames: list[traceback.FrameSummary] = []
+        coroutine = self._task.get_coro() if isinstance(self._task, asyncio.Task) else None
+        while coroutine is not None and (frame := getattr(coroutine, "cr_frame", None)) is not None:
+            frames += traceback.extract_stack(frame, limit=1)
+            coroutine = getattr(coroutine, "cr_await", None)
+        return "".join(traceback.format_list(frames)).rstrip() or _NO_STACK
+
+
+class _HandlerCall:
+    """One call of a handler. The lock ensures that the thread is not interrupted after the call has finished."""
+
+    def __init__(self, name: str, timeout: float | None, interrupter: Interrupter) -> None:
         self.name = name
-        self.due = None if seconds is None else time.monotonic() + seconds
-        self.interrupt = interrupt
-        self.reported = 0
-        self.fired: BaseException | None = None
+        self.deadline = None if timeout is None else time.monotonic() + timeout
+        self.interrupter = interrupter
+        self.reported = False
+        self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._running = True
 
-    def end(self, error: BaseException, *, again: bool = False) -> None:
-        """Interrupt the handler if it still runs; the first ``error`` is what the call ends with.
+    def interrupt(self, error: BaseException, *, repeat: bool = False) -> None:
+        """Interrupt the handler if it is still running. The call will raise the first ``error`` that was passed.
 
-        ``again``: even if that was done before. Python drops an exception that is raised in a finalizer.
+        With ``repeat``, interrupt it even if that was done before. Python ignores an exception that happens to be
+        raised inside a finalizer.
         """
         with self._lock:
-            if self._running and (again or self.fired is None):
-                self.fired = self.fired or error
-                self.interrupt.fire()
+            if self._running and (repeat or self._error is None):
+                self._error = self._error or error
+                self.interrupter.interrupt()
 
-    def over(self) -> BaseException | None:
-        """The handler has ended; returns what it was interrupted for."""
+    def finish(self) -> BaseException | None:
+        """Mark the call as finished, and return the error for which it was interrupted, if any."""
         with self._lock:
             self._running = False
-            if self.fired is not None:
-                self.interrupt.retract()
-        return self.fired
+            if self._error is not None:
+                self.interrupter.cancel_pending()
+        return self._error
 
 
 class HandlerWatchdog:
-    """Watches the handlers of one consumer. ``seconds`` None: they have all the time there is until a stop.
+    """Enforces the handler timeout and the shutdown timeout of one consumer.
 
-    ``count`` is called once for each handler that ran out of time.
+    Args:
+        timeout: The handler timeout in seconds. With None, handlers are interrupted only at shutdown.
+        on_timeout: Called once for each handler call that exceeds the timeout.
     """
 
-    def __init__(self, consumer: str, seconds: float | None, count: Callable[[], None]) -> None:
+    def __init__(self, consumer: str, timeout: float | None, on_timeout: Callable[[], None]) -> None:
+        self.timeout = timeout
         self._consumer = consumer
-        self.seconds = seconds
-        self._count = count
-        self._calls: dict[int, RunningHandler] = {}
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._main, name=f"pillarbox-metrics-{consumer}", daemon=True)
+        self._on_timeout = on_timeout
+        self._calls: dict[int, _HandlerCall] = {}
+        self._stopped = threading.Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Watch while this is open."""
-        if self.seconds is not None:
-            self._thread.start()
+        """Run the watchdog's thread until the block ends."""
+        if self.timeout is not None:
+            name = f"pillarbox-metrics-{self._consumer}"
+            threading.Thread(target=self._main, args=(self.timeout,), name=name, daemon=True).start()
         try:
             yield
         finally:
-            self._ended.set()
+            self._stopped.set()
 
-    def run(self, name: str, handler: Callable[[], None], interrupt: Interrupt) -> None:
-        """Call ``handler``. Raises HandlerTimeoutError (PB-049) when its time ran out, even if it returned after all."""
-        call = RunningHandler(name, self.seconds, interrupt)
+    def run(self, name: str, handler: Callable[[], None], interrupter: Interrupter) -> None:
+        """Call ``handler``. Raise HandlerTimeoutError (PB-049) if it exceeds the timeout, even if it then returns."""
+        call = _HandlerCall(name, self.timeout, interrupter)
         self._calls[id(call)] = call
-        fired: BaseException | None = None
+        interruption: BaseException | None = None
         try:
             try:
                 handler()
             finally:
-                fired = call.over()
+                interruption = call.finish()
         except BaseException as error:
-            # Once at most it comes late, in the lines above; then the handler has ended all the same.
-            fired = call.over()
-            if fired is None or not isinstance(error, Exception | HandlerInterrupted | type(fired)):
+            # The asynchronous exception may arrive inside the `finally` above, so finish the call again.
+            interruption = call.finish()
+            if interruption is None or not isinstance(error, Exception | HandlerInterrupted | type(interruption)):
                 raise
         finally:
             del self._calls[id(call)]
-        if fired is not None:
-            raise fired
+        if interruption is not None:
+            raise interruption
 
     def interrupt_all(self) -> None:
-        """The drain deadline is over."""
+        """Interrupt every running handler, because the shutdown timeout has expired."""
         for call in list(self._calls.values()):
-            call.end(DrainInterrupted("The drain deadline is over."))
+            call.interrupt(ShutdownInterrupted("The shutdown timeout has expired."))
 
-    def _main(self) -> None:
-        assert self.seconds is not None
-        while not self._ended.wait(min(self.seconds / 10, 1.0)):
+    def _main(self, timeout: float) -> None:
+        while not self._stopped.wait(min(timeout / 10, 1.0)):
             now = time.monotonic()
             for call in list(self._calls.values()):
-                if call.due is not None and call.due <= now:
-                    self._late(call, now)
+                if call.deadline is not None and call.deadline <= now:
+                    call.deadline = now + max(timeout, MIN_REPORT_INTERVAL_SECONDS)
+                    self._report_and_interrupt(call, timeout)
 
-    def _late(self, call: RunningHandler, now: float) -> None:
-        assert self.seconds is not None
-        call.due = now + max(self.seconds, AGAIN_SECONDS)
-        first, call.reported = call.reported == 0, call.reported + 1
-        says = "is out of time and interrupted" if first else "was interrupted and still runs"
-        _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, says, call.interrupt.stack())
-        if first:
-            self._count()
+    def _report_and_interrupt(self, call: _HandlerCall, timeout: float) -> None:
+        repeat, call.reported = call.reported, True
+        status = "was interrupted but is still running" if repeat else "timed out and is being interrupted"
+        stack = call.interrupter.format_stack()
+        _log.error("consumer %s: the handler %s %s:\n%s", self._consumer, call.name, status, stack)
+        if not repeat:
+            self._on_timeout()
         try:
-            call.end(
-                HandlerTimeoutError(f"The handler {call.name} took longer than {self.seconds:g} s."), again=not first
+            call.interrupt(
+                HandlerTimeoutError(f"The handler {call.name} took longer than {timeout:g} s."), repeat=repeat
             )
-        except Exception:  # noqa: BLE001 - the watch goes on, whatever a driver says to being cancelled
+        except Exception:  # noqa: BLE001 - a driver error during cancellation must not stop the watchdog
             _log.exception("consumer %s: interrupting %s failed", self._consumer, call.name)
 
 
-def _set_exception(thread: int, kind: type[BaseException] | None) -> None:
-    """Have a thread raise ``kind`` at its next bytecode; None takes it back."""
-    raised = ctypes.py_object(kind) if kind is not None else None
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), raised)
+def _raise_in_thread(thread_id: int, error_class: type[BaseException] | None) -> None:
+    """Make a thread raise an exception at its next bytecode. None withdraws a pending exception."""
+    exception = ctypes.py_object(error_class) if error_class is not None else None
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), exception)
 
 
 def cancel_statement(connection: Connection) -> None:
-    """Ask the server, from another thread, to end the statement that runs on ``connection``; else nothing happens.
+    """Cancel the statement that is running on ``connection``, from another thread.
 
-    PostgreSQL by a cancel request, SQLite by an interrupt, MySQL by KILL QUERY from a connection of its own. A driver
-    that knows no way is left alone. Failing is logged and no error: the server ends the statement some day.
+    This uses a cancel request on PostgreSQL, an interrupt on SQLite, and KILL QUERY from a second connection on MySQL.
+    A failure is only logged, because the statement will end eventually.
     """
     try:
         driver: Any = connection.connection.driver_connection
         if hasattr(driver, "interrupt"):
             driver.interrupt()
         elif hasattr(driver, "cancel_safe"):
-            driver.cancel_safe(timeout=_CANCEL_SECONDS)
+            driver.cancel_safe(timeout=_CANCEL_TIMEOUT_SECONDS)
         elif hasattr(driver, "cancel"):
             driver.cancel()
         elif hasattr(driver, "thread_id"):
             _kill_query(connection, int(driver.thread_id()))
-    except Exception as error:  # noqa: BLE001 - any driver, in any state
-        _log.warning("the statement of a handler that is out of time could not be cancelled: %s", error)
+    except Exception as error:  # noqa: BLE001 - the driver and its state are unknown
+        _log.warning("could not cancel the statement of a handler that timed out: %s", error)
 
 
 def _kill_query(connection: Connection, thread_id: int) -> None:
-    pool = connection.engine.pool.recreate()  # the engine's own may have no connection to spare
+    pool = connection.engine.pool.recreate()  # the engine's pool may be exhausted
     try:
-        other = pool.connect()
+        second_connection = pool.connect()
         try:
-            other.cursor().execute(f"KILL QUERY {thread_id}")
+            second_connection.cursor().execute(f"KILL QUERY {thread_id}")
         finally:
-            other.close()
+            second_connection.close()
     finally:
         pool.dispose()

@@ -1,15 +1,23 @@
-"""A consumer's handlers by event type, and how a delivered message becomes calls of them."""
+"""Register handlers, check their signatures, and match each message to its handlers.
+
+Signatures are checked at registration, so that a mistake is reported at import time and not at the first event.
+"""
 
 from __future__ import annotations
 
+import inspect
 import json
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from types import SimpleNamespace
+from typing import Any, Final, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+from sqlalchemy.orm import Session
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handler_signature import HandlerKind, Signature, read_signature
-from pillarbox.consumer.received import Received, receive
+from pillarbox.consumer.decoding import Received, make_received
 from pillarbox.consumer.settings import MessageAction
 from pillarbox.errors import (
     DeserializationError,
@@ -22,150 +30,150 @@ from pillarbox.events.limits import check_name
 from pillarbox.events.message import Message, from_wire
 from pillarbox.events.types import EventType, declared_type
 from pillarbox.logs import get_logger
+from pillarbox.signatures import signature_of
 
 _log = get_logger("pillarbox.consumer")
 
-_MAX_TYPES_LOGGED: Final = 1_000
-_FATES: Final[Mapping[MessageAction, tuple[int, str]]] = {
-    "skip": (logging.INFO, "such events are skipped"),
-    "dead_letter": (
-        logging.WARNING,
-        "such events are set aside; if it is to leave them to others, say on_unknown_type='skip'",
-    ),
-    "raise": (logging.ERROR, "that ends it"),
+Role = Literal["event", "events", "session", "connection"]
+"""The value that the consumer passes to a handler's parameter."""
+
+_MAX_UNKNOWN_TYPES_LOGGED: Final = 1_000
+_UNKNOWN_TYPE_LOG: Final[Mapping[MessageAction, tuple[int, str]]] = {
+    "skip": (logging.INFO, "these events are skipped"),
+    "dead_letter": (logging.WARNING, "these events are dead-lettered; to ignore them, set on_unknown_type='skip'"),
+    "raise": (logging.ERROR, "the consumer stops"),
 }
 
 
-class Handler(NamedTuple):
-    """One registered function. ``into`` is what the payload is decoded into: a type, or Any for plain JSON.
+class HandlerKind(NamedTuple):
+    """Whether a handler must be ``async def``, and whether it takes a list of events."""
 
-    ``many``: it takes a list of events.
+    asynchronous: bool = False
+    batched: bool = False
+
+    @property
+    def event_annotation(self) -> str:
+        """The expected annotation of the event parameter, for error messages."""
+        return "list[Received[T]]" if self.batched else "Received[T]"
+
+    @property
+    def session_annotations(self) -> str:
+        """The possible annotations of the session parameter, for error messages."""
+        if self.asynchronous:
+            return "AsyncSession or AsyncConnection"
+        return "sqlalchemy.orm.Session or sqlalchemy.Connection"
+
+
+class HandlerSignature(NamedTuple):
+    """How to call a handler.
+
+    Attributes:
+        roles: The name and role of each parameter that the consumer supplies.
+        payload_type: The ``T`` of ``Received[T]``, or None for plain ``Received``.
+        positional_only: The names of the parameters that cannot be passed by keyword.
+        session_class: The subclass of Session or AsyncSession that the handler requires, if any.
     """
+
+    roles: tuple[tuple[str, Role], ...]
+    payload_type: Any | None
+    positional_only: frozenset[str]
+    session_class: type[Any] | None = None
+
+
+class Handler(NamedTuple):
+    """A registered function. A ``payload_type`` of ``Any`` means plain JSON data."""
 
     function: Callable[..., object]
     event_type: str
-    into: Any
-    signature: Signature
-    many: bool = False
+    payload_type: Any
+    signature: HandlerSignature
+    batched: bool = False
 
     @property
     def name(self) -> str:
-        """What logs call it."""
-        return str(getattr(self.function, "__qualname__", None) or repr(self.function))
+        """The function's name, for logs and error messages."""
+        return _function_name(self.function)
 
-    def at(self, events: Sequence[Received[Any]]) -> str:
-        """What logs call one call of it."""
+    def describe_call(self, events: Sequence[Received[Any]]) -> str:
+        """Return the function's name and the event's ID, for logs and error messages."""
         more = f" and {len(events) - 1} more" if len(events) > 1 else ""
         return f"{self.name!r} (event {events[0].id}{more})"
 
     @property
-    def declared(self) -> EventType | None:
-        """What its payload class says of itself; None where it takes bytes, plain JSON or a class without a type."""
+    def declared_type(self) -> EventType | None:
+        """The ``@event_type`` declaration of the payload class, if it has one."""
         try:
-            return declared_type(self.into) if isinstance(self.into, type) else None
+            return declared_type(self.payload_type) if isinstance(self.payload_type, type) else None
         except UndeclaredEventTypeError:
             return None
 
-    def call(self, events: Sequence[Received[Any]], session: object, connection: Callable[[], object]) -> object:
-        """Run the function inside the open transaction: once with all events if it takes many, else with the one."""
-        filled: dict[str, object] = {"session": session}
-        if self.many:
-            filled["events"] = list(events)
+    def call(self, events: Sequence[Received[Any]], session: object, get_connection: Callable[[], object]) -> object:
+        """Call the function. Unless the handler is batched, ``events`` must contain exactly one event."""
+        roles, positional_only = self.signature.roles, self.signature.positional_only
+        values: dict[str, object] = {"session": session}
+        if self.batched:
+            values["events"] = list(events)
         else:
-            (filled["event"],) = events
-        if any(fill == "connection" for _, fill in self.signature.fills):
-            filled["connection"] = connection()
-        positional = [filled[fill] for name, fill in self.signature.fills if name in self.signature.positional]
-        named = {name: filled[fill] for name, fill in self.signature.fills if name not in self.signature.positional}
-        return self.function(*positional, **named)
-
-
-def make_handler(
-    what: type | str, function: Callable[..., object], local_names: Mapping[str, Any], kind: HandlerKind = HandlerKind()
-) -> Handler:
-    """Check ``function`` and tie it to the event type ``what`` (an ``@event_type`` class or a name).
-
-    Raises InvalidHandlerError (PB-040), also where the annotated payload class belongs to another event type.
-    """
-    if not callable(function):
-        raise InvalidHandlerError(
-            f"on({what!r}) decorates a function, not a {type(function).__name__}.", fix="Use it above def."
-        )
-    event_type = event_type_name(what)
-    signature = read_signature(function, local_names, kind)
-    into = signature.payload
-    if into is None:
-        into = Any if isinstance(what, str) else what
-    handler = Handler(function, event_type, into, signature, kind.many)
-    if handler.declared is not None and handler.declared.name != event_type:
-        raise InvalidHandlerError(
-            f"The handler {handler.name!r} is registered for {event_type!r} but takes a payload of "
-            f"{handler.declared.name!r}.",
-            fix="Register it for the type that it takes.",
-        )
-    if into is not bytes and (reason := find_decoding_problem(into)):
-        raise InvalidHandlerError(
-            f"The handler {handler.name!r} takes a payload that no body can be decoded into: {reason}.",
-            fix="Change that type (a union needs tagged members, see msgspec), or take Received[Any] and decode there.",
-        )
-    return handler
-
-
-def event_type_name(what: type | str) -> str:
-    """The event type's name on the wire; UndeclaredEventTypeError (PB-015) for a class that has none."""
-    return check_name("event type", what) if isinstance(what, str) else declared_type(what).name
+            (values["event"],) = events
+        if any(role == "connection" for _, role in roles):
+            values["connection"] = get_connection()
+        args = [values[role] for name, role in roles if name in positional_only]
+        kwargs = {name: values[role] for name, role in roles if name not in positional_only}
+        return self.function(*args, **kwargs)
 
 
 class HandlerRegistry:
-    """The handlers of one consumer, by event type, in the order of their registration."""
+    """The handlers of one consumer, by event type and in order of registration."""
 
     def __init__(self) -> None:
         self._by_type: dict[str, tuple[Handler, ...]] = {}
-        self._classes: dict[EventType, type] = {}
-        self._session: type[Any] | None = None
-        self._told: set[str] = set()
+        self._payload_classes: dict[EventType, type] = {}
+        self._session_class: type[Any] | None = None
+        self._logged_unknown_types: set[str] = set()
 
     def add(self, handler: Handler) -> None:
-        """Append ``handler`` to those of its type; they share one mark and one transaction.
+        """Add a handler. All handlers of an event type share one inbox record and one transaction.
 
-        Raises InvalidHandlerError (PB-040) when it asks for another kind of session than the others; DuplicateEventTypeError (PB-053)
-        for a second class of one type and version: which of them says what the payload is would depend on the handler,
-        and an upcaster of the one would not lift for the other.
+        Raises:
+            InvalidHandlerError: Its session class is unrelated to that of the other handlers (PB-040).
+            DuplicateEventTypeError: Another class has the same event type and version (PB-053). The two classes
+                could disagree about the payload, and would not share their upcasters.
         """
-        declared = handler.declared
+        declared = handler.declared_type
         if declared is not None:
-            known = self._classes.setdefault(declared, handler.into)
-            if known is not handler.into:
+            existing = self._payload_classes.setdefault(declared, handler.payload_type)
+            if existing is not handler.payload_type:
                 raise DuplicateEventTypeError(
-                    f"Version {declared.version} of {declared.name!r} is {_full_name(known)} already, and the handler "
-                    f"{handler.name!r} takes {_full_name(handler.into)}."
+                    f"Version {declared.version} of {declared.name!r} is already declared by {_full_name(existing)}, "
+                    f"but the handler {handler.name!r} takes {_full_name(handler.payload_type)}."
                 )
-        self._agree_on_session(handler)
-        self._by_type[handler.event_type] = (*self._by_type.get(handler.event_type, ()), handler)
+        self._update_session_class(handler)
+        self._by_type[handler.event_type] = (*self.for_type(handler.event_type), handler)
 
-    def _agree_on_session(self, handler: Handler) -> None:
-        known, wanted = self._session, handler.signature.session
-        if known is None or wanted is None:
-            self._session = known or wanted
-        elif issubclass(wanted, known):
-            self._session = wanted
-        elif not issubclass(known, wanted):
+    def _update_session_class(self, handler: Handler) -> None:
+        current, required = self._session_class, handler.signature.session_class
+        if current is None or required is None:
+            self._session_class = current or required
+        elif issubclass(required, current):
+            self._session_class = required
+        elif not issubclass(current, required):
             raise InvalidHandlerError(
-                f"The handler {handler.name!r} takes a {wanted.__qualname__}, another one of this consumer a "
-                f"{known.__qualname__}; handlers share their session.",
-                fix="Annotate both with one of the two, or with sqlalchemy.orm.Session.",
+                f"The handler {handler.name!r} takes the session class {required.__qualname__}, but another handler "
+                f"takes {current.__qualname__}. The handlers of a consumer share their session.",
+                fix="Annotate both with the same class, or with sqlalchemy.orm.Session.",
             )
 
-    def of(self, event_type: str) -> tuple[Handler, ...]:
-        """The handlers of a type, in order; none for a type that nobody registered."""
+    def for_type(self, event_type: str) -> tuple[Handler, ...]:
+        """Return the handlers of an event type, which may be none."""
         return self._by_type.get(event_type, ())
 
-    def note_unhandled(self, event_type: str, consumer: str, policy: MessageAction) -> None:
-        """Log, once per type, what becomes of events of it."""
-        if event_type not in self._told and len(self._told) < _MAX_TYPES_LOGGED:
-            self._told.add(event_type)
-            level, fate = _FATES[policy]
-            _log.log(level, "consumer %s has no handler for %r: %s", consumer, event_type, fate)
+    def log_unknown_type(self, event_type: str, consumer: str, action: MessageAction) -> None:
+        """Log that an event type has no handler, once for each type."""
+        logged = self._logged_unknown_types
+        if event_type not in logged and len(logged) < _MAX_UNKNOWN_TYPES_LOGGED:
+            logged.add(event_type)
+            level, consequence = _UNKNOWN_TYPE_LOG[action]
+            _log.log(level, "consumer %s has no handler for %r: %s", consumer, event_type, consequence)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._by_type)
@@ -174,20 +182,23 @@ class HandlerRegistry:
         return len(self._by_type)
 
 
+def _function_name(function: object) -> str:
+    return str(getattr(function, "__qualname__", None) or repr(function))
+
+
 def _full_name(cls: type) -> str:
-    """A class so that two of one name are told apart."""
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-# From a message to calls ----------------------------------------------------------------------------------------------
+# Matching a message to its handlers
 
 
-class ForeignMessage(DeserializationError):
-    """No event: without id or type, of another content type, or no JSON where JSON was said."""
+class MalformedMessageError(DeserializationError):
+    """The message is not an event: it has no ID or type, an unexpected content type, or invalid JSON."""
 
 
-class Prepared(NamedTuple):
-    """An event whose payload is decoded for each of its handlers."""
+class DecodedEvent(NamedTuple):
+    """An event that is ready to be applied. ``calls`` pairs each of its handlers with that handler's argument."""
 
     event_id: str
     event_type: str
@@ -197,7 +208,7 @@ class Prepared(NamedTuple):
 
     @property
     def ordering_key(self) -> tuple[str, str] | None:
-        """Events of the same one keep their order; None: of no other."""
+        """Events with the same value must be applied in order. None means that the event is unordered."""
         return None if self.key is None else (self.source, self.key)
 
     def __str__(self) -> str:
@@ -205,40 +216,240 @@ class Prepared(NamedTuple):
 
 
 class Unhandled(NamedTuple):
-    """An event of a type that this consumer has no handler for."""
+    """An event whose type has no handler in this consumer."""
 
     event_id: str
     event_type: str
 
 
-def prepare(incoming: IncomingMessage, registry: HandlerRegistry) -> Prepared | Unhandled:
-    """Identify and decode; raises DeserializationError (PB-016) for what no retry can mend, ForeignMessage for no event."""
+def decode_message(incoming: IncomingMessage, registry: HandlerRegistry) -> DecodedEvent | Unhandled:
+    """Find the handlers for a message and decode its payload for each of them.
+
+    Raises:
+        MalformedMessageError: The message is not an event.
+        DeserializationError: The payload is valid JSON but does not match a handler's type (PB-016).
+    """
     try:
         message = from_wire(incoming.headers, incoming.body, source=incoming.source, key=incoming.key)
     except DeserializationError as error:
-        raise _foreign(error) from error
-    handlers = registry.of(message.event_type)
+        raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
+    handlers = registry.for_type(message.event_type)
     if not handlers:
         return Unhandled(message.event_id, message.event_type)
     try:
-        calls = tuple((one, receive(message, one.into, redelivered=incoming.redelivered)) for one in handlers)
+        calls = tuple(
+            (handler, make_received(message, handler.payload_type, redelivered=incoming.redelivered))
+            for handler in handlers
+        )
     except DeserializationError as error:
-        if _is_other_format(message):
-            raise _foreign(error) from error
+        if not _has_json_body(message):
+            raise MalformedMessageError(error.message, fix=error.how_to_fix) from error
         raise
-    return Prepared(message.event_id, message.event_type, incoming.source, calls, incoming.key)
+    return DecodedEvent(message.event_id, message.event_type, incoming.source, calls, incoming.key)
 
 
-def _is_other_format(message: Message) -> bool:
-    """No JSON; an event whose JSON does not fit the declared type is ours, and a mistake."""
+def _has_json_body(message: Message) -> bool:
     if not is_json(message.content_type):
-        return True
+        return False
     try:
         json.loads(message.payload)
-    except (ValueError, RecursionError):  # nested too deeply to be read
-        return True
-    return False
+    except (ValueError, RecursionError):  # RecursionError: nested too deeply to parse
+        return False
+    return True
 
 
-def _foreign(error: DeserializationError) -> ForeignMessage:
-    return ForeignMessage(error.message, fix=error.how_to_fix)
+# Checking a handler at registration
+
+
+def make_handler(
+    event_type: type | str,
+    function: Callable[..., object],
+    local_names: Mapping[str, Any],
+    kind: HandlerKind = HandlerKind(),
+) -> Handler:
+    """Check a function and create its ``Handler``. ``local_names`` are the variables in scope at its definition.
+
+    Raises:
+        InvalidHandlerError: A parameter cannot be supplied, or the payload class has another event type (PB-040).
+    """
+    if not callable(function):
+        raise InvalidHandlerError(
+            f"on({event_type!r}) must decorate a function, got {type(function).__name__}.",
+            fix="Put the decorator directly above a function definition.",
+        )
+    type_name = event_type_name(event_type)
+    signature = _SignatureReader(function, local_names, kind).read()
+    payload_type = signature.payload_type
+    if payload_type is None:
+        payload_type = Any if isinstance(event_type, str) else event_type
+    handler = Handler(function, type_name, payload_type, signature, kind.batched)
+    if (declared := handler.declared_type) is not None and declared.name != type_name:
+        raise InvalidHandlerError(
+            f"The handler {handler.name!r} is registered for {type_name!r} but takes a payload of {declared.name!r}.",
+            fix="Register it for the event type of its payload.",
+        )
+    if payload_type is not bytes and (problem := find_decoding_problem(payload_type)):
+        raise InvalidHandlerError(
+            f"The handler {handler.name!r} takes a payload type that cannot be decoded: {problem}.",
+            fix="Change that type (a union needs tagged members, see msgspec), or take Received[Any] and decode there.",
+        )
+    return handler
+
+
+def event_type_name(event_type: type | str) -> str:
+    """Return the type name that messages carry. A class without one raises UndeclaredEventTypeError (PB-015)."""
+    return check_name("event type", event_type) if isinstance(event_type, str) else declared_type(event_type).name
+
+
+class _SignatureReader:
+    """Assigns a role to each parameter of a handler, or raises InvalidHandlerError (PB-040)."""
+
+    def __init__(self, function: Callable[..., object], local_names: Mapping[str, Any], kind: HandlerKind) -> None:
+        self._function = function
+        self._local_names = local_names
+        self._kind = kind
+        self._name = _function_name(function)
+        self._expected = f"{kind.event_annotation}, {kind.session_annotations}"
+        self._fix = (
+            f"Annotate one parameter with {kind.event_annotation} and at most one with {kind.session_annotations}."
+        )
+
+    def read(self) -> HandlerSignature:
+        self._check_function_kind()
+        roles: list[tuple[str, Role]] = []
+        positional_only: set[str] = set()
+        payload_type: Any = None
+        session_class: type[Any] | None = None
+        for parameter in self._parameters():
+            annotation = self._resolve_annotation(parameter)
+            role = self._role_of(parameter, annotation)
+            if role is None:
+                continue
+            roles.append((parameter.name, role))
+            if parameter.kind is parameter.POSITIONAL_ONLY:
+                positional_only.add(parameter.name)
+            if role in ("event", "events"):
+                received = get_args(annotation)[0] if role == "events" else annotation
+                payload_type = get_args(received)[0] if get_args(received) else None
+            if role == "session" and annotation not in (Session, AsyncSession):
+                session_class = self._check_session_class(annotation)
+        self._check_role_counts([role for _, role in roles])
+        return HandlerSignature(tuple(roles), payload_type, frozenset(positional_only), session_class)
+
+    def _check_function_kind(self) -> None:
+        function = self._function
+        routine = function if inspect.isroutine(function) else getattr(function, "__call__", function)  # noqa: B004
+        if inspect.isgeneratorfunction(routine) or inspect.isasyncgenfunction(routine):
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} is a generator, so its body would never run.", fix="Remove the `yield`."
+            )
+        if inspect.iscoroutinefunction(routine) and not self._kind.asynchronous:
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} is async, but the consumer's engine is not.",
+                fix="Give the consumer an AsyncEngine, or write `def` and take a sync Session or Connection.",
+            )
+        if self._kind.asynchronous and not inspect.iscoroutinefunction(routine):
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} is not async, but the consumer's engine is. It would block the event loop.",
+                fix="Write `async def`, or give the consumer a synchronous engine.",
+            )
+
+    def _parameters(self) -> list[inspect.Parameter]:
+        """Return all parameters except those that have a default and no annotation."""
+        try:
+            parameters = list(signature_of(self._function).parameters.values())
+        except (TypeError, ValueError) as error:
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} has no readable signature: {error}.", fix="Wrap it in a Python function."
+            ) from error
+        empty = inspect.Parameter.empty
+        parameters = [item for item in parameters if item.annotation is not empty or item.default is empty]
+        if len(parameters) == 1 and parameters[0].annotation is empty:  # a single parameter must be the event
+            annotation = list[Received] if self._kind.batched else Received  # type: ignore[type-arg]
+            return [parameters[0].replace(annotation=annotation)]
+        return parameters
+
+    def _resolve_annotation(self, parameter: inspect.Parameter) -> object:
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if is_variadic or parameter.annotation is parameter.empty:
+            raise InvalidHandlerError(
+                f"The parameter {parameter.name!r} of handler {self._name!r} is not annotated with {self._expected}.",
+                fix=self._fix,
+            )
+        function = inspect.unwrap(self._function)
+        global_names = getattr(getattr(function, "__func__", function), "__globals__", {})
+        if not global_names and not inspect.isroutine(function):
+            global_names = getattr(type(function).__call__, "__globals__", {})
+        # Resolve only this parameter, so that a return type imported under TYPE_CHECKING causes no error.
+        holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+        try:
+            return get_type_hints(holder, dict(global_names), dict(self._local_names))[parameter.name]
+        except (NameError, AttributeError, TypeError, SyntaxError) as error:
+            raise InvalidHandlerError(
+                f"The annotation {parameter.annotation!r} of parameter {parameter.name!r} of handler {self._name!r} "
+                f"cannot be resolved: {error}.",
+                fix="Import the name at run time (not only under TYPE_CHECKING), at the top of the module.",
+            ) from error
+
+    def _role_of(self, parameter: inspect.Parameter, annotation: object) -> Role | None:
+        """Return the parameter's role, or None if it keeps its default value."""
+        kind = self._kind
+        if _is_received(annotation) and not kind.batched:
+            return "event"
+        if kind.batched and get_origin(annotation) in (list, Sequence) and _is_received(get_args(annotation)[0]):
+            return "events"
+        # Subclasses of Session are allowed because libraries such as SQLModel define their own.
+        is_session = isinstance(annotation, type) and issubclass(annotation, (Session, AsyncSession))
+        if is_session or annotation in (Connection, AsyncConnection):
+            is_async = issubclass(cast("type", annotation), (AsyncSession, AsyncConnection))
+            if is_async is not kind.asynchronous:
+                actual, expected = ("asynchronous", "synchronous") if is_async else ("synchronous", "asynchronous")
+                raise InvalidHandlerError(
+                    f"The parameter {parameter.name!r} of handler {self._name!r} is {actual}, but the consumer's "
+                    f"engine is {expected}.",
+                    fix=f"Annotate it with {kind.session_annotations}.",
+                )
+            return "session" if is_session else "connection"
+        if parameter.default is not parameter.empty:
+            return None
+        annotation_name = annotation.__qualname__ if isinstance(annotation, type) else str(annotation)
+        raise InvalidHandlerError(
+            f"The parameter {parameter.name!r} of handler {self._name!r} is annotated {annotation_name}, "
+            f"not {self._expected}.",
+            fix=self._fix,
+        )
+
+    def _check_session_class(self, session_class: Any) -> type[Any]:
+        """Check that a custom session class writes through the connection that it is bound to."""
+        fix = "Annotate the parameter with sqlalchemy.orm.Session."
+        try:
+            session = session_class(close_resets_only=False)
+        except TypeError as error:
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} takes a {session_class.__qualname__}, which does not accept the arguments "
+                f"of a Session: {error}.",
+                fix=fix,
+            ) from error
+        if type(getattr(session, "sync_session", session)).get_bind is not Session.get_bind:
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} takes a {session_class.__qualname__}, which chooses its engine itself. "
+                "The handler's writes would not commit together with the inbox record.",
+                fix=fix,
+            )
+        return cast("type[Any]", session_class)
+
+    def _check_role_counts(self, roles: list[Role]) -> None:
+        event_parameters = roles.count("events" if self._kind.batched else "event")
+        if event_parameters != 1:
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} must take exactly one {self._kind.event_annotation} parameter, "
+                f"but takes {event_parameters}."
+            )
+        if len(roles) > 2:
+            raise InvalidHandlerError(
+                f"The handler {self._name!r} takes more than one Session or Connection, but runs in one transaction."
+            )
+
+
+def _is_received(annotation: object) -> bool:
+    return annotation is Received or get_origin(annotation) is Received

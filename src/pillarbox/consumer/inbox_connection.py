@@ -1,7 +1,8 @@
-"""A worker's own database connection, and the guard that keeps its transaction the consumer's."""
+"""A worker's database connection, and the guard that stops handlers from ending the consumer's transaction."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -10,15 +11,24 @@ from typing import Any, Final, TypeVar
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import DBAPIError, OperationalError, SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from pillarbox.consumer.handler_timeout import HandlerWatchdog, ThreadInterrupt, cancel_statement
+from pillarbox.consumer.decoding import Received
+from pillarbox.consumer.handler_timeout import (
+    HandlerWatchdog,
+    Interrupter,
+    TaskInterrupter,
+    ThreadInterrupter,
+    cancel_statement,
+)
 from pillarbox.consumer.handlers import Handler
-from pillarbox.consumer.received import Received
+from pillarbox.db.dialects import dialect_of
 from pillarbox.db.engines import BEGIN_OPTION
 from pillarbox.db.errors import rejects_all_writes, translate_error
 from pillarbox.db.inspection import check_schema
 from pillarbox.db.pooler import disable_prepare_behind_pooler
+from pillarbox.db.private_sqlalchemy import get_pool_capacity
 from pillarbox.db.transaction_state import driver_of, ends_transaction
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError, InvalidConsumerError
 from pillarbox.logs import get_logger
@@ -27,15 +37,16 @@ T = TypeVar("T")
 
 _log = get_logger("pillarbox.consumer")
 
-SILENT_SECONDS: Final = 600.0
-"""After them the server ends a transaction that sends nothing. Most handlers that call somebody else have an answer
-long before that."""
+IDLE_TIMEOUT_SECONDS: Final = 600.0
+"""The server ends a transaction that is idle for this long, which releases the locks of a frozen process.
+Handlers that call other services normally get a response much sooner."""
 
 
 class InboxConnection:
-    """Keeps one connection of ``engine`` as long as it works, so that its isolation level is set once, not per event.
+    """Keeps one connection open for as long as it works, so that the isolation level is not set for each event.
 
-    READ COMMITTED: under MySQL's default, REPEATABLE READ, marks would lock gaps and consumers wait for one another.
+    The level is READ COMMITTED. With MySQL's default, REPEATABLE READ, inbox records would take gap locks and
+    consumers would block each other.
     """
 
     pool_setting = "pool_size={size} on the engine"
@@ -44,76 +55,76 @@ class InboxConnection:
     @staticmethod
     def get_pool_size(engine: Engine) -> int | None:
         """Return the maximum number of connections that the engine can open, or None if there is no limit."""
-        size, overflow = getattr(engine.pool, "size", None), getattr(engine.pool, "_max_overflow", None)
-        if not callable(size) or not isinstance(overflow, int) or overflow < 0 or size() == 0:
-            return None
-        return int(size()) + overflow
+        return get_pool_capacity(engine)
 
     def __init__(self, engine: Engine, watchdog: HandlerWatchdog | None = None) -> None:
         self.engine = engine
+        self.dialect = dialect_of(engine)
+        handler_timeout = watchdog.timeout if watchdog is not None else None
+        self.idle_timeout = max(IDLE_TIMEOUT_SECONDS, 2 * (handler_timeout or 0.0))
+        self._idle_timeout_sql = self.dialect.set_idle_session_timeout(self.idle_timeout)
         self._watchdog = watchdog
         self._connection: Connection | None = None
         self._guard: TransactionGuard | None = None
-        self._distrusted = False
-        self._used = 0.0
+        self._must_reconnect = False
+        self._last_used_at = 0.0
 
     @property
     def guard(self) -> TransactionGuard:
-        """The guard of the connection in use."""
-        assert self._guard is not None, "begin() comes first"
+        """The guard of the current connection."""
+        assert self._guard is not None, "call begin() first"
         return self._guard
 
     @property
-    def may_be_silent(self) -> float:
-        """Seconds for which a transaction may send nothing before the server ends it, and with it the locks of a
-        process that is frozen in a handler."""
-        limit = self._watchdog.seconds if self._watchdog is not None else None
-        return max(SILENT_SECONDS, 2 * (limit or 0.0))
-
-    @property
     def lost(self) -> bool:
-        """True when the connection in use broke."""
+        """True if the current connection is broken."""
         return self._connection is not None and self._connection.invalidated
 
     def is_outage(self, error: BaseException) -> bool:
-        """Whether a handler's error is the database's fault, and would be the same for any event."""
-        return self.lost or rejects_all_writes(error) or self._is_stuck
+        """Return whether a handler's error was caused by the database, and would occur for any event."""
+        return self.lost or rejects_all_writes(error) or self._is_stuck()
 
-    @property
     def _is_stuck(self) -> bool:
-        """If a connection breaks while psycopg sends a statement, libpq can go on reporting it as busy, not closed."""
+        """Detect a connection that broke while psycopg was sending, which libpq may report as busy, not closed."""
         connection = self._connection
         if connection is None or connection.closed or connection.invalidated:
             return False
         return driver_of(connection).busy(connection)
 
     def check(self) -> None:
-        """Raise TablesMissingError (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
+        """Check that the consumer can use the database.
+
+        Raises:
+            DatabaseUnavailableError: The database cannot be reached (PB-004).
+            TablesMissingError: The inbox is not installed (PB-006).
+            AccessDeniedError: The credentials were rejected (PB-008).
+            InvalidConsumerError: The engine is in autocommit mode (PB-041).
+        """
+        single_writer = not self.dialect.has_row_locks
         try:
             connection = self._connect()
-            looking = self.engine.dialect.name == "sqlite"
-            if looking:  # without the write lock, for which a busy database could let it wait until it gives up
+            if single_writer:  # do not wait for the write lock, which could time out on a busy database
                 connection.execution_options(**{BEGIN_OPTION: "DEFERRED"})
             check_schema(connection, part="inbox")
             if driver_of(connection).autocommits(connection):
                 raise InvalidConsumerError(
-                    "The consumer's engine is in AUTOCOMMIT: mark and handler's writes would not commit together.",
+                    "The consumer's engine is in AUTOCOMMIT mode, so a handler's writes would not commit together "
+                    "with the inbox record.",
                     fix="Give the consumer an engine without isolation_level='AUTOCOMMIT'.",
                 )
             connection.rollback()
-            if looking:
-                self.close()
+            if single_writer:
+                self.close()  # later transactions must not be deferred
         except DBAPIError as error:
             self.close()
             raise translate_error(error, self.engine.url) from error
 
-    def begin(self, kind: type[Any] | None = None) -> Session:
-        """A session (of the class ``kind``) on the connection, no statement sent yet. Raises SQLAlchemy's errors when
-        none can be opened."""
-        return self._make_session(self._connect(), kind)
+    def begin(self, session_class: type[Any] | None = None) -> Session:
+        """Return a new session on the connection, connecting first if necessary. Raises SQLAlchemy's errors."""
+        return self._make_session(self._connect(), session_class)
 
     def write(self, work: Callable[[Connection], T]) -> T:
-        """Run ``work`` in a transaction of its own and commit. Raises SQLAlchemy's errors."""
+        """Run ``work`` in a separate transaction and commit it. Raises SQLAlchemy's errors."""
         session = self.begin()
         try:
             result = work(session.connection())
@@ -122,36 +133,42 @@ class InboxConnection:
         finally:
             self.end(session)
 
-    def _make_session(self, connection: Connection, kind: type[Any] | None) -> Session:
-        # Closed for good at the end: what a handler left running would else write into the next event's transaction.
-        session: Session = (kind or Session)(bind=connection, close_resets_only=False)
+    def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
+        # A closed session must stay closed. Otherwise a thread that a handler left running could write into the
+        # next event's transaction.
+        session: Session = (session_class or Session)(bind=connection, close_resets_only=False)
         return session
 
     def call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
-        """Run a handler in the session's transaction; HandlerTimeoutError (PB-049) when it is under watch and too slow."""
+        """Run a handler in the session's transaction. Raise HandlerTimeoutError (PB-049) if it takes too long."""
         if self._watchdog is None:
             self._call(handler, events, session)
-            return
+        else:
+            interrupter = ThreadInterrupter(self._cancel_statement)
+            self._run_with_watchdog(handler, events, lambda: self._call(handler, events, session), interrupter)
+
+    def _run_with_watchdog(
+        self, handler: Handler, events: Sequence[Received[Any]], run: Callable[[], None], interrupter: Interrupter
+    ) -> None:
+        assert self._watchdog is not None
         try:
-            self._watchdog.run(
-                handler.at(events), lambda: self._call(handler, events, session), ThreadInterrupt(self._cancel)
-            )
+            self._watchdog.run(handler.describe_call(events), run, interrupter)
         except HandlerTimeoutError:
-            self.distrust()  # who knows where it was interrupted
+            self.require_reconnect()  # the interrupt may have left the driver in an inconsistent state
             raise
 
     def _call(self, handler: Handler, events: Sequence[Received[Any]], session: Session) -> None:
-        answer = handler.call(events, session, session.connection)
-        if hasattr(answer, "__await__"):
-            raise TypeError(f"The handler {handler.name!r} returned an awaitable, which nobody will await.")
+        result = handler.call(events, session, session.connection)
+        if hasattr(result, "__await__"):
+            raise TypeError(f"The handler {handler.name!r} returned an awaitable, which will never be awaited.")
 
-    def _cancel(self) -> None:
+    def _cancel_statement(self) -> None:
         if self._connection is not None and self.guard.in_statement:
             cancel_statement(self._connection)
 
     def end(self, session: Session) -> None:
-        """Roll back what was not committed, and forget the connection when it can no longer be trusted."""
-        connection, self._used = self._connection, time.monotonic()
+        """Roll back uncommitted work, and close the connection if it may be in a bad state."""
+        connection, self._last_used_at = self._connection, time.monotonic()
         try:
             session.close()
             if connection is not None and not connection.closed:
@@ -160,164 +177,188 @@ class InboxConnection:
                 connection.rollback()
         except SQLAlchemyError as error:
             _log.debug("rolling back failed: %s", error)
-            self._distrusted = True
-        if self._distrusted or self.guard.left_open or connection is None or connection.closed or self.lost:
+            self._must_reconnect = True
+        if self._must_reconnect or self.guard.left_open or connection is None or connection.closed or self.lost:
             self.close()
 
-    def distrust(self, *, elsewhere: bool = False) -> None:
-        """Take a new connection for the next event; ``elsewhere``: the same address may lead to another server now."""
-        self._distrusted = True
-        if elsewhere:
+    def require_reconnect(self, *, after_failover: bool = False) -> None:
+        """Use a new connection for the next event. After a failover, also discard the pooled connections."""
+        self._must_reconnect = True
+        if after_failover:
             self.engine.dispose()
 
     def close(self) -> None:
-        """Give the connection back to its pool; on MySQL end it, since its limit is not for others."""
-        connection, self._connection, self._guard, self._distrusted = self._connection, None, None, False
+        """Return the connection to its pool, or disconnect it if its session timeout was changed."""
+        connection, self._connection, self._guard, self._must_reconnect = self._connection, None, None, False
         if connection is None or connection.closed:
             return
         try:
-            if self._ends_silence and not connection.invalidated:
-                connection.detach()
+            if self._idle_timeout_sql and not connection.invalidated:
+                connection.detach()  # other users of the pool must not inherit the timeout
             connection.close()
         except SQLAlchemyError as error:
             _log.debug("closing a database connection failed: %s", error)
 
-    @property
-    def _ends_silence(self) -> bool:
-        """MySQL and MariaDB know a limit for silent sessions only; PostgreSQL's comes with each mark."""
-        return self.engine.dialect.name in ("mysql", "mariadb")
-
     def _connect(self) -> Connection:
-        # One that nobody used for long may be gone without a word: by the limit below, or in a load balancer.
-        quiet = time.monotonic() - self._used > SILENT_SECONDS / 2
-        if (
-            not quiet
-            and self._connection is not None
-            and not self._connection.closed
-            and not self._connection.invalidated
-        ):
-            return self._connection
+        # The server's idle timeout or a load balancer may have silently closed a connection that was unused for long.
+        recently_used = time.monotonic() - self._last_used_at <= IDLE_TIMEOUT_SECONDS / 2
+        connection = self._connection
+        if recently_used and connection is not None and not connection.closed and not connection.invalidated:
+            return connection
         self.close()
         connection = self.engine.connect()
         try:
             disable_prepare_behind_pooler(connection)
-            if self._ends_silence:
-                limit = f"CAST(LEAST(@@wait_timeout, {self.may_be_silent:.0f}) AS UNSIGNED)"
-                connection.exec_driver_sql(f"SET SESSION wait_timeout = {limit}")
+            if self._idle_timeout_sql:  # PostgreSQL sets its timeout with each inbox record instead
+                connection.exec_driver_sql(self._idle_timeout_sql)
             connection.rollback()
-            if self.engine.dialect.name != "sqlite":  # which has one level only
+            if self.dialect.has_row_locks:  # SQLite has only one isolation level
                 connection = connection.execution_options(isolation_level="READ COMMITTED")
         except self.engine.dialect.loaded_dbapi.Error as error:
-            # A pooled connection that broke meanwhile: SQLAlchemy sets the level below where it translates errors.
+            # The pooled connection was broken. SQLAlchemy does not wrap driver errors while setting the level.
             connection.invalidate(error)
             connection.close()
             raise OperationalError("(setting the isolation level)", None, error, connection_invalidated=True) from error
         except BaseException:
             connection.close()
             raise
-        self._connection, self._guard, self._used = connection, TransactionGuard(connection), time.monotonic()
+        self._connection, self._guard, self._last_used_at = connection, TransactionGuard(connection), time.monotonic()
         return connection
 
 
+class AsyncInboxConnection(InboxConnection):
+    """Gives async handlers an AsyncSession or AsyncConnection. Its methods must be called from a greenlet."""
+
+    def __init__(self, engine: AsyncEngine, watchdog: HandlerWatchdog | None = None) -> None:
+        super().__init__(engine.sync_engine, watchdog)
+        self._async_engine = engine
+        self._async_wrappers: tuple[AsyncConnection, AsyncSession] | None = None
+
+    def _make_session(self, connection: Connection, session_class: type[Any] | None) -> Session:
+        async_connection = AsyncConnection(self._async_engine, connection)
+        session: AsyncSession = (session_class or AsyncSession)(bind=async_connection, close_resets_only=False)
+        self._async_wrappers = (async_connection, session)
+        return session.sync_session
+
+    def call(self, handler: Handler, events: Sequence[Received[Any]], _session: Session) -> None:
+        """Run an async handler to completion, in a separate task so that it can be cancelled."""
+        assert self._async_wrappers is not None, "call begin() first"
+        connection, session = self._async_wrappers
+        coroutine: Any = handler.call(events, session, lambda: connection)
+        interrupter = TaskInterrupter(asyncio.ensure_future(coroutine))
+        if self._watchdog is None:
+            interrupter.wait()
+        else:
+            self._run_with_watchdog(handler, events, interrupter.wait, interrupter)
+
+
 class TransactionGuard:
-    """Watches one connection. While handlers run, a COMMIT is refused before it reaches the server.
+    """Stops handlers from committing the consumer's transaction, and detects when they have ended it anyway.
 
-    A rollback cannot be refused (a failed flush rolls back, too), so it is noted and reported when the handler returns.
-    A statement that would end the transaction (DDL on MySQL, a COMMIT sent as text) is refused, too; one that hides it
-    is noticed afterwards, where the driver tells. Savepoints are free to use.
+    A commit is rejected before it reaches the server. So is a statement that would end the transaction, such as DDL on
+    MySQL or a textual COMMIT. A statement that ends it indirectly is detected afterwards if the driver reports the
+    transaction's state. A rollback cannot be rejected, because a failed flush also rolls back, so it is reported when
+    the handler returns. Savepoints are allowed.
 
-    A statement that failed may have undone the whole transaction, even where the handler swallowed its error:
-    PostgreSQL answers COMMIT by a silent rollback then, MySQL goes on after a deadlock in a new transaction.
-    ``doubtful`` says that there was one.
-
-    ``left_open``: SQLAlchemy believes that the transaction is over, on the server it goes on. ``ended_on_server``: the
-    other way round; what was written before, the mark included, may stand committed.
+    Attributes:
+        left_open: SQLAlchemy considers the transaction finished, but it is still open on the server.
+        ended_on_server: The transaction has ended on the server without SQLAlchemy noticing. Earlier writes,
+            including the inbox record, may have been committed.
     """
 
     def __init__(self, connection: Connection) -> None:
-        self._watching = self._was_open = False
-        self._ended: str | None = None
+        self._active = self._was_open = False
+        self._violation: str | None = None
         self.left_open = False
         self.ended_on_server = False
-        self._unfinished = 0  # statements that were sent and did not return
+        self._unfinished_statements = 0  # running or failed
         self._connection = connection
         self._in_transaction = driver_of(connection).in_transaction
-        self._failed = driver_of(connection).failed
+        self._transaction_failed = driver_of(connection).failed
         event.listen(connection, "commit", self._on_commit)
         event.listen(connection, "rollback", self._on_rollback)
         event.listen(connection, "before_cursor_execute", self._before_statement)
-        event.listen(connection, "after_cursor_execute", self._on_statement)
+        event.listen(connection, "after_cursor_execute", self._after_statement)
 
     @contextmanager
-    def watch(self, session: Session) -> Iterator[None]:
-        """While this is open, the transaction belongs to the consumer."""
-        self._watching, self._ended, self.ended_on_server, self._unfinished = True, None, False, 0
+    def protect(self, session: Session) -> Iterator[None]:
+        """Protect the transaction until the block ends."""
+        self._active, self._violation, self.ended_on_server, self._unfinished_statements = True, None, False, 0
         self._was_open = self._is_open()
         event.listen(session, "before_commit", self._on_session_commit)
         try:
             yield
         finally:
             event.remove(session, "before_commit", self._on_session_commit)
-            self._watching = False
+            self._active = False
 
     @contextmanager
     def statement(self, sql: str) -> Iterator[None]:
-        """Around a statement that goes over the same connection, and not through SQLAlchemy."""
+        """Check a statement that uses the same connection but bypasses SQLAlchemy, as Django's ORM does."""
         self._before_statement(self._connection, None, sql)
         yield
-        self._on_statement(self._connection, None, sql)
+        self._after_statement(self._connection, None, sql)
 
     @property
     def in_statement(self) -> bool:
-        """True while a statement is with the server; asked from another thread."""
-        return self._unfinished > 0
+        """True while a statement is running. The watchdog's thread reads this."""
+        return self._unfinished_statements > 0
 
     @property
-    def doubtful(self) -> bool:
-        """True when a statement failed since the watch began."""
-        return self._unfinished > 0 or self._failed(self._connection)
+    def statement_failed(self) -> bool:
+        """True if a statement has failed inside ``protect()``.
 
-    def check(self, handler: str) -> None:
-        """Raise HandlerEndedTransactionError (PB-043) when the transaction did not survive ``handler``."""
-        if self._ended is None and self._was_open and not self._is_open():
-            self.ended_on_server, self._ended = True, "ended the transaction through the driver's own connection"
-        if self._ended is not None:
-            raise HandlerEndedTransactionError(f"The handler {handler!r} {self._ended}.")
+        The transaction may then be gone even though the handler caught the error. PostgreSQL silently turns the COMMIT
+        into a rollback, and MySQL continues in a new transaction after a deadlock.
+        """
+        return self._unfinished_statements > 0 or self._transaction_failed(self._connection)
+
+    def check(self, handler_name: str) -> None:
+        """Raise HandlerEndedTransactionError (PB-043) if the handler has ended the transaction."""
+        if self._violation is None and self._was_open and not self._is_open():
+            self.ended_on_server, self._violation = True, "ended the transaction through the driver's own connection"
+        if self._violation is not None:
+            raise HandlerEndedTransactionError(f"The handler {handler_name!r} {self._violation}.")
 
     def _is_open(self) -> bool:
-        """A connection that is lost or closed tells so by itself, at the commit."""
-        gone = self._connection.closed or self._connection.invalidated
-        return gone or self._in_transaction(self._connection) is not False
+        if self._connection.closed or self._connection.invalidated:
+            return True  # the commit will report the real problem
+        return self._in_transaction(self._connection) is not False
 
     def _on_session_commit(self, session: Session) -> None:
         if not session.in_nested_transaction():
-            self._refuse()
+            self._reject_commit()
 
     def _on_commit(self, _connection: Connection) -> None:
-        if self._watching:
+        if self._active:
             self.left_open = True
-            self._refuse()
+            self._reject_commit()
 
     def _on_rollback(self, _connection: Connection) -> None:
-        if self._watching and self._ended is None:
-            self._ended = "rolled back or closed the session (or caught a failed flush, which rolls back, too)"
+        if self._active and self._violation is None:
+            self._violation = "rolled back or closed the session (or caught a failed flush, which also rolls back)"
 
-    def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
-        if self._watching and ends_transaction(statement, connection.dialect.name):
-            self._ended = f"was about to end the transaction by {' '.join(statement.split()[:3])!r}"
+    def _before_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
+        if self._active and ends_transaction(statement, connection.dialect.name):
+            self._violation = f"tried to end the transaction with {_first_words(statement)!r}"
             raise HandlerEndedTransactionError(
-                f"A handler {self._ended}.", fix="Leave that out, or run it over a connection of its own."
+                f"A handler {self._violation}.", fix="Remove that statement, or run it on a separate connection."
             )
-        self._unfinished += 1
+        self._unfinished_statements += 1
 
-    def _on_statement(self, connection: Connection, _cursor: Any, statement: str, *_rest: Any) -> None:
-        self._unfinished -= 1
-        if self._watching and self._in_transaction(connection) is False:
+    def _after_statement(self, connection: Connection, _cursor: Any, statement: str, *_args: Any) -> None:
+        self._unfinished_statements -= 1
+        if self._active and self._in_transaction(connection) is False:
             self.ended_on_server = True
-            words = " ".join(statement.split()[:3])
-            self._ended = f"ended the transaction by {words!r}; what was written before that may stand committed"
-            raise HandlerEndedTransactionError(f"A handler {self._ended}.")
+            self._violation = (
+                f"ended the transaction with {_first_words(statement)!r}; its earlier writes may have been committed"
+            )
+            raise HandlerEndedTransactionError(f"A handler {self._violation}.")
 
-    def _refuse(self) -> None:
-        self._ended = "called commit()"
+    def _reject_commit(self) -> None:
+        self._violation = "called commit()"
         raise HandlerEndedTransactionError("A handler called commit() on the consumer's transaction.")
+
+
+def _first_words(statement: str) -> str:
+    return " ".join(statement.split()[:3])

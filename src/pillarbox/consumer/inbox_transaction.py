@@ -1,4 +1,4 @@
-"""The inbox transaction: marks, handlers and writes of one event or of many commit together, or not at all."""
+"""The transaction that applies events exactly once: inbox records and handlers' writes commit together."""
 
 from __future__ import annotations
 
@@ -9,244 +9,251 @@ from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError, SQLAlch
 from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
-from pillarbox.consumer.handlers import Handler, Prepared
+from pillarbox.consumer.decoding import Received
+from pillarbox.consumer.handlers import DecodedEvent, Handler
 from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.received import Received
-from pillarbox.db.dialects import dialect_of
 from pillarbox.db.errors import ErrorKind, classify_error
 from pillarbox.errors import HandlerEndedTransactionError, HandlerTimeoutError
-from pillarbox.inbox.sql.at_once import mark_at_once
-from pillarbox.inbox.sql.inbox import is_marked, unmark
+from pillarbox.inbox.deduplication_sql import delete_record, insert_records_nowait, record_exists
 
 T = TypeVar("T")
 
 
 class Applied(NamedTuple):
-    """Handlers ran; their writes and the mark are committed."""
+    """The handlers ran, and their writes were committed with the inbox record."""
 
 
 class Duplicate(NamedTuple):
-    """The inbox had this event already; nothing ran."""
+    """The event was already in the inbox, so no handler ran."""
 
 
 class Failed(NamedTuple):
-    """The event (or its handler) is at fault; everything was rolled back.
+    """The event or its handler caused an error, and the transaction was rolled back.
 
-    ``final``: trying again could do something twice, because the handler's transaction ended too early on the server.
+    ``final`` means that the handler committed part of its work, so a retry could apply that part twice.
     """
 
     error: Exception
     final: bool = False
 
 
-class DatabaseAway(NamedTuple):
-    """The database is at fault, whatever the event. A commit whose answer was lost may stand: the mark will tell.
+class DatabaseFailure(NamedTuple):
+    """The database caused an error that is not specific to the event.
 
-    ``in_handler``: the mark was written, so the database was there, and a handler lost it or was refused because no
-    writes are taken. ``locked_by``: it is there, but another transaction has locked the mark; in words.
+    If the response to a commit was lost, the commit may have succeeded. The retry then finds the inbox record.
+
+    Attributes:
+        in_handler: The inbox record was written, and then a handler lost the connection or found the database
+            read-only.
+        lock_holder: If another transaction has locked the inbox record, a description of that transaction.
     """
 
     error: Exception
     in_handler: bool = False
-    locked_by: str = ""
+    lock_holder: str = ""
 
 
-Result = Applied | Duplicate | Failed | DatabaseAway
+Result = Applied | Duplicate | Failed | DatabaseFailure
 
-Results = dict[int, Result]
-"""By place in the batch. An event that is missing was not tried: it has to be tried alone."""
-
-
-def apply_event(inbox: InboxConnection, consumer: str, event: Prepared) -> Result:
-    """Apply one event, once. A failing handler is a result; interrupts (KeyboardInterrupt, …) roll back and pass."""
-    found = apply_events(inbox, consumer, (event,))
-    return found[0] if isinstance(found, dict) else found
+BatchResult = dict[int, Result] | Failed | DatabaseFailure
+"""One failure for the whole batch, or the results by index. An event without a result was not attempted."""
 
 
-def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[Prepared]) -> Results | Failed | DatabaseAway:
-    """Apply many events in one transaction, each once; all of them or none.
+def apply_event(inbox: InboxConnection, consumer: str, event: DecodedEvent) -> Result:
+    """Apply one event unless it is a duplicate. See ``apply_events``."""
+    results = apply_events(inbox, consumer, (event,))
+    return results[0] if isinstance(results, dict) else results
 
-    Failed: something in there is at fault, and everything was rolled back. An event that is there twice counts as a
-    duplicate the second time. Interrupts roll back and pass.
+
+def apply_events(inbox: InboxConnection, consumer: str, events: Sequence[DecodedEvent]) -> BatchResult:
+    """Apply all events that are not duplicates, in one transaction.
+
+    If an event occurs twice in the batch, the second occurrence is a duplicate. A handler's exception is returned as
+    ``Failed``. Interrupts such as KeyboardInterrupt roll back and propagate.
     """
     try:
         session = inbox.begin(_session_class(events))
     except SQLAlchemyError as error:
-        return _away(inbox, error)
+        return _database_failure(inbox, error)
     try:
-        return _in_transaction(inbox, session, consumer, events)
+        return _apply_in_session(inbox, session, consumer, events)
     finally:
         inbox.end(session)
 
 
-def _session_class(events: Sequence[Prepared]) -> type[Any] | None:
-    """The one that does for all handlers: a consumer's handlers agree on one line of classes."""
-    wanted = {handler.signature.session for event in events for handler, _ in event.calls} - {None}
-    return max(wanted, key=lambda one: len(one.__mro__)) if wanted else None  # type: ignore[union-attr]
+def _session_class(events: Sequence[DecodedEvent]) -> type[Any] | None:
+    """Return the most derived session class that a handler requires. Registration ensures that it suits all."""
+    classes = {handler.signature.session_class for event in events for handler, _ in event.calls} - {None}
+    return max(classes, key=lambda cls: len(cls.__mro__)) if classes else None  # type: ignore[union-attr]
 
 
-def _in_transaction(
-    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[Prepared]
-) -> Results | Failed | DatabaseAway:
+def _apply_in_session(
+    inbox: InboxConnection, session: Session, consumer: str, events: Sequence[DecodedEvent]
+) -> BatchResult:
+    # 1. Insert the inbox records first, so that a duplicate is detected before its handlers run.
+    event_ids = [event.event_id for event in events]
     try:
-        # Executed at once and not left to a flush: a second copy of the event ends here, before its handlers run.
-        new = mark_at_once(session.connection(), consumer, [event.event_id for event in events], inbox.may_be_silent)
+        new_ids = insert_records_nowait(session.connection(), consumer, event_ids, inbox.idle_timeout)
     except SQLAlchemyError as error:
-        # Before any handler ran nothing is the event's fault: a lost connection, a lock held by another copy, no table.
-        return _away(inbox, error)._replace(locked_by=_holder(session, error))
-    results: Results = {}
-    fresh: list[int] = []
-    for place, event in enumerate(events):
-        if event.event_id in new:
-            new.discard(event.event_id)
-            fresh.append(place)
+        # No handler has run, so the cause is a lost connection, a lock held for a duplicate, or a missing table.
+        return _database_failure(inbox, error)._replace(lock_holder=_describe_lock_holder(inbox, session, error))
+    results: dict[int, Result] = {}
+    new_indexes: list[int] = []
+    for index, event_id in enumerate(event_ids):
+        if event_id in new_ids:
+            new_ids.discard(event_id)
+            new_indexes.append(index)
         else:
-            results[place] = Duplicate()
-    if not fresh:
+            results[index] = Duplicate()
+    if not new_indexes:
         return results
-    steps, done = _steps(events, fresh), 0
+
+    # 2. Run the handlers.
+    groups, completed = _plan_groups(events, new_indexes), 0
     try:
-        with inbox.guard.watch(session):
-            for step in steps:
-                _run(inbox, session, [events[place] for place in step])
-                done += 1
-            if inbox.guard.doubtful:
-                check_mark(session, consumer, events[fresh[0]].event_id)
-    except Exception as error:  # noqa: BLE001 - whatever the user's code raises is the events' failure
+        with inbox.guard.protect(session):
+            for group in groups:
+                _run_handlers(inbox, session, [events[index] for index in group])
+                completed += 1
+            if inbox.guard.statement_failed:
+                check_transaction_survived(session, consumer, event_ids[new_indexes[0]])
+    except Exception as error:  # noqa: BLE001 - any exception from the user's code fails the events
         if inbox.guard.ended_on_server:
-            return _half_done(inbox, session, consumer, events, results, steps, done, error)
+            return _recover_from_early_commit(inbox, session, consumer, event_ids, results, groups, completed, error)
         if inbox.is_outage(error) and not isinstance(error, HandlerTimeoutError):
-            return _away(inbox, error)._replace(in_handler=True)
+            return _database_failure(inbox, error)._replace(in_handler=True)
         return Failed(error)
     faultpoints.reach("consumer.after-handler")
-    committed = _commit(inbox, session)
-    return results | dict.fromkeys(fresh, committed) if isinstance(committed, Applied) else committed
+
+    # 3. Commit.
+    result = _commit(inbox, session)
+    return results | dict.fromkeys(new_indexes, result) if isinstance(result, Applied) else result
 
 
-def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | DatabaseAway:
-    lost_before = inbox.lost  # by a handler that swallowed the error
+def _commit(inbox: InboxConnection, session: Session) -> Applied | Failed | DatabaseFailure:
+    lost_in_handler = inbox.lost  # a handler may have caught the connection error
     try:
         session.commit()
     except (OperationalError, InterfaceError) as error:
-        return Failed(error) if classify_error(error) is ErrorKind.LOCK_CONFLICT else _away(inbox, error)
-    except Exception as error:  # noqa: BLE001 - deferred constraints, and the user's own before_commit hooks
-        return _away(inbox, error)._replace(in_handler=lost_before) if inbox.lost else Failed(error)
+        return Failed(error) if classify_error(error) is ErrorKind.LOCK_CONFLICT else _database_failure(inbox, error)
+    except Exception as error:  # noqa: BLE001 - deferred constraints and the user's before_commit hooks
+        return _database_failure(inbox, error)._replace(in_handler=lost_in_handler) if inbox.lost else Failed(error)
     return Applied()
 
 
-# The handlers ---------------------------------------------------------------------------------------------------------
+# Running the handlers
 
 
-def _steps(events: Sequence[Prepared], places: Sequence[int]) -> list[list[int]]:
-    """What is done one after the other: event by event, or in runs where a handler takes many."""
-    if not any(handler.many for place in places for handler, _ in events[place].calls):
-        return [[place] for place in places]
-    return runs_of(places, kind=lambda place: events[place].event_type, key=lambda place: events[place].ordering_key)
+def _plan_groups(events: Sequence[DecodedEvent], indexes: Sequence[int]) -> list[list[int]]:
+    """Split the events into groups that run in sequence. Without batch handlers, each event is its own group."""
+    if not any(handler.batched for index in indexes for handler, _ in events[index].calls):
+        return [[index] for index in indexes]
+    return group_by_type(
+        indexes, type_of=lambda index: events[index].event_type, key_of=lambda index: events[index].ordering_key
+    )
 
 
-def runs_of(items: Sequence[T], kind: Callable[[T], str], key: Callable[[T], Hashable | None]) -> list[list[T]]:
-    """Groups of one kind each, to be handled one after the other; items of one key keep their order, None has no key.
+def group_by_type(
+    items: Sequence[T], type_of: Callable[[T], str], key_of: Callable[[T], Hashable | None]
+) -> list[list[T]]:
+    """Split items into groups of one type each, without reordering items that have the same key (other than None).
 
     >>> items = ["created 1", "paid 1", "created 2", "paid 2", "created 1 again"]
-    >>> runs_of(items, kind=lambda item: item.split()[0], key=lambda item: item.split()[1])
+    >>> group_by_type(items, type_of=lambda item: item.split()[0], key_of=lambda item: item.split()[1])
     [['created 1', 'created 2'], ['paid 1', 'paid 2'], ['created 1 again']]
     """
-    runs: list[list[T]] = []
-    places: dict[str, list[int]] = {}  # of a kind, in order
-    last: dict[Hashable, int] = {}
+    groups: list[list[T]] = []
+    last_group_of_type: dict[str, int] = {}
+    last_group_of_key: dict[Hashable, int] = {}
     for item in items:
-        own, its_key = kind(item), key(item)
-        after = last.get(its_key, 0) if its_key is not None else 0
-        place = next((place for place in reversed(places.get(own, ())) if place >= after), None)
-        if place is None:
-            place = len(runs)
-            runs.append([])
-            places.setdefault(own, []).append(place)
-        runs[place].append(item)
-        if its_key is not None:
-            last[its_key] = place
-    return runs
+        item_type, key = type_of(item), key_of(item)
+        index = last_group_of_type.get(item_type)
+        if index is None or index < last_group_of_key.get(key, 0):
+            index = last_group_of_type[item_type] = len(groups)
+            groups.append([])
+        groups[index].append(item)
+        if key is not None:
+            last_group_of_key[key] = index
+    return groups
 
 
-def _run(inbox: InboxConnection, session: Session, events: Sequence[Prepared]) -> None:
-    """All handlers of events of one type: each event with its handlers, or each handler with its events."""
-    if not any(handler.many for handler, _ in events[0].calls):
+def _run_handlers(inbox: InboxConnection, session: Session, events: Sequence[DecodedEvent]) -> None:
+    """Run all handlers for events of one type: event by event, or handler by handler if any handler is batched."""
+    if not any(handler.batched for handler, _ in events[0].calls):
         for event in events:
             for handler, received in event.calls:
-                _call(inbox, session, handler, (received,))
+                _run_handler(inbox, session, handler, (received,))
         return
-    for number, (handler, _) in enumerate(events[0].calls):
-        all_of_them = [event.calls[number][1] for event in events]
-        for given in [all_of_them] if handler.many else [[one] for one in all_of_them]:
-            _call(inbox, session, handler, given)
+    for position, (handler, _) in enumerate(events[0].calls):
+        batch = [event.calls[position][1] for event in events]
+        for arguments in [batch] if handler.batched else [[received] for received in batch]:
+            _run_handler(inbox, session, handler, arguments)
 
 
-def _call(inbox: InboxConnection, session: Session, handler: Handler, events: Sequence[Received[Any]]) -> None:
-    """Run one handler, and see to it that the transaction is still open afterwards."""
+def _run_handler(inbox: InboxConnection, session: Session, handler: Handler, events: Sequence[Received[Any]]) -> None:
     inbox.call(handler, events, session)
     inbox.guard.check(handler.name)
-    session.flush()  # a constraint that fails here fails this handler, and the next handler sees the rows
+    session.flush()  # attributes a constraint violation to this handler, and shows its rows to the next handler
 
 
-# When something went wrong --------------------------------------------------------------------------------------------
+# Errors
 
 
-def check_mark(session: Session, consumer: str, event_id: str) -> None:
-    """A handler swallowed the error of a statement: does the transaction still stand? Else raise (PB-043)."""
-    undone = HandlerEndedTransactionError(
-        "A statement of a handler failed, and the database undid the whole transaction.",
-        fix="Let the error pass, or run what may fail in a savepoint (session.begin_nested(), Django's atomic()).",
+def check_transaction_survived(session: Session, consumer: str, event_id: str) -> None:
+    """Raise HandlerEndedTransactionError (PB-043) if an error that a handler caught has aborted the transaction."""
+    aborted = HandlerEndedTransactionError(
+        "A statement in a handler failed, and the database rolled back the whole transaction.",
+        fix="Do not catch the error, or run the statement in a savepoint (session.begin_nested(), Django's atomic()).",
     )
     try:
-        stands = is_marked(session.connection(), consumer, event_id)
+        survived = record_exists(session.connection(), consumer, event_id)
     except DBAPIError as error:
-        raise undone from error
-    if not stands:
-        raise undone
+        raise aborted from error
+    if not survived:
+        raise aborted
 
 
-def _away(inbox: InboxConnection, error: Exception) -> DatabaseAway:
-    """The connection is not trusted any more."""
-    fault = classify_error(error)
-    inbox.distrust(elsewhere=fault is ErrorKind.READ_ONLY)
-    return DatabaseAway(error)
+def _database_failure(inbox: InboxConnection, error: Exception) -> DatabaseFailure:
+    inbox.require_reconnect(after_failover=classify_error(error) is ErrorKind.READ_ONLY)
+    return DatabaseFailure(error)
 
 
-def _holder(session: Session, error: SQLAlchemyError) -> str:
-    """Who has locked the mark, if that was the error. SQLite has one lock, for which everybody waits."""
-    if classify_error(error) is not ErrorKind.LOCK_CONFLICT or session.get_bind().dialect.name == "sqlite":
+def _describe_lock_holder(inbox: InboxConnection, session: Session, error: SQLAlchemyError) -> str:
+    """Describe the transaction that has locked the inbox record, or return "" if the error was not a row lock."""
+    if classify_error(error) is not ErrorKind.LOCK_CONFLICT or not inbox.dialect.has_row_locks:
         return ""
     try:
         session.rollback()
-        return dialect_of(session.connection()).describe_lock_holder(session.connection(), "inbox_event")
-    except SQLAlchemyError as failure:
-        return f"another session (which one is not to be had: {failure})"
+        return inbox.dialect.describe_lock_holder(session.connection(), "inbox_event")
+    except SQLAlchemyError as lookup_error:
+        return f"another session, which could not be identified ({lookup_error})"
 
 
-def _half_done(
+def _recover_from_early_commit(
     inbox: InboxConnection,
     session: Session,
     consumer: str,
-    events: Sequence[Prepared],
-    results: Results,
-    steps: Sequence[Sequence[int]],
-    done: int,
+    event_ids: Sequence[str],
+    duplicates: dict[int, Result],
+    groups: Sequence[Sequence[int]],
+    completed: int,
     error: Exception,
-) -> Results | Failed | DatabaseAway:
-    """A handler ended the transaction on the server. By a commit: what was done before it stands, mark and effect.
+) -> BatchResult:
+    """Correct the inbox after a handler has ended the transaction on the server.
 
-    Its own events may be half done, and are not tried again; those behind it were not tried. Their marks are taken
-    back, or they would count as applied.
+    If that was a commit, the first ``completed`` groups are fully applied. The current group may be partly applied and
+    must not be retried, and later groups were not attempted. The inbox records of the current and later groups are
+    deleted, because those events would otherwise count as applied.
     """
     try:
         session.close()
         with inbox.engine.begin() as connection:
-            if not all(is_marked(connection, consumer, events[place].event_id) for step in steps for place in step):
-                return Failed(error)  # it was a rollback, as after a deadlock: nothing stands
-            for step in steps[done:]:
-                for place in step:
-                    unmark(connection, consumer, events[place].event_id)
-    except SQLAlchemyError as failure:
-        return _away(inbox, failure)
-    before = {place: Applied() for step in steps[:done] for place in step}
-    return results | before | {place: Failed(error, final=True) for place in steps[done]}
+            if not all(record_exists(connection, consumer, event_ids[index]) for group in groups for index in group):
+                return Failed(error)  # it was a rollback, for example after a deadlock
+            for group in groups[completed:]:
+                for index in group:
+                    delete_record(connection, consumer, event_ids[index])
+    except SQLAlchemyError as database_error:
+        return _database_failure(inbox, database_error)
+    applied = {index: Applied() for group in groups[:completed] for index in group}
+    return duplicates | applied | {index: Failed(error, final=True) for index in groups[completed]}

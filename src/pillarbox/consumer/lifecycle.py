@@ -1,4 +1,4 @@
-"""Starting, stopping and pausing: flags, signals that drain, and a consumer in a thread of its own."""
+"""Start and stop a consumer: the stop and pause flags, the background thread, and signal handling."""
 
 from __future__ import annotations
 
@@ -9,192 +9,213 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType, TracebackType
 
-from pillarbox.consumer.stats import ConsumerStats
+from pillarbox.consumer.handler_timeout import ShutdownInterrupted
+from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
 
-class StopFlag:
-    """A plain flag. Not a threading.Event: setting one in a signal handler can deadlock with what it interrupted."""
+class Flag:
+    """A boolean that any thread or signal handler may set.
 
-    __slots__ = ("_asked",)
+    ``threading.Event`` takes a lock, so setting it in a signal handler can deadlock with the interrupted code.
+    """
+
+    __slots__ = ("_value",)
 
     def __init__(self) -> None:
-        self._asked = False
+        self._value = False
 
     def set(self) -> None:
-        """Ask to stop. Safe from any thread and from a signal handler."""
-        self._asked = True
-
-    def is_set(self) -> bool:
-        """True once somebody asked."""
-        return self._asked
-
-
-class PauseFlag(StopFlag):
-    """The same, and it can be taken back."""
-
-    __slots__ = ()
+        """Set the flag."""
+        self._value = True
 
     def clear(self) -> None:
-        """Go on."""
-        self._asked = False
+        """Reset the flag."""
+        self._value = False
+
+    def is_set(self) -> bool:
+        """Return whether the flag is set."""
+        return self._value
 
 
-class Running:
-    """What ``consumer.start()`` returns, for tests and for applications that host their consumer.
+class RunningConsumer:
+    """A consumer that runs in a background thread, as returned by ``Consumer.start()``.
 
-    Leaving its ``with`` block drains and stops the consumer. An error that ended it is raised again by
-    :meth:`wait_until`, :meth:`stop` and the end of the block.
+    Leaving the ``with`` block stops the consumer gracefully. If an error has ended the consumer, ``wait_until()``,
+    ``stop()`` or the end of the block raises it.
+
+    Attributes:
+        stats: The consumer's counters.
+
+    Example::
+
+        with consumer.start() as running:
+            running.wait_until(lambda: running.stats.applied == 3)
     """
 
     def __init__(
         self,
         name: str,
         run: Callable[[Callable[[], None]], None],
-        stop: StopFlag,
+        stop: Flag,
         stats: ConsumerStats,
-        drain: float,
-        timeout: float,
+        shutdown_timeout: float,
+        start_timeout: float,
     ) -> None:
         self.stats = stats
         self._name = name
         self._stop = stop
-        self._drain = drain
+        self._shutdown_timeout = shutdown_timeout
         self._ready = threading.Event()
         self._error: BaseException | None = None
-        self._awaited = True
+        self._caller_waits = start_timeout != 0
         self._thread = threading.Thread(target=self._main, args=(run,), name=f"pillarbox-consumer-{name}", daemon=True)
-        self._begin(timeout)
-
-    def _begin(self, timeout: float) -> None:
-        """Start the thread and wait until the source is open, unless ``timeout`` is 0; raises what went wrong."""
-        self._awaited = timeout != 0
         self._thread.start()
-        if timeout == 0:
-            return
-        until = time.monotonic() + timeout
-        while not self._ready.wait(0.02):
-            self._raise_if_ended()
-            if time.monotonic() > until:
-                self._stop.set()
-                raise TimeoutError(f"The consumer {self._name!r} was not ready after {timeout:g} s.")
+        if self._caller_waits:
+            self._wait_until_ready(start_timeout)
 
     @property
     def alive(self) -> bool:
-        """True while the thread runs."""
+        """True while the thread is running."""
         return self._thread.is_alive()
 
     def wait_until(self, condition: Callable[[], object], timeout: float = 10.0) -> None:
-        """Return when ``condition()`` is true; TimeoutError after ``timeout`` seconds, with the counters so far."""
-        until = time.monotonic() + timeout
+        """Block until a condition is true. This is meant for tests.
+
+        Args:
+            condition: A function that is called repeatedly until it returns a true value.
+            timeout: The maximum number of seconds to wait. Defaults to 10.
+
+        Raises:
+            TimeoutError: The condition was still false. The message contains the consumer's counters.
+
+        Example::
+
+            running.wait_until(lambda: running.stats.dead == 1, timeout=30)
+        """
+        deadline = time.monotonic() + timeout
         while not condition():
-            self._raise_if_ended()
-            if time.monotonic() > until:
-                raise TimeoutError(f"The consumer {self._name!r} did not get there in {timeout:g} s: {self.stats}.")
+            self._raise_consumer_error()
+            if time.monotonic() > deadline:
+                raise TimeoutError(
+                    f"The consumer {self._name!r} did not meet the condition within {timeout:g} s: {self.stats}."
+                )
             time.sleep(0.01)
 
     def stop(self) -> None:
-        """Finish the current event, acknowledge, close. TimeoutError when that takes longer than the drain deadline."""
-        self._ask()
-        if self._thread.is_alive() or isinstance(self._error, DrainInterrupted):
-            raise TimeoutError(f"A handler of the consumer {self._name!r} still runs {self._drain:g} s after the stop.")
-        if self._error is not None:
-            error, self._error = self._error, None
-            raise error
+        """Finish and acknowledge the events in progress, close the connections, and wait for the thread.
 
-    def __enter__(self) -> Running:
+        Raises:
+            TimeoutError: A handler exceeded ``shutdown_timeout``.
+
+        Example::
+
+            running = consumer.start(timeout=0)
+            atexit.register(running.stop)
+        """
+        self._stop_and_join()
+        if self._thread.is_alive() or isinstance(self._error, ShutdownInterrupted):
+            raise TimeoutError(
+                f"A handler of the consumer {self._name!r} is still running {self._shutdown_timeout:g} s after stop()."
+            )
+        self._raise_consumer_error()
+
+    def __enter__(self) -> RunningConsumer:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
+        self, error_class: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
     ) -> None:
-        if kind is None:
+        if error_class is None:
             self.stop()
-            return
-        self._ask()  # and no more: the block failed already, and its error matters more than ours
+        else:
+            self._stop_and_join()  # do not hide the block's exception behind the consumer's
 
-    def _ask(self) -> None:
+    def _wait_until_ready(self, timeout: float) -> None:
+        deadline = time.monotonic() + timeout
+        while not self._ready.wait(0.02):
+            self._raise_consumer_error()
+            if time.monotonic() > deadline:
+                self._stop.set()
+                raise TimeoutError(f"The consumer {self._name!r} was not ready after {timeout:g} s.")
+
+    def _stop_and_join(self) -> None:
         if self._thread.is_alive():
             self._stop.set()
-            self._thread.join(self._drain)
+            self._thread.join(self._shutdown_timeout)
 
     def _main(self, run: Callable[[Callable[[], None]], None]) -> None:
         try:
             run(self._ready.set)
-        except BaseException as error:  # noqa: BLE001 - handed to whoever waits for this thread
-            # Else begin() or stop() raises it, and an application may look at neither for weeks.
-            if not self._stop.is_set() and (self._ready.is_set() or not self._awaited):
-                _log.error("consumer %s has ended and applies nothing any more", self._name, exc_info=error)
+        except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits for this one
+            # Log the error unless start() or stop() is about to raise it. The application may not stop for weeks.
+            if not self._stop.is_set() and (self._ready.is_set() or not self._caller_waits):
+                _log.error(
+                    "consumer %s has ended with an error and no longer applies events", self._name, exc_info=error
+                )
             self._error = error
 
-    def _raise_if_ended(self) -> None:
+    def _raise_consumer_error(self) -> None:
         if self._error is not None:
             error, self._error = self._error, None
             raise error
 
 
-# Signals --------------------------------------------------------------------------------------------------------------
-
-
-class DrainInterrupted(BaseException):
-    """The handler in progress took longer than the drain deadline: it is rolled back, and its event comes again.
-
-    Not an Exception, so that a handler's ``except Exception`` does not swallow it (like KeyboardInterrupt).
-    """
+# Signals
 
 
 @contextmanager
-def draining_signals(stop: Callable[[], None], deadline: float) -> Iterator[None]:
-    """Call ``stop`` on the first signal; raise DrainInterrupted in the main thread ``deadline`` seconds later.
+def shutdown_on_signals(stop: Callable[[], None], timeout: float) -> Iterator[None]:
+    """Call ``stop`` on SIGTERM or SIGINT, and raise ShutdownInterrupted after ``timeout`` seconds or a second signal.
 
-    Does nothing outside the main thread, where Python allows no signal handlers. Restores what was there before.
+    The previous signal handlers are restored on exit. Outside the main thread, where Python does not allow signal
+    handlers, this does nothing.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    drain = _Drain(stop, deadline)
-    names = [signal.SIGTERM, signal.SIGINT]
-    before = {name: signal.signal(name, drain.on_signal) for name in names}
+    handler = _SignalHandler(stop, timeout)
+    previous_handlers = {number: signal.signal(number, handler) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
         yield
     finally:
-        drain.finished()
-        for name, handler in before.items():
-            signal.signal(name, handler if handler is not None else signal.SIG_DFL)
+        handler.disable()
+        for number, previous in previous_handlers.items():
+            signal.signal(number, previous if previous is not None else signal.SIG_DFL)
 
 
-class _Drain:
-    def __init__(self, stop: Callable[[], None], deadline: float) -> None:
+class _SignalHandler:
+    def __init__(self, stop: Callable[[], None], timeout: float) -> None:
         self._stop = stop
-        self._deadline = deadline
+        self._timeout = timeout
         self._timer: threading.Timer | None = None
-        self._over = False
+        self._disabled = False
 
-    def on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        if self._over:
+    def __call__(self, _number: int, _frame: FrameType | None) -> None:
+        if self._disabled:
             return
         if self._timer is not None:
-            raise DrainInterrupted
+            raise ShutdownInterrupted
         self._stop()
-        self._timer = threading.Timer(self._deadline, _wake_main_thread)
+        self._timer = threading.Timer(self._timeout, _signal_main_thread)
         self._timer.daemon = True
         self._timer.start()
 
-    def finished(self) -> None:
-        self._over = True
+    def disable(self) -> None:
+        self._disabled = True
         if self._timer is not None:
             self._timer.cancel()
 
 
-def _wake_main_thread() -> None:
-    """A real signal and not just a flag: it also wakes a handler that waits in a system call.
+def _signal_main_thread() -> None:
+    """Send a real signal, because that also interrupts a handler that is blocked in a system call.
 
-    Sent to the main thread itself. Raised in the timer's thread, it would leave the main thread asleep.
+    The signal must be directed at the main thread. If the timer's thread received it, the call would stay blocked.
     """
-    main = threading.main_thread().ident
-    if main is not None and hasattr(signal, "pthread_kill"):
-        signal.pthread_kill(main, signal.SIGTERM)
+    main_thread_id = threading.main_thread().ident
+    if main_thread_id is not None and hasattr(signal, "pthread_kill"):
+        signal.pthread_kill(main_thread_id, signal.SIGTERM)
     else:
         signal.raise_signal(signal.SIGTERM)

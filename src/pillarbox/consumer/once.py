@@ -1,4 +1,4 @@
-"""The inbox transaction around a function that another framework calls: what each ``@once`` is made of."""
+"""The shared implementation of the ``@once`` decorators for Celery, Dramatiq and FastStream."""
 
 from __future__ import annotations
 
@@ -16,87 +16,98 @@ from sqlalchemy.orm import Session
 
 from pillarbox import faultpoints
 from pillarbox.consumer.inbox_connection import TransactionGuard
-from pillarbox.consumer.inbox_transaction import check_mark
+from pillarbox.consumer.inbox_transaction import check_transaction_survived
 from pillarbox.errors import InvalidConsumerError, InvalidHandlerError, SessionTypeError
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import Inbox
 from pillarbox.signatures import signature_of
 
-SESSION: Final = "session"
+SESSION_PARAMETER: Final = "session"
 
 Function = Callable[..., Any]
-Sessions = Callable[[], Any]
-"""Makes a session: a sessionmaker, an async_sessionmaker, or a function of your own."""
+SessionFactory = Callable[[], Any]
+"""A sessionmaker, an async_sessionmaker, or any other function that returns a new session."""
 
 
-def check_function(function: Function, *, may_be_async: bool = False) -> None:
-    """Raises InvalidHandlerError (PB-040) for what ``@once`` cannot stand on."""
+def check_function(function: Function, *, allow_async: bool = False) -> None:
+    """Raise InvalidHandlerError (PB-040) if ``@once`` cannot decorate this object."""
     if not inspect.isfunction(function):
         raise InvalidHandlerError(
             f"@once takes a function, got {function!r}.", fix="Put @once below the framework's own decorator."
         )
-    lazy = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-    if lazy or (inspect.iscoroutinefunction(function) and not may_be_async):
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if is_generator or (inspect.iscoroutinefunction(function) and not allow_async):
         raise InvalidHandlerError(
-            f"{function.__name__} would run only after its transaction.", fix="Make it a plain function."
+            f"{function.__name__} is a generator or coroutine, so it would run only after its transaction has ended.",
+            fix="Make it a plain function.",
         )
 
 
 class OnceHandler:
-    """A function of the user's, and its transaction. With ``gives_session`` its parameter ``session`` is ours."""
+    """Runs a decorated function in an inbox transaction.
 
-    def __init__(self, inbox: Inbox, function: Function, *, gives_session: bool = True) -> None:
+    With ``inject_session``, a parameter named ``session`` receives the transaction's session and is hidden from the
+    framework.
+    """
+
+    def __init__(self, inbox: Inbox, function: Function, *, inject_session: bool = True) -> None:
         self._inbox = inbox
         self._function = function
         self._name = function.__name__
-        self._whole = signature_of(function)
-        self._gives = gives_session and SESSION in self._whole.parameters
-        shown = [one for one in self._whole.parameters.values() if not (self._gives and one.name == SESSION)]
-        self._shown = self._whole.replace(parameters=shown)
+        self._signature = signature_of(function)
+        parameters = dict(self._signature.parameters)
+        self._inject_session = inject_session and parameters.pop(SESSION_PARAMETER, None) is not None
+        self._public_signature = self._signature.replace(parameters=list(parameters.values()))
         self._pid = os.getpid()
 
-    def dress(self, wrapper: Function) -> Function:
-        """Make ``wrapper`` look like the function, without the parameter that no message brings."""
+    def wraps(self, wrapper: Function) -> Function:
+        """Give ``wrapper`` the function's name and signature, without the injected parameter."""
         update_wrapper(wrapper, self._function)
-        wrapper.__dict__["__signature__"] = self._shown
+        wrapper.__dict__["__signature__"] = self._public_signature
         return wrapper
 
     def call(self, session: object, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Call the function with the framework's arguments, and the session wherever it stands among them."""
-        given = self._shown.bind(*args, **kwargs)
-        given.apply_defaults()
-        whole = self._whole.bind_partial()
-        whole.arguments.update(given.arguments, **({SESSION: session} if self._gives else {}))
-        return self._function(*whole.args, **whole.kwargs)
+        """Call the function with the framework's arguments, and insert the session at its position."""
+        public = self._public_signature.bind(*args, **kwargs)
+        public.apply_defaults()
+        bound = self._signature.bind_partial()
+        bound.arguments.update(public.arguments, **({SESSION_PARAMETER: session} if self._inject_session else {}))
+        return self._function(*bound.args, **bound.kwargs)
 
-    def open(self, sessions: Sessions | None) -> Any:
-        """A new session of the function's colour. Raises InvalidConsumerError (PB-041), SessionTypeError (PB-027)."""
+    def open_session(self, sessions: SessionFactory | None) -> Any:
+        """Return a new session.
+
+        Raises:
+            InvalidConsumerError: There is no session factory (PB-041).
+            SessionTypeError: The session is async and the function is not, or the reverse (PB-027).
+        """
         if not callable(sessions):
             raise InvalidConsumerError(
-                f"@once of {self._name} cannot make a session of {type(sessions).__name__}.",
+                f"@once on {self._name} needs a session factory, got {type(sessions).__name__}.",
                 fix=f"Write @once({self._inbox.consumer!r}, sessionmaker(engine)).",
             )
-        session = self.checked(sessions())
+        session = self.check_session(sessions())
         if self._pid != os.getpid():
             self._pid = os.getpid()
-            if isinstance(session.bind, Engine):  # a forked worker must not speak through its parent's connections
+            if isinstance(session.bind, Engine):  # a forked worker must not use its parent's connections
                 session.bind.dispose(close=False)
         return session
 
-    def checked(self, session: Any) -> Any:
-        """The session, if it has the function's colour; else SessionTypeError (PB-027)."""
-        wanted = AsyncSession if inspect.iscoroutinefunction(self._function) else Session
-        if not isinstance(session, wanted):
+    def check_session(self, session: Any) -> Any:
+        """Return the session, or raise SessionTypeError (PB-027) unless both it and the function are sync or async."""
+        expected = AsyncSession if inspect.iscoroutinefunction(self._function) else Session
+        if not isinstance(session, expected):
             raise SessionTypeError(
-                f"The session of {self._name} must be of the class {wanted.__name__}, got {type(session).__name__}.",
+                f"The session of {self._name} must be of the class {expected.__name__}, got {type(session).__name__}.",
                 fix="Use async_sessionmaker for `async def`, and sessionmaker for `def`.",
             )
         return session
 
     @contextmanager
     def transaction(self, session: Session, ids: Sequence[str]) -> Iterator[list[str]]:
-        """Mark the ids and give those that are new; commit at the end, roll back after an error or if none is new.
+        """Record ``ids`` in the inbox, yield the new ones, and commit. Roll back on an error or if all are duplicates.
 
-        Raises HandlerEndedTransactionError (PB-043) when the block commits or rolls back by itself.
+        Raises:
+            HandlerEndedTransactionError: The block committed or rolled back the transaction (PB-043).
         """
         if isinstance(session, ShardedSession):
             raise InvalidConsumerError(
@@ -106,14 +117,14 @@ class OnceHandler:
         connection = session.connection()
         guard = TransactionGuard(connection)
         try:
-            new = self._inbox.once_each(session, ids)
-            with guard.watch(session):
-                yield new
+            new_ids = self._inbox.once_each(session, ids)
+            with guard.protect(session):
+                yield new_ids
                 guard.check(self._name)
                 session.flush()
-                if new and guard.doubtful:
-                    check_mark(session, self._inbox.consumer, new[0])
-            if new or not ids:
+                if new_ids and guard.statement_failed:
+                    check_transaction_survived(session, self._inbox.consumer, new_ids[0])
+            if new_ids or not ids:
                 faultpoints.reach("consumer.after-handler")
                 session.commit()
                 faultpoints.reach("consumer.after-commit")
@@ -124,12 +135,12 @@ class OnceHandler:
 
     @asynccontextmanager
     async def async_transaction(self, session: AsyncSession, ids: Sequence[str]) -> AsyncIterator[list[str]]:
-        """The same for an async session."""
+        """Run ``transaction()`` on an async session."""
         stack = ExitStack()
-        new = await session.run_sync(lambda sync: stack.enter_context(self.transaction(sync, ids)))
+        new_ids = await session.run_sync(lambda sync: stack.enter_context(self.transaction(sync, ids)))
         try:
-            yield new
+            yield new_ids
         except BaseException as error:
-            await session.run_sync(lambda _, why: stack.__exit__(type(why), why, why.__traceback__), error)
+            await session.run_sync(lambda _, cause: stack.__exit__(type(cause), cause, cause.__traceback__), error)
             raise
         await session.run_sync(lambda _: stack.close())

@@ -1,207 +1,226 @@
-"""One transaction's worth of work: decode, attempt, and say what follows."""
+"""A worker's part in the life of a message: decode it, apply it, and choose the next step."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from typing import Final
 
 from pillarbox import faultpoints
 from pillarbox.brokers import retries
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.attempts import failed_attempts, note_set_aside
-from pillarbox.consumer.decisions import (
-    MAX_BREAKS,
-    Discard,
-    Finish,
-    Gone,
-    PutBack,
+from pillarbox.consumer.failure_handling import (
+    Acknowledge,
+    Drop,
+    MoveToDeadLetters,
+    MoveToRetryQueue,
+    NextStep,
+    NotAttempted,
     RetryLater,
-    SetAside,
-    Step,
-    Untouched,
-    WaitOut,
-    after_failure,
-    reason_of,
-    verdict_on,
+    Revoked,
+    WaitForDatabase,
+    choose_error_action,
+    decide_after_failure,
+    format_reason,
+    record_dead_letter,
+    record_failed_attempt,
 )
-from pillarbox.consumer.handlers import ForeignMessage, HandlerRegistry, Prepared, Unhandled, prepare
+from pillarbox.consumer.handlers import DecodedEvent, HandlerRegistry, MalformedMessageError, Unhandled, decode_message
 from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, Result
-from pillarbox.consumer.instruments import Instruments
+from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, Result
+from pillarbox.consumer.monitoring import Instruments
 from pillarbox.consumer.scheduler import Job
 from pillarbox.consumer.settings import FailurePolicy, MessageAction
-from pillarbox.consumer.work_queue import Settled
+from pillarbox.consumer.work_queue import JobOutcome, WorkQueue
 from pillarbox.db.outages import OutageTracker
 from pillarbox.errors import DeserializationError, NewerSchemaVersionError, PillarboxError, UnknownEventTypeError
 from pillarbox.logs import get_logger
 
-Todo = tuple[Job, Prepared]
-Process = Callable[[Sequence[Job], InboxConnection], list[Settled]]
-
 _log = get_logger("pillarbox.consumer")
 
+DecodedJob = tuple[Job, DecodedEvent]
+ProcessJobs = Callable[[Sequence[Job], InboxConnection], list[JobOutcome]]
 
-@dataclass(slots=True)
+MAX_DISCONNECTS: Final = 10
+"""Dead-letter an event after its handlers have lost a working connection this many times in a row. The event is then
+the likely cause: for example, a statement that exceeds the server's packet size ends the connection every time."""
+
+
 class Processor:
-    """Shared by all workers of a consumer; the connection to the database is each worker's own.
+    """Processes the jobs of one transaction. All workers share one instance, and each passes its own connection.
 
-    ``holds`` tells whether a message is still ours, ``count`` adds to a counter, ``stopping`` says that no more than
-    necessary should be begun.
+    ``is_assigned`` returns False for a message that the broker has revoked.
     """
 
-    name: str
-    handlers: HandlerRegistry
-    settings: FailurePolicy
-    chance: Callable[[], float]
-    holds: Callable[[IncomingMessage], bool]
-    count: Callable[[str, int], None]
-    stopping: Callable[[], bool]
-    instruments: Instruments
-    outages: int = 0
-    waiting: OutageTracker = field(init=False)
+    def __init__(
+        self,
+        name: str,
+        handlers: HandlerRegistry,
+        policy: FailurePolicy,
+        queue: WorkQueue,
+        instruments: Instruments,
+        is_assigned: Callable[[IncomingMessage], bool],
+    ) -> None:
+        self._name = name
+        self._handlers = handlers
+        self._policy = policy
+        self._queue = queue
+        self._instruments = instruments
+        self._is_assigned = is_assigned
+        self._outage_attempts = 0
+        self.outage = OutageTracker(_log, f"consumer {name}", "the database", time.monotonic)
 
-    def __post_init__(self) -> None:
-        self.waiting = OutageTracker(_log, f"consumer {self.name}", "the database", time.monotonic)
-
-    def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[Settled]:
-        """Carry the work out; interrupts (KeyboardInterrupt, …) roll back and pass."""
-        steps: list[Settled] = []
-        events: list[Todo] = []
+    def process(self, jobs: Sequence[Job], inbox: InboxConnection) -> list[JobOutcome]:
+        """Return the next step for each job. Interrupts such as KeyboardInterrupt roll back and propagate."""
+        outcomes: list[JobOutcome] = []
+        decoded: list[DecodedJob] = []
         for job in jobs:
-            event = self._prepare(job)
-            if isinstance(event, Prepared):
-                events.append((job, event))
+            event_or_step = self._decode(job)
+            if isinstance(event_or_step, DecodedEvent):
+                decoded.append((job, event_or_step))
             else:
-                steps.append((job, event))
-        steps += self._batch(events, inbox) if len(events) > 1 else self._one_by_one(events, inbox)
-        for job, step in steps:
-            if isinstance(step, SetAside):
-                note_set_aside(inbox, self.name, job, step)
-        return steps
+                outcomes.append((job, event_or_step))
+        outcomes += self._apply_batch(decoded, inbox) if len(decoded) > 1 else self._apply_separately(decoded, inbox)
+        for job, step in outcomes:
+            if isinstance(step, MoveToDeadLetters):
+                record_dead_letter(inbox, self._name, job, step)
+        return outcomes
 
-    def _prepare(self, job: Job) -> Prepared | Step:
-        if not self.holds(job.incoming):
-            return Gone()
+    # Decode
+
+    def _decode(self, job: Job) -> DecodedEvent | NextStep:
+        """Return the decoded event, or the next step for a message that cannot be passed to a handler."""
+        if not self._is_assigned(job.incoming):
+            return Revoked()
         try:
-            event = prepare(job.incoming, self.handlers)
-        except ForeignMessage as error:
-            return self._unwanted(job, self.settings.on_malformed, "skipped", error)
+            event = decode_message(job.incoming, self._handlers)
+        except MalformedMessageError as error:
+            return self._reject(job, self._policy.on_malformed, error)
         except NewerSchemaVersionError as error:
-            return self._unwanted(job, self.settings.on_newer_version, "skipped", error)
+            return self._reject(job, self._policy.on_newer_version, error)
         except DeserializationError as error:
-            return SetAside(reason_of(error), job.failures + 1)
+            return MoveToDeadLetters(format_reason(error), job.failures + 1)
         except MemoryError:
-            raise  # it may have another cause than this message
+            raise  # this message is not necessarily the cause
         except Exception as error:  # noqa: BLE001 - the message would fail again after a restart
-            _log.exception("consumer %s: %s could not be parsed", self.name, job.incoming)
-            return SetAside(reason_of(error), job.failures + 1)
+            _log.exception("consumer %s: %s could not be parsed", self._name, job.incoming)
+            return MoveToDeadLetters(format_reason(error), job.failures + 1)
         if isinstance(event, Unhandled):
-            self.handlers.note_unhandled(event.event_type, self.name, self.settings.on_unknown_type)
-            unknown = UnknownEventTypeError(f"The consumer {self.name!r} has no handler for {event.event_type!r}.")
-            return self._unwanted(job, self.settings.on_unknown_type, "unhandled", unknown)
+            self._handlers.log_unknown_type(event.event_type, self._name, self._policy.on_unknown_type)
+            unknown = UnknownEventTypeError(f"The consumer {self._name!r} has no handler for {event.event_type!r}.")
+            return self._reject(job, self._policy.on_unknown_type, unknown)
         return event
 
-    def _unwanted(self, job: Job, policy: MessageAction, counter: str, error: PillarboxError) -> Step:
-        """A message that no handler is for."""
-        match policy:
+    def _reject(self, job: Job, action: MessageAction, error: PillarboxError) -> NextStep:
+        unknown_type = isinstance(error, UnknownEventTypeError)  # these are logged once for each type
+        match action:
             case "raise":
                 raise error
             case "dead_letter":
-                return SetAside(reason_of(error), job.failures + 1, told=counter == "unhandled")
+                return MoveToDeadLetters(format_reason(error), job.failures + 1, already_logged=unknown_type)
             case "skip":
-                self.count(counter, 1)
-                if counter == "skipped":
-                    _log.warning("consumer %s: skipped %s: %s", self.name, job.incoming, error)
-                return Finish()
+                self._queue.increment("unhandled" if unknown_type else "skipped")
+                if not unknown_type:
+                    _log.warning("consumer %s: skipped %s: %s", self._name, job.incoming, error)
+                return Acknowledge()
 
-    def _one_by_one(self, events: Sequence[Todo], inbox: InboxConnection) -> list[Settled]:
-        """In order; what is behind an event of its key that is not finished stays untouched."""
-        steps: list[Settled] = []
-        stuck: set[int] = set()
-        nobody = False
-        for number, (job, event) in enumerate(events):
-            if nobody or id(job.queue) in stuck or (number and self.stopping()):
-                steps.append((job, Untouched()))
-                continue
-            found = self.instruments.apply(inbox, (event,))
-            step = self._judge(job, event, found[0] if isinstance(found, dict) else found, inbox)
-            steps.append((job, step))
-            if not isinstance(step, Finish | Discard):
-                nobody = isinstance(step, WaitOut) and step.everybody
-                job.alone = not nobody
-                stuck.add(id(job.queue))
-        return steps
+    # Run the inbox transaction and the handlers
 
-    def _batch(self, events: Sequence[Todo], inbox: InboxConnection) -> list[Settled]:
-        results = self.instruments.apply(inbox, [event for _, event in events])
-        if isinstance(results, DatabaseAway) and not (results.in_handler or results.locked_by):
-            (job, event), *others = events
-            return [(job, self._judge(job, event, results, inbox)), *((other, Untouched()) for other, _ in others)]
-        if isinstance(results, Failed | DatabaseAway):
-            text = "consumer %s: a batch of %d events failed, each is tried alone now: %s"
-            _log.warning(text, self.name, len(events), reason_of(results.error))
-            self.count("batches_split", 1)
-            return self._one_by_one(events, inbox)
+    def _apply_batch(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
+        """Apply all events in one transaction. If one of them may have caused a failure, apply them separately."""
+        results = self._instruments.apply_events(inbox, [event for _, event in decoded])
+        if isinstance(results, DatabaseFailure) and not (results.in_handler or results.lock_holder):
+            (first_job, first_event), *others = decoded
+            step = self._next_step(first_job, first_event, results, inbox)
+            return [(first_job, step), *((job, NotAttempted()) for job, _ in others)]
+        if isinstance(results, Failed | DatabaseFailure):
+            template = "consumer %s: a batch of %d events failed, retrying each event separately: %s"
+            _log.warning(template, self._name, len(decoded), format_reason(results.error))
+            self._queue.increment("batches_split")
+            return self._apply_separately(decoded, inbox)
         return [
-            (job, self._judge(job, event, results[place], inbox) if place in results else Untouched())
-            for place, (job, event) in enumerate(events)
+            (job, self._next_step(job, event, results[index], inbox) if index in results else NotAttempted())
+            for index, (job, event) in enumerate(decoded)
         ]
 
-    def _judge(self, job: Job, event: Prepared, result: Result, inbox: InboxConnection) -> Step:
-        if not isinstance(result, DatabaseAway):
-            self.waiting.record_success()
-            self.outages = job.breaks = 0
+    def _apply_separately(self, decoded: Sequence[DecodedJob], inbox: InboxConnection) -> list[JobOutcome]:
+        """Apply each event in its own transaction. After an event fails, skip the later events of its key."""
+        outcomes: list[JobOutcome] = []
+        blocked_queues: set[int] = set()
+        database_is_down = False
+        for index, (job, event) in enumerate(decoded):
+            if database_is_down or id(job.queue) in blocked_queues or (index and self._queue.closed):
+                outcomes.append((job, NotAttempted()))
+                continue
+            results = self._instruments.apply_events(inbox, (event,))
+            step = self._next_step(job, event, results[0] if isinstance(results, dict) else results, inbox)
+            outcomes.append((job, step))
+            if not isinstance(step, Acknowledge | Drop):
+                database_is_down = isinstance(step, WaitForDatabase) and step.blocks_all
+                job.isolated = not database_is_down
+                blocked_queues.add(id(job.queue))
+        return outcomes
+
+    # Choose the next step
+
+    def _next_step(self, job: Job, event: DecodedEvent, result: Result, inbox: InboxConnection) -> NextStep:
+        if not isinstance(result, DatabaseFailure):
+            self.outage.record_success()
+            self._outage_attempts = job.disconnects = 0
         match result:
             case Applied():
-                self.count("applied", 1)
+                self._queue.increment("applied")
                 faultpoints.reach("consumer.after-commit")
-                return Finish()
+                return Acknowledge()
             case Duplicate():
-                self.count("duplicates", 1)
-                return Finish()
-            case DatabaseAway():
-                return self._away(job, event, result)
+                self._queue.increment("duplicates")
+                return Acknowledge()
             case Failed(error, final):
-                return self._failed(job, event, error, inbox, final=final)
+                return self._after_handler_failure(job, event, error, inbox, final=final)
+            case DatabaseFailure():
+                return self._after_database_failure(job, event, result)
 
-    def _away(self, job: Job, event: Prepared, result: DatabaseAway) -> WaitOut | SetAside:
-        if result.in_handler:
-            job.breaks += 1
-        elif not result.locked_by:  # else the server has not noticed the end of the connection that broke
-            job.breaks = 0
-        if job.breaks >= MAX_BREAKS:
-            _log.error("consumer %s: %s lost the database %d times", self.name, event, job.breaks)
-            return SetAside(reason_of(result.error), job.failures + job.breaks)
-        if result.locked_by:
-            job.outages += 1
-            if job.outages > 1 and job.outages & (job.outages - 1) == 0:  # the 2nd, 4th, 8th … time
-                text = "consumer %s: %s waits, others go on: its mark in the inbox is locked by %s"
-                _log.warning(text, self.name, event, result.locked_by)
-            return WaitOut(retries.OUTAGE_RETRY.delay(job.outages, self.chance()), everybody=False)
-        self.waiting.record_failure(reason_of(result.error), 0.0)  # one line, however many workers meet it
-        if result.in_handler:
-            job.outages += 1
-            return WaitOut(retries.OUTAGE_RETRY.delay(job.outages, self.chance()), everybody=False)
-        self.outages += 1
-        return WaitOut(retries.OUTAGE_RETRY.delay(self.outages, self.chance()), everybody=True)
-
-    def _failed(self, job: Job, event: Prepared, error: Exception, inbox: InboxConnection, *, final: bool) -> Step:
-        verdict, attempts = verdict_on(error, self.settings.on_error), job.failures + 1
-        if verdict == "retry" and self.settings.retry_mode == "blocking" and not final:
-            attempts = failed_attempts(inbox, self.name, job, event, error)
-        step: RetryLater | PutBack | SetAside | Discard = after_failure(
-            error, attempts, self.settings.retry, self.chance(), verdict=verdict, final=final
-        )
-        if isinstance(step, RetryLater) and self.settings.retry_mode == "non_blocking":
-            step = PutBack(step.seconds, reason_of(error), step.attempts)
+    def _after_handler_failure(
+        self, job: Job, event: DecodedEvent, error: Exception, inbox: InboxConnection, *, final: bool
+    ) -> NextStep:
+        policy = self._policy
+        action, attempts = choose_error_action(error, policy.on_error), job.failures + 1
+        if action == "retry" and policy.retry_mode == "blocking" and not final:
+            # A non-blocking retry carries the count in a message header instead.
+            attempts = record_failed_attempt(inbox, self._name, job, event, error)
+        step = decide_after_failure(error, attempts, policy.retry, policy.rng(), action=action, final=final)
         match step:
-            case SetAside():
-                _log.error("consumer %s: %s failed %d times", self.name, event, step.attempts, exc_info=error)
-            case Discard():
-                self.count("dropped", 1)
-                _log.warning("consumer %s: %s is dropped: %s", self.name, event, step.reason)
-            case RetryLater() | PutBack():
-                text = "consumer %s: %s failed (attempt %d), again in %.1f s"
-                _log.warning(text, self.name, event, step.attempts, step.seconds, exc_info=error)
+            case MoveToDeadLetters():
+                _log.error("consumer %s: %s failed %d times", self._name, event, step.attempts, exc_info=error)
+            case Drop():
+                self._queue.increment("dropped")
+                _log.warning("consumer %s: %s was dropped: %s", self._name, event, step.reason)
+            case RetryLater():
+                template = "consumer %s: %s failed (attempt %d), retrying in %.1f s"
+                _log.warning(template, self._name, event, step.attempts, step.seconds, exc_info=error)
+                if policy.retry_mode == "non_blocking":
+                    return MoveToRetryQueue(step.seconds, format_reason(error), step.attempts)
         return step
+
+    def _after_database_failure(
+        self, job: Job, event: DecodedEvent, failure: DatabaseFailure
+    ) -> WaitForDatabase | MoveToDeadLetters:
+        if failure.in_handler:
+            job.disconnects += 1
+        elif not failure.lock_holder:
+            # A lock conflict does not reset the count: the lock may belong to the connection that has just broken.
+            job.disconnects = 0
+        if job.disconnects >= MAX_DISCONNECTS:
+            _log.error("consumer %s: %s lost the database connection %d times", self._name, event, job.disconnects)
+            return MoveToDeadLetters(format_reason(failure.error), job.failures + job.disconnects)
+
+        if not failure.lock_holder:
+            self.outage.record_failure(format_reason(failure.error), 0.0)  # logs once for all workers
+        if failure.lock_holder or failure.in_handler:  # other events may still succeed
+            job.database_waits += 1
+            if failure.lock_holder and job.database_waits > 1 and job.database_waits.bit_count() == 1:  # 2, 4, 8, ...
+                template = "consumer %s: %s is delayed because its inbox record is locked by %s; other keys continue"
+                _log.warning(template, self._name, event, failure.lock_holder)
+            return WaitForDatabase(retries.OUTAGE_RETRY.delay(job.database_waits, self._policy.rng()), blocks_all=False)
+        self._outage_attempts += 1
+        return WaitForDatabase(retries.OUTAGE_RETRY.delay(self._outage_attempts, self._policy.rng()), blocks_all=True)

@@ -13,19 +13,16 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.registry import Broker, make_source, may_reach
-from pillarbox.consumer.async_workers import AsyncWorkers
-from pillarbox.consumer.crash_loop import keeps_restarting
-from pillarbox.consumer.engine import consumer_async_engine, consumer_engine, is_async_url
-from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, prepare
-from pillarbox.consumer.health import Vitals, judge
+from pillarbox.consumer.handlers import HandlerRegistry, Unhandled, decode_message
 from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.inbox_transaction import Applied, DatabaseAway, Duplicate, Failed, apply_event
-from pillarbox.consumer.instruments import Instruments
-from pillarbox.consumer.lifecycle import PauseFlag, StopFlag
-from pillarbox.consumer.poll_loop import POLL_SECONDS, PollLoop
+from pillarbox.consumer.inbox_transaction import Applied, DatabaseFailure, Duplicate, Failed, apply_event
+from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.loop import POLL_SECONDS, ConsumerLoop
+from pillarbox.consumer.monitoring import ConsumerStats, Instruments, LoopState, evaluate_health
+from pillarbox.consumer.poison_detection import record_start
 from pillarbox.consumer.settings import ConsumerSettings, FailurePolicy
-from pillarbox.consumer.stats import ConsumerStats
-from pillarbox.consumer.workers import PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.consumer.workers import AsyncWorkers, PollingThreadWorker, ThreadWorkers, Workers
+from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine, is_async_url
 from pillarbox.db.credentials import Database
 from pillarbox.db.outages import OutageTracker, is_transient
 from pillarbox.errors import InvalidConsumerError, PillarboxError
@@ -62,8 +59,8 @@ class ConsumerRuntime:
         self.handlers = HandlerRegistry()
         self.stats = ConsumerStats()
         self.instruments = Instruments(name, broker.partition(":")[0].lower() if isinstance(broker, str) else "other")
-        self.stop_flag = StopFlag()
-        self.pause_flag = PauseFlag()
+        self.stop_flag = Flag()
+        self.pause_flag = Flag()
         self._database = database
         self._broker = broker
         self._sources = sources
@@ -71,7 +68,7 @@ class ConsumerRuntime:
         self._broker_options = dict(broker_options)
         self._run_lock = threading.Lock()
         self._outage = OutageTracker(_log, f"consumer {name}", "its database or broker", settings.clock.monotonic)
-        self._loop: PollLoop | None = None
+        self._loop: ConsumerLoop | None = None
 
     def run(self, on_ready: Callable[[], None], *, retry_on_start: bool = True) -> None:
         """Consume until the stop flag is set.
@@ -91,7 +88,7 @@ class ConsumerRuntime:
         try:
             self._consume_with_reconnects(on_ready, retry_on_start=retry_on_start)
         finally:
-            self.stop_flag = StopFlag()  # a late stop request for this run must not stop the next run
+            self.stop_flag = Flag()  # a late stop request for this run must not stop the next run
             self._run_lock.release()
 
     def _consume_with_reconnects(self, on_ready: Callable[[], None], *, retry_on_start: bool) -> None:
@@ -123,11 +120,11 @@ class ConsumerRuntime:
         source = make_source(self._broker, self.name, self._sources, self._broker_options)
         with ExitStack() as cleanup:
             workers = cleanup.enter_context(closing(self._create_workers()))
-            workers.check()
-            detect_poison = workers.use(lambda inbox: keeps_restarting(self.name, inbox))
+            workers.check_database()
+            detect_poison = workers.with_connection(lambda inbox: record_start(self.name, inbox))
             cleanup.callback(source.close)
             source.open()
-            self._loop = PollLoop(
+            self._loop = ConsumerLoop(
                 self.name,
                 self.settings,
                 self._failures,
@@ -153,7 +150,9 @@ class ConsumerRuntime:
         if isinstance(engine, AsyncEngine):
             return AsyncWorkers(engine, self.settings, self.name)
         workers_class = PollingThreadWorker if self.settings.workers == 1 else ThreadWorkers
-        return workers_class(engine, self.settings, self.name, own=owns_engine, connect=self.connection_class)
+        return workers_class(
+            engine, self.settings, self.name, owns_engine=owns_engine, connection_class=self.connection_class
+        )
 
     def resolve_database(self) -> Engine | AsyncEngine | str:
         """Return the engine or URL that handlers use, calling the ``database`` function if there is one."""
@@ -172,8 +171,8 @@ class ConsumerRuntime:
     def health(self) -> Health:
         """Return the current liveness and readiness, without any I/O."""
         loop = self._loop
-        return judge(
-            Vitals(None, [self._outage.reason]) if loop is None else loop.vitals(),
+        return evaluate_health(
+            LoopState(None, [self._outage.reason]) if loop is None else loop.state(),
             self.settings.clock.now(),
             running=self._run_lock.locked(),
             paused=self.pause_flag.is_set(),
@@ -205,15 +204,15 @@ class ConsumerRuntime:
                 self._deliver_message(inbox, message, stats)
 
         with closing(self._create_workers()) as workers:
-            workers.check()
-            workers.use(deliver_all)
+            workers.check_database()
+            workers.with_connection(deliver_all)
         return stats
 
     def _deliver_message(self, inbox: InboxConnection, message: Message, stats: ConsumerStats) -> None:
         headers = dict(to_headers(message))
         incoming = IncomingMessage(message.destination, headers, message.payload, message.key, None, redelivered=False)
         stats.received += 1
-        event = prepare(incoming, self.handlers)
+        event = decode_message(incoming, self.handlers)
         if isinstance(event, Unhandled):
             stats.unhandled += 1
             return
@@ -222,5 +221,5 @@ class ConsumerRuntime:
                 stats.applied += 1
             case Duplicate():
                 stats.duplicates += 1
-            case Failed(error, _) | DatabaseAway(error, _):
+            case Failed(error, _) | DatabaseFailure(error, _):
                 raise error

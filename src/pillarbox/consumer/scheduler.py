@@ -1,13 +1,15 @@
-"""Which message is next: one after the other for each key, due times, and a bound on what is in hand. Pure.
+"""Decide which buffered message is handled next, while keeping the order of each key.
 
-Time comes in as an argument, nothing here waits, no thread and no broker is known. Events of one source and key are
-queued together: the first ones are handed out, the next not before these are settled. One without key waits for nobody.
+Messages with the same source and key form a queue. Workers get the first messages of a queue, and get the next ones
+only after those are settled. A message without a key has a queue of its own.
 
 ::
 
-    add ──▶ queued ──take──▶ out ──done──▶ gone
-              ▲               │
-              └──── back ─────┘   at once, or not before it is due: its key waits with it
+    add ──▶ queued ──take──▶ in progress ──finish──▶ removed
+              ▲                   │
+              └───── requeue ─────┘   immediately or at a due time; later messages of its key wait too
+
+The scheduler does no I/O and no locking, and takes the current time as an argument.
 """
 
 from __future__ import annotations
@@ -16,52 +18,58 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
+from operator import attrgetter
 
 from pillarbox.brokers.consuming import IncomingMessage
 
-OVERHEAD = 500
-"""Bytes that a message in hand takes besides its body, roughly."""
+OVERHEAD_BYTES = 500
+"""The approximate memory that a buffered message needs in addition to its body."""
 
 
 @dataclass(slots=True, eq=False)
 class KeyQueue:
-    """Events of one source and key in the order of their arrival; ``out`` of them are handed out."""
+    """The messages of one source and key, in order of arrival."""
 
-    name: tuple[str, str] | None
+    ordering_key: tuple[str, str] | None
     jobs: deque[Job] = field(default_factory=deque)
-    out: int = 0
-    queued: bool = False  # among those that are ready, or waiting for a due time
+    in_progress: int = 0
+    scheduled: bool = False  # listed as ready or as delayed
 
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """One message in hand, and what happened to it so far.
+    """A buffered message and its processing state.
 
-    ``failures`` were charged to the event, ``breaks`` are losses of the database by its handlers in a row, ``alone``
-    says that it failed a batch and gets a transaction of its own from now on. ``due`` 0 means at once. ``out``: handed
-    out, and not settled.
+    Attributes:
+        sequence: Its position in the order of arrival.
+        failures: The number of failed attempts, which count towards the retry limit.
+        database_waits: How often this message alone had to wait for the database. This determines the backoff.
+        disconnects: How many times in a row its handlers lost the database connection.
+        isolated: True if it needs a transaction of its own, for example because it made a batch fail.
+        due: The monotonic time before which it must not run, or 0.
+        in_progress: True from when a worker takes it until it is settled.
     """
 
     incoming: IncomingMessage
-    number: int
+    sequence: int
     queue: KeyQueue
     failures: int = 0
-    outages: int = 0
-    breaks: int = 0
-    alone: bool = False
+    database_waits: int = 0
+    disconnects: int = 0
+    isolated: bool = False
     due: float = 0.0
-    out: bool = False
+    in_progress: bool = False
 
     @property
     def size(self) -> int:
-        """Bytes, roughly."""
-        return len(self.incoming.body) + OVERHEAD
+        """The approximate memory use in bytes."""
+        return len(self.incoming.body) + OVERHEAD_BYTES
 
 
 class Scheduler:
-    """Holds at most ``most`` messages, and takes no more in once they have ``most_bytes``.
+    """A buffer of messages that is limited by count and by total size.
 
-    >>> scheduler = Scheduler(most=100, most_bytes=1 << 20)
+    >>> scheduler = Scheduler(max_messages=100, max_bytes=1 << 20)
     >>> for key in "aab":
     ...     _ = scheduler.add(IncomingMessage("orders", {}, b"", key, None, False))
     >>> first = scheduler.take(now=0.0, limit=1)
@@ -70,147 +78,137 @@ class Scheduler:
     ['a', 'b']
     """
 
-    def __init__(self, most: int, most_bytes: int) -> None:
-        self._most = most
-        self._most_bytes = most_bytes
-        self._keys: dict[tuple[str, str], KeyQueue] = {}
+    def __init__(self, max_messages: int, max_bytes: int) -> None:
+        self._max_messages = max_messages
+        self._max_bytes = max_bytes
+        self._queues: dict[tuple[str, str], KeyQueue] = {}
         self._ready: deque[KeyQueue] = deque()
-        self._waiting: list[tuple[float, int, KeyQueue]] = []
-        self._numbers = 0
-        self._in_hand: set[Job] = set()
+        self._delayed: list[tuple[float, int, KeyQueue]] = []  # a heap, ordered by due time and sequence
+        self._next_sequence = 0
+        self._jobs: set[Job] = set()
         self._bytes = 0
-        self._out = 0
+        self.in_progress = 0
 
     def __len__(self) -> int:
-        return len(self._in_hand)
+        return len(self._jobs)
 
-    def in_hand(self) -> list[IncomingMessage]:
-        """All that is not finished, in no order."""
-        return [job.incoming for job in self._in_hand]
-
-    @property
-    def out(self) -> int:
-        """How many are handed out and not settled."""
-        return self._out
+    def buffered(self) -> list[IncomingMessage]:
+        """Return all unfinished messages, in no particular order."""
+        return [job.incoming for job in self._jobs]
 
     @property
-    def room(self) -> int:
-        """How many more may be fetched."""
-        return 0 if self._bytes >= self._most_bytes else max(0, self._most - len(self._in_hand))
+    def free_slots(self) -> int:
+        """The number of messages that may still be added."""
+        return 0 if self._bytes >= self._max_bytes else max(0, self._max_messages - len(self._jobs))
 
     def add(self, incoming: IncomingMessage) -> Job:
-        """Queue a message behind those of its source and key."""
-        queue = self._queue_of(incoming)
-        job = Job(incoming, self._numbers, queue, failures=incoming.attempts, alone=incoming.attempts > 0)
-        self._numbers += 1
-        self._in_hand.add(job)
+        """Queue a message behind the other messages of its source and key."""
+        queue = self._queue_for(incoming)
+        job = Job(incoming, self._next_sequence, queue, failures=incoming.attempts, isolated=incoming.attempts > 0)
+        self._next_sequence += 1
+        self._jobs.add(job)
         self._bytes += job.size
         queue.jobs.append(job)
-        self._offer(queue)
+        self._schedule(queue)
         return job
 
     def take(self, now: float, limit: int) -> list[Job]:
-        """Hand out up to ``limit`` messages that may go in one transaction, in the order of their arrival; or none."""
-        while self._waiting and self._waiting[0][0] <= now:
-            self._ready.append(heappop(self._waiting)[2])
+        """Start up to ``limit`` jobs that may share a transaction, and return them in order of arrival."""
+        while self._delayed and self._delayed[0][0] <= now:
+            self._ready.append(heappop(self._delayed)[2])
         if limit == 1:
-            return self._take_one()
+            return self._take_first()
         taken: list[Job] = []
-        later: list[KeyQueue] = []
+        skipped: list[KeyQueue] = []
         while self._ready and len(taken) < limit:
             queue = self._ready.popleft()
-            if queue.jobs[0].alone:
+            if queue.jobs[0].isolated:
                 if not taken:
-                    return self._hand_out(queue, [queue.jobs[0]])
-                later.append(queue)
+                    return self._start(queue, [queue.jobs[0]])
+                skipped.append(queue)
                 continue
-            taken += self._hand_out(queue, _together(queue, limit - len(taken)))
-        self._ready.extendleft(reversed(later))
-        taken.sort(key=_number)
+            taken += self._start(queue, _batchable_jobs(queue, limit - len(taken)))
+        self._ready.extendleft(reversed(skipped))
+        taken.sort(key=attrgetter("sequence"))
         return taken
 
-    def done(self, job: Job) -> None:
-        """It is finished, and leaves."""
+    def finish(self, job: Job) -> None:
+        """Remove a job that was in progress."""
         self._remove(job)
-        self._settled(job)
+        self._settle(job)
 
-    def back(self, job: Job, due: float = 0.0) -> None:
-        """It is not finished: it stays where it was in its queue, which goes on at ``due``."""
+    def requeue(self, job: Job, due: float = 0.0) -> None:
+        """Leave an unfinished job at its position in its queue, which continues at the time ``due``."""
         job.due = due
-        self._settled(job)
+        self._settle(job)
 
-    def drop_revoked(self, holds: Callable[[IncomingMessage], bool]) -> int:
-        """Drop what is queued and not held any more; returns how many. What is out is left alone."""
-        resting = [*self._ready, *(queue for _, _, queue in sorted(self._waiting, key=_place))]
-        busy = [queue for queue in self._keys.values() if queue.out]
-        dropped = 0
-        for queue in [*resting, *busy]:
-            for job in [job for job in queue.jobs if not job.out and not holds(job.incoming)]:
+    def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> int:
+        """Remove the waiting messages that the broker has revoked, and return their number."""
+        scheduled = [*self._ready, *(queue for _, _, queue in sorted(self._delayed, key=lambda entry: entry[:2]))]
+        busy = [queue for queue in self._queues.values() if queue.in_progress]
+        removed = 0
+        for queue in [*scheduled, *busy]:
+            for job in [job for job in queue.jobs if not job.in_progress and not is_assigned(job.incoming)]:
                 self._remove(job)
-                dropped += 1
+                removed += 1
         self._ready.clear()
-        self._waiting.clear()
-        for queue in resting:
-            queue.queued = False
-            if self._keep(queue):
-                self._offer(queue)
-        return dropped
+        self._delayed.clear()
+        for queue in scheduled:
+            queue.scheduled = False
+            self._schedule_or_delete(queue)
+        return removed
 
-    def until_due(self, now: float) -> float | None:
-        """Seconds until something can be taken: 0 for now, None while all queues are out or empty."""
+    def seconds_until_due(self, now: float) -> float | None:
+        """Return the time until a job can be taken, or None if every queue is empty or in progress."""
         if self._ready:
             return 0.0
-        return max(0.0, self._waiting[0][0] - now) if self._waiting else None
+        return max(0.0, self._delayed[0][0] - now) if self._delayed else None
 
-    # ------------------------------------------------------------------------------------------------------------------
-
-    def _queue_of(self, incoming: IncomingMessage) -> KeyQueue:
+    def _queue_for(self, incoming: IncomingMessage) -> KeyQueue:
         if incoming.key is None:
             return KeyQueue(None)
-        name = (incoming.source, incoming.key)
-        queue = self._keys.get(name)
+        ordering_key = (incoming.source, incoming.key)
+        queue = self._queues.get(ordering_key)
         if queue is None:
-            queue = self._keys[name] = KeyQueue(name)
+            queue = self._queues[ordering_key] = KeyQueue(ordering_key)
         return queue
 
-    def _take_one(self) -> list[Job]:
+    def _take_first(self) -> list[Job]:
         if not self._ready:
             return []
         queue = self._ready.popleft()
-        return self._hand_out(queue, [queue.jobs[0]])
+        return self._start(queue, [queue.jobs[0]])
 
-    def _hand_out(self, queue: KeyQueue, jobs: list[Job]) -> list[Job]:
-        queue.queued = False
-        queue.out = len(jobs)
-        self._out += len(jobs)
+    def _start(self, queue: KeyQueue, jobs: list[Job]) -> list[Job]:
+        queue.scheduled = False
+        queue.in_progress = len(jobs)
+        self.in_progress += len(jobs)
         for job in jobs:
-            job.out = True
+            job.in_progress = True
         return jobs
 
-    def _settled(self, job: Job) -> None:
-        queue, job.out = job.queue, False
-        queue.out -= 1
-        self._out -= 1
-        if queue.out == 0 and self._keep(queue):
-            self._offer(queue)
+    def _settle(self, job: Job) -> None:
+        job.in_progress = False
+        job.queue.in_progress -= 1
+        self.in_progress -= 1
+        if job.queue.in_progress == 0:
+            self._schedule_or_delete(job.queue)
 
-    def _offer(self, queue: KeyQueue) -> None:
-        if queue.queued or queue.out:
+    def _schedule_or_delete(self, queue: KeyQueue) -> None:
+        if queue.jobs:
+            self._schedule(queue)
+        elif queue.ordering_key is not None:
+            del self._queues[queue.ordering_key]
+
+    def _schedule(self, queue: KeyQueue) -> None:
+        if queue.scheduled or queue.in_progress:
             return
-        queue.queued = True
+        queue.scheduled = True
         head = queue.jobs[0]
         if head.due > 0.0:
-            heappush(self._waiting, (head.due, head.number, queue))
+            heappush(self._delayed, (head.due, head.sequence, queue))
         else:
             self._ready.append(queue)
-
-    def _keep(self, queue: KeyQueue) -> bool:
-        """False, and forgotten, when nothing is left of it."""
-        if queue.jobs:
-            return True
-        if queue.name is not None:
-            del self._keys[queue.name]
-        return False
 
     def _remove(self, job: Job) -> None:
         jobs = job.queue.jobs
@@ -218,23 +216,15 @@ class Scheduler:
             jobs.popleft()
         else:
             jobs.remove(job)
-        self._in_hand.remove(job)
+        self._jobs.remove(job)
         self._bytes -= job.size
 
 
-def _together(queue: KeyQueue, most: int) -> list[Job]:
-    """The first messages of a queue, up to one that has to be alone."""
-    found: list[Job] = []
+def _batchable_jobs(queue: KeyQueue, limit: int) -> list[Job]:
+    """Return up to ``limit`` jobs from the front of a queue, stopping before the first isolated job."""
+    jobs: list[Job] = []
     for job in queue.jobs:
-        if job.alone or len(found) == most:
+        if job.isolated or len(jobs) == limit:
             break
-        found.append(job)
-    return found
-
-
-def _number(job: Job) -> int:
-    return job.number
-
-
-def _place(entry: tuple[float, int, KeyQueue]) -> tuple[float, int]:
-    return entry[:2]
+        jobs.append(job)
+    return jobs

@@ -1,7 +1,7 @@
-"""Where the polling thread and the workers meet: the scheduler under one lock, what is finished, what is to forward.
+"""The thread-safe queue between the polling thread and the workers.
 
-The polling thread puts messages in, and takes out what to acknowledge and what to forward. Workers take work and
-bring back what became of it. Nobody holds the lock while a handler runs or the network is used.
+The polling thread adds messages, and collects the messages to acknowledge or to forward. Workers take jobs and report
+their outcomes. The lock is never held while a handler runs or during network I/O.
 """
 
 from __future__ import annotations
@@ -13,45 +13,48 @@ from typing import Final, NamedTuple, assert_never
 from pillarbox import faultpoints
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.clock import Clock
-from pillarbox.consumer.decisions import (
-    Discard,
-    Finish,
-    Gone,
-    Postponed,
-    PutBack,
+from pillarbox.consumer.failure_handling import (
+    Acknowledge,
+    Drop,
+    MoveToDeadLetters,
+    MoveToRetryQueue,
+    NextStep,
+    NotAttempted,
+    Postpone,
     RetryLater,
-    SetAside,
-    Step,
-    Untouched,
-    WaitOut,
+    Revoked,
+    WaitForDatabase,
 )
-from pillarbox.consumer.lifecycle import StopFlag
+from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.scheduler import Job, Scheduler
-from pillarbox.consumer.stats import ConsumerStats
 
-Settled = tuple[Job, Step]
+JobOutcome = tuple[Job, NextStep]
 
-ROOM_SHARE: Final = 4
-"""A full queue asks for more when this part of it is free again, and not for every single message."""
+REFILL_FRACTION: Final = 0.25
+"""A full buffer is refilled once this fraction of it is free, instead of one message at a time."""
 
 
-class Forward(NamedTuple):
-    """A copy that the source is to make, to the dead letters or a retry, before the job is finished.
+class PendingForward(NamedTuple):
+    """A message that must be copied to the dead-letter or retry destination before it is acknowledged.
 
-    ``tries`` have failed so far.
+    ``failures`` counts the failed attempts to copy it, and ``due`` is the monotonic time of the next attempt.
     """
 
     job: Job
-    step: SetAside | PutBack
-    tries: int = 0
+    step: MoveToDeadLetters | MoveToRetryQueue
+    failures: int = 0
     due: float = 0.0
 
 
 class WorkQueue:
-    """``limit``: the most messages of one transaction; ``many``: finished ones that want to be acknowledged at once.
+    """A ``Scheduler`` behind a lock, plus the lists of messages to forward and to acknowledge.
 
-    From the moment when ``stop`` is set nothing more is handed out; while ``pause`` is set, nothing is handed out and
-    nothing fetched.
+    Args:
+        stop: Once this is set, workers get no more jobs.
+        pause: While this is set, workers get no jobs and there are no free slots.
+        batch: The maximum number of messages in one transaction.
+        ack_batch: Wake the polling thread when this many messages are ready to be acknowledged.
     """
 
     def __init__(
@@ -59,144 +62,174 @@ class WorkQueue:
         scheduler: Scheduler,
         stats: ConsumerStats,
         clock: Clock,
-        stop: StopFlag,
-        pause: StopFlag,
+        stop: Flag,
+        pause: Flag,
         *,
-        limit: int,
-        many: int,
+        batch: int,
+        ack_batch: int,
     ) -> None:
         self._scheduler = scheduler
         self._stop = stop
         self._pause = pause
         self._stats = stats
         self._clock = clock
-        self._limit = limit
-        self._many = many
-        self._most = scheduler.room
+        self._batch = batch
+        self._ack_batch = ack_batch
+        self._refill_threshold = scheduler.free_slots * REFILL_FRACTION
         self._lock = threading.Lock()
-        self._work = threading.Condition(self._lock)
-        self._attention = threading.Condition(self._lock)
-        self._idle = 0
+        self._wake_workers = threading.Condition(self._lock)
+        self._wake_polling_thread = threading.Condition(self._lock)
+        self._idle_threads = 0
         self._listener: Callable[[], object] | None = None
-        self._listening = False
-        self._forwards: list[Forward] = []
+        self._listener_is_waiting = False
+        self._forwards: list[PendingForward] = []
         self._finished: list[IncomingMessage] = []
-        self._held_until = 0.0
+        self._database_retry_at = 0.0
         self._closed = False
-        self._broken: BaseException | None = None
+        self._worker_error: BaseException | None = None
 
-    # For the workers ------------------------------------------------------------------------------------------------
+    # Called by the workers
 
-    def take(self, wait: float = 0.0) -> list[Job]:
-        """Work for one transaction; none when there is none for ``wait`` seconds."""
+    def take(self, timeout: float = 0.0) -> list[Job]:
+        """Return the jobs for one transaction, or an empty list after ``timeout`` seconds."""
         now = self._clock.monotonic()
-        until = now + wait
+        deadline = now + timeout
         with self._lock:
             while True:
                 jobs = self._take(now)
-                if jobs or now >= until or self.closed:
+                if jobs or now >= deadline or self.closed:
                     return jobs
-                self._idle += 1
-                self._work.wait(min(until - now, self._until_work(now)))
-                self._idle -= 1
+                self._idle_threads += 1
+                self._wake_workers.wait(min(deadline - now, self._seconds_until_work(now)))
+                self._idle_threads -= 1
                 now = self._clock.monotonic()
 
     def take_or_listen(self) -> tuple[list[Job], float]:
-        """Work, or the seconds until there may be some; news are told to the listener before that."""
+        """Return jobs without blocking, and the seconds until the next job is due. Async workers use this.
+
+        If there are no jobs, the listener is called as soon as there may be some.
+        """
         with self._lock:
             now = self._clock.monotonic()
             jobs = self._take(now)
-            self._listening = self._listening or not jobs
-            return jobs, self._until_work(now)
+            self._listener_is_waiting = self._listener_is_waiting or not jobs
+            return jobs, self._seconds_until_work(now)
 
-    def listen(self, listener: Callable[[], object]) -> None:
-        """Call ``listener``, which must return at once, when there may be work for somebody who found none."""
+    def set_listener(self, listener: Callable[[], object]) -> None:
+        """Set the callback for ``take_or_listen``. It runs under the lock, so it must not block."""
         self._listener = listener
 
-    def settle(self, settled: Sequence[Settled]) -> None:
-        """Bring back what became of work that was taken, all of one transaction together."""
+    def settle(self, outcomes: Sequence[JobOutcome]) -> None:
+        """Record the outcomes of all jobs that were taken together."""
         with self._lock:
-            crowded = self._room() == 0
-            for job, step in settled:
+            was_full = self._free_slots() == 0
+            for job, step in outcomes:
                 self._settle(job, step)
-            self._tell(len(settled))
-            news = self._forwards or len(self._finished) >= self._many or self._closed
-            if news or (crowded and self._room() > 0):
-                self._attention.notify()
+            self._notify_workers(len(outcomes))
+            needs_broker = self._forwards or len(self._finished) >= self._ack_batch
+            if needs_broker or self._closed or (was_full and self._free_slots() > 0):
+                self._wake_polling_thread.notify()
 
-    def count(self, counter: str, number: int) -> None:
-        """Add to one of the counters."""
-        with self._lock:
-            setattr(self._stats, counter, getattr(self._stats, counter) + number)
+    def _settle(self, job: Job, step: NextStep) -> None:
+        now = self._clock.monotonic()
+        match step:
+            case Acknowledge() | Drop():
+                self._finished.append(job.incoming)
+                self._scheduler.finish(job)
+            case RetryLater(seconds, attempts):
+                job.failures = attempts
+                self._stats.retried += 1
+                self._scheduler.requeue(job, now + seconds)
+            case WaitForDatabase(seconds, blocks_all):
+                self._stats.database_unavailable += 1
+                self._scheduler.requeue(job, 0.0 if blocks_all else now + seconds)
+                if blocks_all:
+                    self._database_retry_at = now + seconds
+            case MoveToDeadLetters() | MoveToRetryQueue():
+                self._forwards.append(PendingForward(job, step))
+            case NotAttempted():
+                self._scheduler.requeue(job)
+            case Postpone(seconds):
+                self._scheduler.requeue(job, now + seconds)
+            case Revoked():
+                self._stats.revoked += 1
+                self._scheduler.finish(job)
+            case _:
+                assert_never(step)
 
-    def fail(self, error: BaseException) -> None:
-        """A worker ended; the polling thread raises its error."""
+    def increment(self, counter: str) -> None:
+        """Add one to a field of ``ConsumerStats``."""
         with self._lock:
-            self._broken = self._broken or error
+            setattr(self._stats, counter, getattr(self._stats, counter) + 1)
+
+    def report_worker_error(self, error: BaseException) -> None:
+        """Close the queue because a worker has failed. The polling thread raises the error."""
+        with self._lock:
+            self._worker_error = self._worker_error or error
             self._closed = True
-            self._work.notify_all()
-            self._attention.notify_all()
+            self._wake_workers.notify_all()
+            self._wake_polling_thread.notify_all()
 
-    # For the polling thread ----------------------------------------------------------------------------------------
+    # Called by the polling thread
 
     def put(self, messages: Sequence[IncomingMessage]) -> None:
-        """What the broker delivered."""
+        """Add the messages that the broker delivered."""
         for _ in messages:
             faultpoints.reach("consumer.received")
         with self._lock:
             self._stats.received += len(messages)
             for incoming in messages:
                 self._scheduler.add(incoming)
-            self._tell(len(messages))
+            self._notify_workers(len(messages))
 
-    def drop_revoked(self, holds: Callable[[IncomingMessage], bool]) -> None:
-        """Drop what waits here and went back to the broker meanwhile."""
+    def remove_revoked(self, is_assigned: Callable[[IncomingMessage], bool]) -> None:
+        """Remove the waiting messages that the broker has revoked."""
         with self._lock:
-            self._stats.revoked += self._scheduler.drop_revoked(holds)
+            self._stats.revoked += self._scheduler.remove_revoked(is_assigned)
 
     @property
-    def room(self) -> int:
-        """How many more messages may be fetched: none while it is nearly full and the workers have enough to do."""
+    def free_slots(self) -> int:
+        """The number of messages to fetch. This is 0 while the buffer is nearly full and jobs are ready to run."""
         with self._lock:
-            return self._room()
+            return self._free_slots()
 
     @property
-    def working(self) -> int:
-        """How many messages the workers have."""
-        return self._scheduler.out - len(self._forwards)
+    def in_progress(self) -> int:
+        """The number of messages that workers are handling."""
+        return self._scheduler.in_progress - len(self._forwards)
 
     @property
-    def resting(self) -> bool:
-        """Nothing is being worked on, and nothing can be."""
+    def is_idle(self) -> bool:
+        """True if no job is in progress and none is ready to run."""
         with self._lock:
-            return self.working == 0 and self._until_work(self._clock.monotonic()) > 0.0
+            return self.in_progress == 0 and self._seconds_until_work(self._clock.monotonic()) > 0.0
 
-    def in_hand(self) -> list[IncomingMessage]:
-        """What was fetched and is not finished; for any thread."""
+    def buffered(self) -> list[IncomingMessage]:
+        """Return the messages that are fetched but not finished. Any thread may call this."""
         with self._lock:
-            return self._scheduler.in_hand()
+            return self._scheduler.buffered()
 
-    def rest(self, most: float) -> float:
-        """Seconds until there is something to do again, ``most`` at most."""
+    def seconds_until_due(self, limit: float) -> float:
+        """Return the time until a job or a forward is due, but no more than ``limit``."""
         with self._lock:
             now = self._clock.monotonic()
-            next_forward = min((forward.due for forward in self._forwards), default=now + most)
-            return max(0.0, min(most, self._until_work(now), next_forward - now))
+            next_forward = min((forward.due for forward in self._forwards), default=now + limit)
+            return max(0.0, min(limit, self._seconds_until_work(now), next_forward - now))
 
-    def wait(self, seconds: float) -> None:
-        """Until a worker has something for the polling thread."""
+    def wait_for_workers(self, timeout: float) -> None:
+        """Block until the workers have results for the polling thread, or for ``timeout`` seconds."""
         with self._lock:
-            if self._broken is None and not self._forwards and len(self._finished) < self._many:
-                self._attention.wait(seconds)
+            if self._worker_error is None and not self._forwards and len(self._finished) < self._ack_batch:
+                self._wake_polling_thread.wait(timeout)
 
-    def finished(self) -> list[IncomingMessage]:
-        """What is to be acknowledged, once."""
+    def take_finished(self) -> list[IncomingMessage]:
+        """Remove and return the messages that are ready to be acknowledged."""
         with self._lock:
-            found, self._finished = self._finished, []
-        return found
+            finished, self._finished = self._finished, []
+        return finished
 
-    def to_forward(self) -> list[Forward]:
-        """What the source is to forward now. What fails is brought back by :meth:`postpone`."""
+    def take_due_forwards(self) -> list[PendingForward]:
+        """Remove and return the forwards that are due. The caller must complete, postpone or return each one."""
         if not self._forwards:
             return []
         now = self._clock.monotonic()
@@ -205,95 +238,70 @@ class WorkQueue:
             self._forwards = [forward for forward in self._forwards if forward.due > now]
         return due
 
-    def postpone(self, forward: Forward, seconds: float) -> None:
-        """It did not succeed; its key waits."""
+    def postpone_forward(self, forward: PendingForward, seconds: float) -> None:
+        """Retry a failed forward after ``seconds``. Later messages of its key keep waiting."""
         with self._lock:
-            self._forwards.append(forward._replace(tries=forward.tries + 1, due=self._clock.monotonic() + seconds))
+            due = self._clock.monotonic() + seconds
+            self._forwards.append(forward._replace(failures=forward.failures + 1, due=due))
 
-    def return_untried(self, forwards: Sequence[Forward]) -> None:
-        """There was no time for these."""
+    def return_forwards(self, forwards: Sequence[PendingForward]) -> None:
+        """Put back forwards that were not attempted."""
         with self._lock:
             self._forwards[:0] = forwards
 
-    def forwarded(self, forward: Forward, *, gone: bool = False) -> None:
-        """It is where it should go, or the broker took it back meanwhile."""
+    def complete_forward(self, forward: PendingForward, *, revoked: bool = False) -> None:
+        """Finish a job because its copy was confirmed, or because the broker has ``revoked`` the message."""
         with self._lock:
-            if gone:
+            if revoked:
                 self._stats.revoked += 1
             else:
-                if isinstance(forward.step, SetAside):
+                if isinstance(forward.step, MoveToDeadLetters):
                     self._stats.dead += 1
                 else:
                     self._stats.retried += 1
                 self._finished.append(forward.job.incoming)
-            self._scheduler.done(forward.job)
-            self._tell(1)
+            self._scheduler.finish(forward.job)
+            self._notify_workers(1)
 
     def close(self) -> None:
-        """Hand nothing out any more."""
+        """Stop giving jobs to the workers."""
         with self._lock:
             self._closed = True
-            self._work.notify_all()
+            self._wake_workers.notify_all()
 
     @property
     def closed(self) -> bool:
-        """True when workers should end."""
+        """True if the workers should exit."""
         return self._closed or self._stop.is_set()
 
-    def raise_if_broken(self) -> None:
-        """Raise the error that ended a worker."""
-        if self._broken is not None:
-            raise self._broken
+    def raise_worker_error(self) -> None:
+        """Raise the error that ended a worker, if there is one."""
+        if self._worker_error is not None:
+            raise self._worker_error
 
-    # ------------------------------------------------------------------------------------------------------------------
+    # The following methods require the lock.
 
-    def _tell(self, number: int) -> None:
-        if self._idle:
-            self._work.notify(number)
-        if self._listening and self._listener is not None:
-            self._listening = False
+    def _notify_workers(self, count: int) -> None:
+        if self._idle_threads:
+            self._wake_workers.notify(count)
+        if self._listener_is_waiting and self._listener is not None:
+            self._listener_is_waiting = False
             self._listener()
 
     def _take(self, now: float) -> list[Job]:
-        if self.closed or self._pause.is_set() or now < self._held_until:
+        if self.closed or self._pause.is_set() or now < self._database_retry_at:
             return []
-        return self._scheduler.take(now, self._limit)
+        return self._scheduler.take(now, self._batch)
 
-    def _room(self) -> int:
-        room = 0 if self._pause.is_set() else self._scheduler.room
-        enough = room * ROOM_SHARE < self._most and self._scheduler.until_due(self._clock.monotonic()) == 0.0
-        return 0 if enough else room
+    def _free_slots(self) -> int:
+        free = 0 if self._pause.is_set() else self._scheduler.free_slots
+        if free < self._refill_threshold and self._scheduler.seconds_until_due(self._clock.monotonic()) == 0.0:
+            return 0
+        return free
 
-    def _until_work(self, now: float) -> float:
-        """Seconds; infinite while nothing but news can make work."""
+    def _seconds_until_work(self, now: float) -> float:
+        """Return the time until a job can be taken, or infinity if waiting alone will not produce one."""
         if self._pause.is_set():
             return float("inf")
-        due = self._scheduler.until_due(now)
-        return float("inf") if due is None else max(due, self._held_until - now)
-
-    def _settle(self, job: Job, step: Step) -> None:
-        now = self._clock.monotonic()
-        match step:
-            case Finish() | Discard():
-                self._finished.append(job.incoming)
-                self._scheduler.done(job)
-            case RetryLater(seconds, attempts):
-                job.failures = attempts
-                self._stats.retried += 1
-                self._scheduler.back(job, now + seconds)
-            case WaitOut(seconds, everybody):
-                self._stats.database_unavailable += 1
-                self._scheduler.back(job, 0.0 if everybody else now + seconds)
-                if everybody:
-                    self._held_until = now + seconds
-            case SetAside() | PutBack():
-                self._forwards.append(Forward(job, step))
-            case Untouched():
-                self._scheduler.back(job)
-            case Postponed(seconds):
-                self._scheduler.back(job, now + seconds)
-            case Gone():
-                self._stats.revoked += 1
-                self._scheduler.done(job)
-            case _:
-                assert_never(step)
+        seconds = self._scheduler.seconds_until_due(now)
+        return float("inf") if seconds is None else max(seconds, self._database_retry_at - now)

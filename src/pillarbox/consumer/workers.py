@@ -1,130 +1,146 @@
-"""Who runs the handlers: the polling thread itself, or threads of their own, each with a database connection."""
+"""The three ways to run handlers: in the polling thread, in worker threads, or in asyncio tasks.
+
+Each worker has its own database connection. Async workers run the same synchronous transaction code inside a greenlet,
+as SQLAlchemy's AsyncSession does. Whenever that code waits for the database or a handler, other tasks can run.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import closing
 from typing import Final, TypeVar
 from weakref import WeakSet
 
 from sqlalchemy.engine import Engine
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.util import greenlet_spawn
 
+from pillarbox.brokers.loop_thread import LoopThread
 from pillarbox.consumer.handler_timeout import HandlerWatchdog
-from pillarbox.consumer.inbox_connection import InboxConnection
-from pillarbox.consumer.processor import Process
+from pillarbox.consumer.inbox_connection import AsyncInboxConnection, InboxConnection
+from pillarbox.consumer.processor import ProcessJobs
 from pillarbox.consumer.settings import ConsumerSettings
 from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.db.private_sqlalchemy import copy_engine_with_new_pool
 from pillarbox.db.sessions import same_engine
 from pillarbox.errors import InvalidConsumerError
 from pillarbox.logs import get_logger
 
 _log = get_logger("pillarbox.consumer")
 
-WAIT_SECONDS: Final = 0.5
-"""How long an idle worker waits before it looks around; news wake it at once."""
+IDLE_WAIT_SECONDS: Final = 0.5
+"""How often an idle worker checks whether it should exit. New work wakes it immediately."""
 
-JOIN_SECONDS: Final = 2.0
-"""How long workers may take to end once they have been told to and have nothing to do."""
+JOIN_TIMEOUT_SECONDS: Final = 2.0
+"""How long idle workers may take to exit."""
+
+ASYNC_CALL_TIMEOUT_SECONDS: Final = 60.0
+"""An outer limit for ``AsyncWorkers.with_connection``. Connecting has a shorter timeout of its own."""
+
+ASYNC_CLOSE_TIMEOUT_SECONDS: Final = 3.0
+"""How long async connections may take to close. They cannot close while a handler blocks the event loop."""
 
 T = TypeVar("T")
 
-_open_workers: Final[WeakSet[_WithEngine]] = WeakSet()
+_active_workers: Final[WeakSet[_SyncWorkers]] = WeakSet()
 """The workers of all running consumers in this process. Consumers that share an engine also share its pool."""
-_open_workers_lock: Final = threading.Lock()
+_active_workers_lock: Final = threading.Lock()
 
 
 class Workers(ABC):
-    """The workers of one run, and the database that they use."""
+    """The workers and the database engine of one run."""
 
-    one_thread = False
-    """Handlers run in the polling thread."""
+    uses_polling_thread = False
 
-    def check(self) -> None:
-        """Raise TablesMissingError (PB-006), or why the database cannot be reached (PB-004, PB-008)."""
-        self.use(InboxConnection.check)
-
-    @abstractmethod
-    def use(self, work: Callable[[InboxConnection], T]) -> T:
-        """Do something with a connection of its own."""
+    def check_database(self) -> None:
+        """Raise an error if the database is unreachable (PB-004, PB-008) or has no inbox (PB-006)."""
+        self.with_connection(InboxConnection.check)
 
     @abstractmethod
-    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
-        """Begin to take work."""
-
-    def turn(self, between: Callable[[], bool]) -> None:  # noqa: B027 - most work by themselves
-        """The polling thread has time. ``between`` is called after each transaction; False: leave it at that."""
+    def with_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        """Call ``work`` with a temporary connection and return its result."""
 
     @abstractmethod
-    def interrupt(self) -> None:
-        """The drain deadline is over: interrupt handlers that still run."""
+    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
+        """Start taking jobs from the queue."""
+
+    def work_in_polling_thread(self, after_transaction: Callable[[], bool]) -> None:  # noqa: B027
+        """Process the jobs that are ready, until ``after_transaction`` returns False.
+
+        Workers with their own threads or tasks do nothing here.
+        """
 
     @abstractmethod
     def stop(self) -> None:
-        """End, and give connections back. Work in progress is not waited for."""
+        """Stop the workers and release their connections, without waiting for long-running handlers."""
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of the database."""
+        """Release the engine."""
 
 
-class _WithEngine(Workers):
-    """A synchronous engine; one that is the consumer's ``own`` is disposed of at the end."""
+class _SyncWorkers(Workers):
+    """Workers on a synchronous engine. With ``owns_engine``, the engine is disposed of on close."""
 
     def __init__(
-        self, engine: Engine, settings: ConsumerSettings, name: str, *, own: bool, connect: type[InboxConnection]
+        self,
+        engine: Engine,
+        settings: ConsumerSettings,
+        name: str,
+        *,
+        owns_engine: bool,
+        connection_class: type[InboxConnection],
     ) -> None:
         self._engine = engine
         self._settings = settings
         self._name = name
-        self._own = own
-        self._connect = connect
-        with _open_workers_lock:
-            in_use = sum(other._settings.workers for other in _open_workers if same_engine(other._engine, engine))
-            check_pool(engine, settings.workers, connect, in_use)
-            _open_workers.add(self)
+        self._owns_engine = owns_engine
+        self._connection_class = connection_class
+        with _active_workers_lock:
+            in_use = sum(other._settings.workers for other in _active_workers if same_engine(other._engine, engine))
+            check_pool(engine, settings.workers, connection_class, in_use)
+            _active_workers.add(self)
 
-    def use(self, work: Callable[[InboxConnection], T]) -> T:
-        with closing(self._connect(self._engine)) as inbox:
+    def with_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        with closing(self._connection_class(self._engine)) as inbox:
             return work(inbox)
 
     def close(self) -> None:
-        with _open_workers_lock:
-            _open_workers.discard(self)
-        if self._own:
+        with _active_workers_lock:
+            _active_workers.discard(self)
+        if self._owns_engine:
             self._engine.dispose()
 
 
-class PollingThreadWorker(_WithEngine):
-    """One worker: the polling thread. No hand-over, no switch of threads, and a signal can interrupt a handler."""
+class PollingThreadWorker(_SyncWorkers):
+    """A single worker that runs in the polling thread. This avoids thread switches and lets signals reach handlers."""
 
-    one_thread = True
+    uses_polling_thread = True
 
-    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
+    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
         self._process = process
-        self._inbox = self._connect(self._engine, watchdog if self._settings.handler_timeout else None)
+        self._inbox = self._connection_class(self._engine, watchdog if self._settings.handler_timeout else None)
 
-    def turn(self, between: Callable[[], bool]) -> None:
-        """Do what can be done now."""
+    def work_in_polling_thread(self, after_transaction: Callable[[], bool]) -> None:
         while jobs := self._queue.take():
             self._queue.settle(self._process(jobs, self._inbox))
-            if not between():
+            if not after_transaction():
                 return
-
-    def interrupt(self) -> None:
-        """Whoever drains is not in a handler."""
 
     def stop(self) -> None:
         self._inbox.close()
 
 
-class ThreadWorkers(_WithEngine):
-    """Daemon threads; a handler that never ends must not keep the process."""
+class ThreadWorkers(_SyncWorkers):
+    """One thread for each worker. They are daemon threads, so that a hanging handler cannot keep the process alive."""
 
-    def start(self, queue: WorkQueue, process: Process, watchdog: HandlerWatchdog) -> None:
+    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
         self._queue = queue
         self._process = process
         self._watchdog = watchdog
@@ -135,40 +151,106 @@ class ThreadWorkers(_WithEngine):
         for thread in self._threads:
             thread.start()
 
-    def interrupt(self) -> None:
-        """By an exception in each thread."""
-        self._watchdog.interrupt_all()
-
     def stop(self) -> None:
-        """Wait a moment for the threads; one whose handler hangs is left behind."""
         self._queue.close()
-        until = time.monotonic() + JOIN_SECONDS
+        deadline = time.monotonic() + JOIN_TIMEOUT_SECONDS
         for thread in self._threads:
-            thread.join(max(0.0, until - time.monotonic()))
+            thread.join(max(0.0, deadline - time.monotonic()))
             if thread.is_alive():
-                _log.error("%s is left behind: its handler does not end", thread.name)
+                _log.error("abandoning the thread %s, because its handler is still running", thread.name)
 
     def _main(self) -> None:
-        inbox = self._connect(self._engine, self._watchdog)
+        inbox = self._connection_class(self._engine, self._watchdog)
         try:
             while not self._queue.closed:
-                if jobs := self._queue.take(WAIT_SECONDS):
+                if jobs := self._queue.take(IDLE_WAIT_SECONDS):
                     self._queue.settle(self._process(jobs, inbox))
         except BaseException as error:  # noqa: BLE001 - raised again in the polling thread
-            self._queue.fail(error)
+            self._queue.report_worker_error(error)
         finally:
             inbox.close()
 
 
-def check_pool(engine: Engine, workers: int, connect: type[InboxConnection] = InboxConnection, in_use: int = 0) -> None:
-    """Raise InvalidConsumerError (PB-041) for a pool that would keep workers waiting for connections.
+class AsyncWorkers(Workers):
+    """One task for each worker, in an event loop that belongs to the consumer."""
 
-    ``in_use`` is the number of connections that the workers of other consumers keep.
+    def __init__(self, engine: AsyncEngine, settings: ConsumerSettings, name: str) -> None:
+        check_pool(engine.sync_engine, settings.workers)
+        # An async connection works only in the event loop that opened it, so the application's pool cannot be used.
+        self._engine = AsyncEngine(copy_engine_with_new_pool(engine.sync_engine))
+        self._worker_count = settings.workers
+        self._loop = LoopThread(f"pillarbox-loop-{name}")
+        self._work_available = asyncio.Event()
+        self._tasks: list[Future[None]] = []
+
+    def with_connection(self, work: Callable[[InboxConnection], T]) -> T:
+        def connect_and_work() -> T:
+            with closing(AsyncInboxConnection(self._engine)) as inbox:
+                return work(inbox)
+
+        return self._loop.run(greenlet_spawn(connect_and_work), ASYNC_CALL_TIMEOUT_SECONDS)
+
+    def start(self, queue: WorkQueue, process: ProcessJobs, watchdog: HandlerWatchdog) -> None:
+        self._queue = queue
+        self._process = process
+        self._watchdog = watchdog
+        queue.set_listener(self._wake_tasks)
+        self._tasks = [self._loop.start(self._main()) for _ in range(self._worker_count)]
+
+    def stop(self) -> None:
+        self._queue.close()
+        self._wake_tasks()
+        try:
+            self._loop.start(self._join_tasks()).result(JOIN_TIMEOUT_SECONDS)
+        except TimeoutError:
+            _log.error("abandoning async handlers that did not respond to cancellation")
+
+    def close(self) -> None:
+        try:
+            self._loop.run(greenlet_spawn(self._engine.sync_engine.dispose), ASYNC_CLOSE_TIMEOUT_SECONDS)
+        except TimeoutError:
+            _log.error("could not close the database connections, because a handler is blocking the event loop")
+        finally:
+            self._loop.stop(seconds=JOIN_TIMEOUT_SECONDS)
+
+    def _wake_tasks(self) -> None:
+        self._loop.call_soon(self._work_available.set)
+
+    async def _join_tasks(self) -> None:
+        await asyncio.wait([asyncio.wrap_future(task) for task in self._tasks])
+
+    async def _main(self) -> None:
+        inbox = AsyncInboxConnection(self._engine, self._watchdog)
+        try:
+            while not self._queue.closed:
+                self._work_available.clear()
+                jobs, seconds_until_due = self._queue.take_or_listen()
+                if jobs:
+                    self._queue.settle(await greenlet_spawn(self._process, jobs, inbox))
+                    continue
+                try:
+                    await asyncio.wait_for(self._work_available.wait(), min(seconds_until_due, IDLE_WAIT_SECONDS))
+                except TimeoutError:
+                    continue
+        except BaseException as error:
+            self._queue.report_worker_error(error)
+            if isinstance(error, asyncio.CancelledError):
+                raise
+        finally:
+            await greenlet_spawn(inbox.close)
+
+
+def check_pool(
+    engine: Engine, workers: int, connection_class: type[InboxConnection] = InboxConnection, in_use: int = 0
+) -> None:
+    """Raise InvalidConsumerError (PB-041) if the pool is too small to give each worker a connection.
+
+    ``in_use`` is the number of connections that the workers of other consumers hold.
     """
-    size, needed = connect.get_pool_size(engine), workers + in_use
+    size, needed = connection_class.get_pool_size(engine), workers + in_use
     if size is not None and size < needed:
         shared = f" ({in_use} of them in other consumers of this process)" if in_use else ""
         raise InvalidConsumerError(
             f"{needed} workers need a connection each{shared}; the connection pool has {size}.",
-            fix=f"Set {connect.pool_setting.format(size=needed)}, or use fewer workers.",
+            fix=f"Set {connection_class.pool_setting.format(size=needed)}, or use fewer workers.",
         )

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from pillarbox.dashboard.messages import User
 from pillarbox.dashboard.options import DashboardOptions
-from pillarbox.inbox.sql.effect_admin import EffectDetails
+from pillarbox.inbox.effects_sql import EffectDetails
 from pillarbox.ops import audit, facts, places, trace
 from pillarbox.ops.consumers import GivenUp
 from pillarbox.ops.sql.marks import EffectRow

@@ -48,6 +48,22 @@ def get_pool_entry(connection: Connection) -> ConnectionPoolEntry:
     return record
 
 
+def get_pool_capacity(engine: Engine) -> int | None:
+    """Return the maximum number of connections that the engine can open, or None if there is no limit."""
+    size, overflow = getattr(engine.pool, "size", None), getattr(engine.pool, "_max_overflow", None)
+    if not callable(size) or not isinstance(overflow, int) or overflow < 0 or size() == 0:
+        return None
+    return int(size()) + overflow
+
+
+def copy_engine_with_new_pool(engine: Engine) -> Engine:
+    """Return an engine with the same options and event listeners, but a separate connection pool."""
+    options = dict(engine.get_execution_options())
+    copy = Engine(engine.pool.recreate(), engine.dialect, engine.url, execution_options=options, echo=engine.echo)
+    copy.dispatch = copy.dispatch._join(engine.dispatch)  # Engine.execution_options() does the same.
+    return copy
+
+
 def get_session_binds(session: Session) -> list[Engine | Connection]:
     """Return the values of the session's ``binds`` argument. The attribute is public from SQLAlchemy 2.1."""
     binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})

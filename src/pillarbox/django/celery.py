@@ -10,13 +10,12 @@ from typing import Any
 from django.db import connections, transaction
 
 from pillarbox import faultpoints
-from pillarbox.celery.running import run_once
-from pillarbox.celery.sending import call_of, submit
+from pillarbox.celery.tasks import make_signature, run_once, submit
 from pillarbox.consumer.once import Function, check_function
 from pillarbox.django import conf, inbox, outbox
 from pillarbox.django.transactions import require_atomic
 from pillarbox.errors import HandlerEndedTransactionError
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox.deduplication import Inbox
 from pillarbox.signatures import signature_of
 
 
@@ -71,7 +70,7 @@ def delay_using(using: conf.Using, task: Any, /, *args: Any, **kwargs: Any) -> s
     """
     db = require_atomic(using, "delay()")
     return submit(
-        call_of(task, args, kwargs),
+        make_signature(task, args, kwargs),
         lambda message: outbox.add(message.event, message.to, using=db.alias, available_at=message.available_at),
         db.on_commit,
     )

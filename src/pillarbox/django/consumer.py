@@ -88,7 +88,7 @@ class _DjangoConnection(InboxConnection):
                     other.close()
 
     def close(self) -> None:
-        was_open, distrusted, db = self._connection is not None, self._distrusted, self._db
+        was_open, distrusted, db = self._connection is not None, self._must_reconnect, self._db
         super().close()
         if was_open and not db.in_atomic_block:
             if distrusted and db.connection is not None and getattr(db, "pool", None):
@@ -130,7 +130,7 @@ class _DjangoConnection(InboxConnection):
             )
         if depth == 1:  # Otherwise a TestCase runs the callbacks, and their errors should fail the test.
             db.run_on_commit[callback_count:] = [
-                (savepoints, partial(_run_on_commit_callback, function, handler.at(events)), False)
+                (savepoints, partial(_run_on_commit_callback, function, handler.describe_call(events)), False)
                 for savepoints, function, _ in db.run_on_commit[callback_count:]
             ]
 

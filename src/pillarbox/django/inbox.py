@@ -8,7 +8,7 @@ from django.db import transaction
 
 from pillarbox.django import conf
 from pillarbox.django.transactions import borrow_connection, require_atomic
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox.deduplication import Inbox
 
 __all__ = ["once"]
 

@@ -1,1 +1,27 @@
-"""Deduplication of consumed events, and of their external effects."""
+"""Apply each event once: deduplication in the database, and calls to external services.
+
+``Inbox`` records an event in the same transaction as its writes. A ``Consumer`` does this automatically; use ``Inbox``
+directly for events that arrive in another way, such as webhooks. ``Effects`` covers work that a database cannot roll
+back, such as payments and emails.
+"""
+
+from pillarbox.errors import EffectInDoubtError, EffectNotDoneError, EffectPendingError, EffectRefusedError
+from pillarbox.inbox.deduplication import AsyncInbox, Inbox
+from pillarbox.inbox.effect_calls import MANUAL, SAME_KEY, InDoubt, Lookup, idempotency_key
+from pillarbox.inbox.effects import Effects, Steps
+
+__all__ = [
+    "MANUAL",
+    "SAME_KEY",
+    "AsyncInbox",
+    "EffectInDoubtError",
+    "EffectNotDoneError",
+    "EffectPendingError",
+    "EffectRefusedError",
+    "Effects",
+    "InDoubt",
+    "Inbox",
+    "Lookup",
+    "Steps",
+    "idempotency_key",
+]

@@ -11,9 +11,8 @@ from typing import Literal
 from sqlalchemy import Connection
 
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError
-from pillarbox.inbox.sql import effect_admin as effects
-from pillarbox.inbox.sql.effect_admin import Effect, EffectDetails, Resolution
-from pillarbox.inbox.sql.effects import IN_DOUBT
+from pillarbox.inbox import effects_sql as effects
+from pillarbox.inbox.effects_sql import IN_DOUBT, Effect, EffectDetails, Resolution
 
 __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "details", "in_doubt", "resolve"]
 

@@ -16,7 +16,7 @@ from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.dialects import dialect_of
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError
-from pillarbox.inbox.sql.effect_admin import count_done, remove_done
+from pillarbox.inbox.effects_sql import count_expired_effects, delete_expired_effects
 from pillarbox.logs import get_logger
 from pillarbox.retention.policy import Throttle
 from pillarbox.retention.pruner import StepResult
@@ -186,9 +186,11 @@ class InboxPruner:
             return 0
         keep = self._settings.keep
         if self._dry_run:
-            removed = self._database.read(lambda connection: count_done(connection, keep))
+            removed = self._database.read(lambda connection: count_expired_effects(connection, keep))
         else:
-            removed = self._database.write(lambda connection: remove_done(connection, keep, self._throttle.batch))
+            removed = self._database.write(
+                lambda connection: delete_expired_effects(connection, keep, self._throttle.batch)
+            )
         self._finished = self._dry_run or removed == 0
         self.effects_removed += removed
         return removed

@@ -20,8 +20,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pillarbox.consumer import Consumer, ConsumerStats
 from pillarbox.consumer.consumer import runtime_of
+from pillarbox.consumer.decoding import decode_payload
 from pillarbox.consumer.handlers import event_type_name
-from pillarbox.consumer.received import decode_payload
 from pillarbox.db import sessions
 from pillarbox.db.schema import outbox_event
 from pillarbox.events.destination import Destination
@@ -118,7 +118,7 @@ class OutboxRecorder:
         stats = ConsumerStats()
         for message in messages:
             if runtime_of(consumer).may_receive(message.destination) and (again or message.event_id not in delivered):
-                stats = stats.plus(runtime_of(consumer).deliver([message]))
+                stats += runtime_of(consumer).deliver([message])
                 delivered.add(message.event_id)
         return stats
 

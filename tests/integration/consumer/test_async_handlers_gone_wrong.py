@@ -11,7 +11,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from pillarbox import Consumer, ConsumerSettings, FailurePolicy, Received
-from pillarbox.consumer.engine import consumer_async_engine
+from pillarbox.db.consumer_engine import consumer_async_engine
 from pillarbox_lab.conformance.consumer_world import QUICK_RETRY, WAIT, Thing, effect
 from tests.conformance.async_face import AsyncWorld
 from tests.conformance.shared_database import shared_database

@@ -14,12 +14,11 @@ from sqlalchemy.orm import Session
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.consumer import inbox_connection
-from pillarbox.consumer.engine import consumer_engine
 from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, DatabaseUnavailableError, InvalidConsumerError, TablesMissingError
-from pillarbox.inbox.sql.at_once import mark_at_once
-from pillarbox.inbox.sql.inbox import mark
+from pillarbox.inbox.deduplication_sql import insert_record, insert_records_nowait
 from pillarbox.testing.proxy import FaultProxy
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.conformance.shared_database import shared_database
@@ -402,11 +401,11 @@ def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
     consumer = behind.world.consumer_of_things(workers=1, batch=batch)
     messages = [behind.world.message(n, key=str(n)) for n in range(1, 9)]
     with direct.connect() as frozen:
-        mark(frozen, consumer.name, messages[2].event_id)
+        insert_record(frozen, consumer.name, messages[2].event_id)
         behind.world.send(*messages)
         with consumer.start() as running:
             running.wait_until(lambda: consumer.stats.applied == 7)
-            running.wait_until(lambda: "others go on: its mark in the inbox is locked by" in caplog.text)
+            running.wait_until(lambda: "is delayed because its inbox record is locked by" in caplog.text)
             frozen.rollback()
             running.wait_until(lambda: consumer.stats.acknowledged == 8)
     assert (consumer.stats.applied, consumer.stats.dead, consumer.stats.retried) == (8, 0, 0)
@@ -414,15 +413,15 @@ def test_a_copy_of_an_event_in_a_frozen_process_holds_up_no_other_event(
 
 def test_the_server_ends_the_transaction_of_a_frozen_consumer(direct: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """And a consumer that had nothing to do for as long goes on without an error."""
-    monkeypatch.setattr(inbox_connection, "SILENT_SECONDS", 2.0)
+    monkeypatch.setattr(inbox_connection, "IDLE_TIMEOUT_SECONDS", 2.0)
     world = ConsumerWorld(InMemory(), direct)
     consumer, message = world.consumer_of_things(), world.message()
     frozen, idle = InboxConnection(direct), InboxConnection(direct)
-    assert idle.write(lambda connection: mark(connection, consumer.name, "before"))
-    mark_at_once(frozen.begin().connection(), consumer.name, [message.event_id], frozen.may_be_silent)
+    assert idle.write(lambda connection: insert_record(connection, consumer.name, "before"))
+    insert_records_nowait(frozen.begin().connection(), consumer.name, [message.event_id], frozen.idle_timeout)
     world.send(message)
     with consumer.start() as running:
         running.wait_until(lambda: consumer.stats.applied == 1)
-    assert idle.write(lambda connection: mark(connection, consumer.name, "after"))
+    assert idle.write(lambda connection: insert_record(connection, consumer.name, "after"))
     frozen.close()
     idle.close()

@@ -10,9 +10,9 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, FailurePolicy, Received, RetryPolicy
 from pillarbox.brokers.memory.source import MemoryBroker
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.effects import EffectInDoubtError, EffectPendingError, Effects, Lookup, Refused, idempotency_key
+from pillarbox.inbox import EffectInDoubtError, EffectPendingError, EffectRefusedError, Effects, Lookup, idempotency_key
 from pillarbox.ops.effects import Decision, resolve
 
 WAIT = 30.0
@@ -65,7 +65,7 @@ def test_what_was_refused_for_good_is_a_dead_letter_at_once(database_url: str) -
     consumer = Consumer("billing", database=engine, broker=broker, sources=["orders"])
 
     def charge(_: str) -> object:
-        raise Refused("card declined")
+        raise EffectRefusedError("card declined")
 
     @consumer.on("order.placed")
     def pay(event: Received[bytes]) -> None:

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Received
 from pillarbox.brokers.embedded.source import EmbeddedSource
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect

@@ -115,7 +115,7 @@ def test_a_handler_that_swallows_its_interruption_has_failed_all_the_same(world:
 def test_an_interruption_that_python_drops_in_a_finalizer_is_repeated(
     world: ConsumerWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pillarbox.consumer.handler_timeout.AGAIN_SECONDS", 0.5)
+    monkeypatch.setattr("pillarbox.consumer.handler_timeout.MIN_REPORT_INTERVAL_SECONDS", 0.5)
     dropped: list[str] = []
     monkeypatch.setattr("sys.unraisablehook", lambda one: dropped.append(one.exc_type.__name__))
     consumer, until = world.consumer(handler_timeout=0.3), time.monotonic() + 20

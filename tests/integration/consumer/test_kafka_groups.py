@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.kafka.source import KafkaSource
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, InvalidUrlError
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect

@@ -19,7 +19,7 @@ from pillarbox.brokers.dead_letters import DeadLetterFilter, replay, select_dead
 from pillarbox.brokers.nats.url import durable_name
 from pillarbox.brokers.registry import make_source, open_dead_letters
 from pillarbox.consumer.consumer import runtime_of
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, SourceMissingError
 from pillarbox_lab.conformance.consumer_dead_letters import REQUEST

@@ -12,7 +12,7 @@ import pika
 import pytest
 
 from pillarbox import Consumer, Received
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing
 from tests.conformance.test_consumer_rabbitmq import Rabbit

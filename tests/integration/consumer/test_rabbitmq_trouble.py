@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Consumer, Received, RetryPolicy
 from pillarbox.brokers.rabbitmq.source import RabbitSource
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import AccessDeniedError, BrokerUnavailableError, InvalidConsumerError
 from pillarbox.testing.proxy import FaultProxy

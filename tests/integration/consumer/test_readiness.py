@@ -11,7 +11,8 @@ import pika
 import pytest
 
 from pillarbox import Consumer, Received, relay_for
-from pillarbox.consumer import endpoints, health
+from pillarbox.consumer import monitoring
+from pillarbox.consumer.consumer import runtime_of
 from pillarbox.telemetry.server import ListenAddress
 from pillarbox.testing.proxy import FaultProxy
 from tests.acceptance.events import Shop
@@ -34,7 +35,7 @@ def is_unready_while_cut_off(proxy: FaultProxy, database: str, broker: str, sour
     def reserve(event: Received) -> None: ...
 
     with (
-        endpoints.serving(ListenAddress("127.0.0.1", 0), consumer) as address,
+        monitoring.serve_endpoints(ListenAddress("127.0.0.1", 0), runtime_of(consumer)) as address,
         httpx.Client(base_url=f"http://{address}", trust_env=False, timeout=30) as http,
         consumer.start() as running,
     ):
@@ -48,7 +49,7 @@ def is_unready_while_cut_off(proxy: FaultProxy, database: str, broker: str, sour
 
 
 def test_without_its_database(postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpoints, "PACE", 0.1)
+    monkeypatch.setattr(monitoring, "PROBE_INTERVAL_SECONDS", 0.1)
     with proxied(postgres_url) as (proxy, url):
         is_unready_while_cut_off(proxy, url, f"embedded:///{tmp_path / 'log.db'}", "orders")
 
@@ -89,7 +90,7 @@ def test_a_handler_that_hangs_shows_as_lag_and_then_as_death(
     with consumer.start() as running:
         running.wait_until(lambda: consumer.health().details["lag_seconds"] > 86_400, 30)
         assert consumer.health().live
-        monkeypatch.setattr(health, "DEAD", 0.2)
+        monkeypatch.setattr(monitoring, "NOT_LIVE_AFTER_SECONDS", 0.2)
         running.wait_until(lambda: not consumer.health().live, 30)
         go_on.set()
         running.wait_until(lambda: consumer.health().live and not consumer.health().details["lag_seconds"], 30)

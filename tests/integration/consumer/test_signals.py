@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld
 from tests.conformance.test_consumer_embedded import Embedded
@@ -86,7 +86,7 @@ def test_a_handler_that_outlasts_the_drain_time_is_interrupted_in_its_system_cal
     process.terminate()
     out, err = process.communicate(timeout=30)
     assert (out, process.returncode != 0) == ("", True)
-    assert "DrainInterrupted" in err
+    assert "ShutdownInterrupted" in err
     assert world.effects() == []
     with world.database.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM inbox_event")) == 0
@@ -98,5 +98,5 @@ def test_a_second_signal_does_not_wait_for_the_deadline(world: ConsumerWorld, tm
     time.sleep(0.2)  # two at once would be one
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=10)
-    assert "DrainInterrupted" in err
+    assert "ShutdownInterrupted" in err
     assert world.effects() == []

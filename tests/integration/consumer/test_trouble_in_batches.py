@@ -7,7 +7,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, crash_at, write_effect
 from tests.integration.consumer.test_database_trouble import BehindProxy, write_effect_row

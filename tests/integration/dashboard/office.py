@@ -17,7 +17,7 @@ from starlette.testclient import TestClient
 from pillarbox import Consumer, Event, FailurePolicy, Outbox, Received, Relay, RetryPolicy, relay_for
 from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.db.engines import relay_engine
-from pillarbox.inbox.effects import Effects
+from pillarbox.inbox import Effects
 from tests.acceptance.events import Shop
 
 SECRET = "the same in all processes"

@@ -11,10 +11,10 @@ import msgspec
 import pydantic
 import pytest
 
-from pillarbox.consumer.decisions import reason_of
+from pillarbox.consumer.failure_handling import format_reason
 from pillarbox.errors import DeserializationError
 from pillarbox.events.codec import decode
-from pillarbox.inbox.effects import Effects
+from pillarbox.inbox import Effects
 from tests.integration.dashboard.office import Office, Seen
 
 PRIVATE = "Zq9private"
@@ -98,10 +98,10 @@ class Wrapper:
 def test_a_validation_error_names_the_field_but_not_its_value(into: Any, body: object) -> None:
     with pytest.raises(DeserializationError, match="user") as refusal:
         decode(msgspec.json.encode(body), into, event_type="account.created")
-    assert PRIVATE not in reason_of(refusal.value)
+    assert PRIVATE not in format_reason(refusal.value)
 
 
 def test_a_validation_error_inside_a_handler_is_stored_without_the_value() -> None:
     with pytest.raises(pydantic.ValidationError) as failure:
         Login.model_validate({"password": PRIVATE})
-    assert reason_of(failure.value) == "ValidationError: user: Field required"
+    assert format_reason(failure.value) == "ValidationError: user: Field required"

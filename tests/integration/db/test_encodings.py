@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import create_engine, make_url
 
-from pillarbox.consumer.engine import consumer_engine
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.engines import relay_engine
 
 

@@ -17,7 +17,7 @@ from pillarbox.cdc.debezium.capture import identify
 from pillarbox.cdc.debezium.settings import Choices, connector_settings
 from pillarbox.cdc.mysql.login import by_pymysql
 from pillarbox.cdc.switching import use_log
-from pillarbox.consumer.engine import consumer_async_engine, consumer_engine
+from pillarbox.db.consumer_engine import consumer_async_engine, consumer_engine
 from pillarbox.db.engines import relay_engine
 from pillarbox.errors import ConfigError
 from services.place import user_for

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, create_engine, text
 from pillarbox import Consumer, Event, Received, relay_for
 from pillarbox.config import Config
 from pillarbox.doctor import Options, Verdict, examine
-from pillarbox.inbox.sql.inbox import mark
+from pillarbox.inbox.deduplication_sql import insert_record
 from tests.acceptance.events import Shop
 from tests.integration.doctor.patient import OTHERS, Patient, on, on_servers, said
 
@@ -45,7 +45,7 @@ def test_a_mark_that_commits_without_the_handlers_row_is_found(patient: Patient)
     since = patient.from_now()
     for number, (consumer, verdict) in enumerate([("careful", "pass"), ("careless", "warn")]):
         with patient.engine.connect() as connection:
-            mark(connection, consumer, "one")
+            insert_record(connection, consumer, "one")
             if consumer == "careless":
                 connection.commit()
             connection.execute(text(f"INSERT INTO orders VALUES ({number}, 0)"))
@@ -116,7 +116,7 @@ def test_neglect_is_found(patient: Patient) -> None:
     patient.has("leases", "fail", "0 of 16")
     shop.send_all()
     with patient.engine.begin() as connection:
-        mark(connection, "stock", "one")
+        insert_record(connection, "stock", "one")
     effect = (
         "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
         f" VALUES ('a', 'stock', 'one', 'charge', 'unknown', 1, '', {LONG_AGO})"

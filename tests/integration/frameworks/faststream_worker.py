@@ -40,7 +40,7 @@ if __name__ == "__main__":
     broker.add_middleware(Deliveries)
 
     @subscriber
-    @once("stock", async_sessionmaker(create_async_engine(database)), retry_in=0.01)
+    @once("stock", async_sessionmaker(create_async_engine(database)), retry_delay=0.01)
     async def reserve(what: str, session: AsyncSession, message=Context()):
         await session.execute(note(f"{what} {message.correlation_id} {message.headers['traceparent']}"))
         if what == "fails" and first_time(what):

@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session, sessionmaker
 from pillarbox import Event, Exchange, Outbox, PillarboxWarning, errors, relay_for
 from pillarbox.brokers.publishing import Confirmed, Rejected, Unavailable, Unknown
 from pillarbox.celery import CeleryPublisher, configure, delay, once
-from pillarbox.celery.recording import record
-from pillarbox.celery.sending import call_of
+from pillarbox.celery.publisher import capture_events
+from pillarbox.celery.tasks import make_signature
 from pillarbox.events.event import to_message
 from tests.integration.frameworks.celery_worker import application
 from tests.integration.frameworks.workers import note, noted, prepared, worker
@@ -114,21 +114,25 @@ def test_a_plain_delay_still_goes_to_the_broker(engine, tmp_path):
 
 def test_no_part_of_a_group_goes_past_the_outbox(app, engine):
     with application(engine, AWAY) as other:
-        _, found = record(group(one.tasks["double"].s(1) | one.tasks["double"].s() for one in (app, other)))
+        _, found = capture_events(group(one.tasks["double"].s(1) | one.tasks["double"].s() for one in (app, other)))
     assert len(found) == 2
 
 
 def test_a_signature_that_is_used_twice_makes_other_tasks(app):
     double = app.tasks["double"]
     for call in (double.s(1), double.s(1) | double.s(), group(double.s(1), double.s(2))):
-        ids = [one.event.headers["correlation_id"] for _ in range(2) for one in record(call_of(call, (), {}))[1]]
+        ids = [
+            one.event.headers["correlation_id"]
+            for _ in range(2)
+            for one in capture_events(make_signature(call, (), {}))[1]
+        ]
         assert len(set(ids)) == len(ids) >= 2
 
 
 def test_an_eta_is_waited_for_in_the_database(app):
     eta = datetime.now(UTC) + timedelta(days=3)
     for given in (eta, eta.isoformat(), eta.replace(tzinfo=None)):
-        assert record(app.tasks["double"].s(1).set(eta=given))[1][0].available_at == eta
+        assert capture_events(app.tasks["double"].s(1).set(eta=given))[1][0].available_at == eta
 
 
 def test_the_configured_outbox_is_used(app, engine):
@@ -232,7 +236,7 @@ def test_mistakes_are_told_with_their_fix(app, engine):
             delay(session, None)
         with pytest.raises(errors.InvalidEventError, match="chain without arguments"):
             delay(session, double.s() | double.s(), 1)
-        with pytest.raises(errors.SerializationError, match="Pass ids"):
+        with pytest.raises(errors.SerializationError, match="Pass IDs"):
             delay(session, double, object())
         with pytest.raises(TypeError, match="missing 1 required positional argument: 'n'"):
             delay(session, double)
@@ -258,7 +262,7 @@ def test_the_publisher_declares_queues_refuses_events_and_outlasts_an_outage(eng
     place = make_url(rabbitmq_url)
     proxy = fault_proxy(place.host, place.port)
     with application(engine, proxy.through(rabbitmq_url)) as app, closing(CeleryPublisher(app, timeout=1)) as publisher:
-        task = message_of(*record(app.tasks["describe"].s(1))[1][0])
+        task = message_of(*capture_events(app.tasks["describe"].s(1))[1][0])
         event = message_of(Event({}, type="order.placed"), Exchange("", "routed"))
         assert list(map(type, publisher.publish([event, task]))) == [Rejected, Confirmed]
         with app.connection(rabbitmq_url) as connection:

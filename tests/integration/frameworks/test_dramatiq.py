@@ -115,7 +115,7 @@ def test_mistakes_are_told_with_their_fix(engine):
     with Session(engine) as session:
         with pytest.raises(errors.InvalidEventError, match="takes an actor"):
             send(session, reserve.message(), 1)
-        with pytest.raises(errors.SerializationError, match="Pass ids"):
+        with pytest.raises(errors.SerializationError, match="Pass IDs"):
             send(session, reserve, object())
         dramatiq.set_broker(StubBroker())
         with pytest.raises(errors.InvalidConsumerError, match="configure"):

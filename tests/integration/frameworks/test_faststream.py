@@ -159,7 +159,7 @@ async def test_a_session_by_depends_commits_with_the_mark(engine, sessions):
 
 
 @pytest.mark.parametrize(
-    ("policy", "retry_in", "raised", "told"),
+    ("policy", "retry_delay", "raised", "told"),
     [
         (AckPolicy.REJECT_ON_ERROR, 1, KeyError, "NACKED"),
         (AckPolicy.REJECT_ON_ERROR, None, KeyError, "REJECTED"),
@@ -170,11 +170,11 @@ async def test_a_session_by_depends_commits_with_the_mark(engine, sessions):
         (AckPolicy.MANUAL, 1, AckMessage, "ACKED"),
     ],
 )
-async def test_acknowledged_is_exactly_what_is_committed(engine, sessions, policy, retry_in, raised, told):
+async def test_acknowledged_is_exactly_what_is_committed(engine, sessions, policy, retry_delay, raised, told):
     broker, seen = rabbit.RabbitBroker(), []
 
     @broker.subscriber("orders", ack_policy=policy)
-    @once("stock", sessions, retry_in=retry_in)
+    @once("stock", sessions, retry_delay=retry_delay)
     async def reserve(n: int, session: AsyncSession, message=Context()):
         seen.append(message)
         await session.execute(note(n))

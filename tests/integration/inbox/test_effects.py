@@ -11,8 +11,16 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Event, Inbox, Outbox, faultpoints, sqlite_engine
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError, SerializationError
-from pillarbox.inbox.effects import SAME_KEY, EffectInDoubtError, Effects, Lookup, NotDone, Refused, idempotency_key
-from pillarbox.inbox.sql.effect_admin import remove_done
+from pillarbox.inbox import (
+    SAME_KEY,
+    EffectInDoubtError,
+    EffectNotDoneError,
+    EffectRefusedError,
+    Effects,
+    Lookup,
+    idempotency_key,
+)
+from pillarbox.inbox.effects_sql import delete_expired_effects
 from pillarbox.ops.effects import Decision, details, in_doubt, resolve
 from tests.integration.shop import Order, events, new_name, orders, through
 from tests.payment_server import Bank, payment_server
@@ -92,7 +100,7 @@ def test_an_error_that_tells_nothing_leaves_the_effect_in_doubt_for_the_user_to_
         effects.call(event, "charge", provider)
     with pytest.raises(EffectInDoubtError, match="pillarbox effects resolve"):
         effects.call(event, "charge", provider)
-    with pytest.raises(EffectInDoubtError, match="is believed after 60 s"):
+    with pytest.raises(EffectInDoubtError, match="counts as not done after 60 s"):
         effects.call(event, "charge", provider, in_doubt=Lookup(lambda key: None, wait=60.0))
     assert len(provider.keys) == 1
     assert effects.call(event, "charge", provider, in_doubt=SAME_KEY) == {"id": 8}
@@ -114,22 +122,22 @@ def test_a_lookup_finds_what_was_done_or_lets_it_be_done(effects: Effects) -> No
 @EVERYWHERE
 def test_what_was_not_done_is_called_again_and_refused_after_so_many_tries(effects: Effects) -> None:
     event = new_name()
-    provider = Provider(ConnectionRefusedError("down"), NotDone("busy"), NotDone("busy"))
+    provider = Provider(ConnectionRefusedError("down"), EffectNotDoneError("busy"), EffectNotDoneError("busy"))
     with pytest.raises(ConnectionRefusedError):
-        effects.call(event, "charge", provider, not_done=(ConnectionRefusedError,), tries=3)
-    with pytest.raises(NotDone):
-        effects.call(event, "charge", provider, tries=3)
+        effects.call(event, "charge", provider, not_done=(ConnectionRefusedError,), max_attempts=3)
+    with pytest.raises(EffectNotDoneError):
+        effects.call(event, "charge", provider, max_attempts=3)
     for _ in range(2):
-        with pytest.raises(Refused, match="not done in 3 attempts: EffectNotDoneError"):
-            effects.call(event, "charge", provider, tries=3)
+        with pytest.raises(EffectRefusedError, match="not done in 3 attempts: EffectNotDoneError"):
+            effects.call(event, "charge", provider, max_attempts=3)
     assert len(provider.keys) == 3
 
 
 @EVERYWHERE
 def test_a_final_no_is_remembered(effects: Effects) -> None:
-    event, provider = new_name(), Provider(Refused("card declined"))
+    event, provider = new_name(), Provider(EffectRefusedError("card declined"))
     for _ in range(2):
-        with pytest.raises(Refused, match="card declined"):
+        with pytest.raises(EffectRefusedError, match="card declined"):
             effects.call(event, "charge", provider)
     assert len(provider.keys) == 1
 
@@ -154,7 +162,7 @@ def test_a_step_needs_a_name_of_its_own(step: str) -> None:
 
 
 def ship(key: str) -> Any:
-    raise Refused("no such address")
+    raise EffectRefusedError("no such address")
 
 
 @TWO
@@ -184,7 +192,7 @@ def test_when_a_later_step_is_refused_the_earlier_ones_are_undone_once_wherever_
             handle()
         faultpoints.attach(None)
     for _ in range(2):
-        with pytest.raises(Refused, match="no such address"):
+        with pytest.raises(EffectRefusedError, match="no such address"):
             handle()
     (charge,) = bank.charges(f"{event} {engine.name}{dies}{during}")
     assert len(bank.refunds(charge["id"])) == 1
@@ -199,9 +207,9 @@ def test_steps_are_undone_backwards_and_only_those_that_were_done(effects: Effec
             for name in ("reserve", "charge", "notify"):
                 steps.call(name, lambda key, n=name: n, undo=lambda key, answer: undone.append((answer, key)))  # type: ignore[misc]
             steps.call("print", lambda key: "cannot be undone")
-            raise Refused("sold out")  # a reason of the handler's own
+            raise EffectRefusedError("sold out")  # a reason of the handler's own
 
-    with pytest.raises(Refused, match="sold out"):
+    with pytest.raises(EffectRefusedError, match="sold out"):
         handle()
     assert [answer for answer, _ in undone] == ["notify", "charge", "reserve"]
     assert len({key for _, key in undone}) == 3
@@ -218,7 +226,7 @@ def test_what_was_given_up_is_not_begun_again_when_the_reason_is_gone(
         with effects.steps(event) as steps:
             steps.call("charge", lambda key: "charged", undo=lambda key, answer: undone.append(answer))
             if sold_out[0]:
-                raise Refused("sold out")
+                raise EffectRefusedError("sold out")
             steps.call("ship", lambda key: pytest.fail("it is refunded"))
 
     dying("effect.done", 2)
@@ -226,14 +234,14 @@ def test_what_was_given_up_is_not_begun_again_when_the_reason_is_gone(
         handle()
     faultpoints.attach(None)
     sold_out[0] = False
-    with pytest.raises(Refused, match="sold out"):
+    with pytest.raises(EffectRefusedError, match="sold out"):
         handle()
     assert undone == ["charged"]
 
 
 @EVERYWHERE
 def test_an_undo_that_fails_keeps_the_event_and_one_that_is_refused_is_for_a_person(effects: Effects) -> None:
-    event, outcomes = new_name(), [NotDone("busy"), Refused("too late to refund")]
+    event, outcomes = new_name(), [EffectNotDoneError("busy"), EffectRefusedError("too late to refund")]
 
     def undo(key: str, answer: Any) -> None:
         raise outcomes.pop(0)
@@ -243,7 +251,7 @@ def test_an_undo_that_fails_keeps_the_event_and_one_that_is_refused_is_for_a_per
             steps.call("charge", lambda key: "charged", undo=undo)
             steps.call("ship", ship)
 
-    with pytest.raises(NotDone):
+    with pytest.raises(EffectNotDoneError):
         handle()
     with pytest.raises(RuntimeError, match="too late to refund"):
         handle()
@@ -338,7 +346,7 @@ def test_what_is_at_work_is_not_resolved_by_mistake(engine: Engine, dying: Calla
         resolve(connection, effect_id, Decision("refused", "anna", "sold out"), started=True)
         with pytest.raises(EffectNotFoundError):
             details(connection, "nothing")
-    with pytest.raises(Refused, match="sold out"):
+    with pytest.raises(EffectRefusedError, match="sold out"):
         effects.call(event, "charge", Provider())
     for bad in ({"by": ""}, {"reason": ""}):
         with pytest.raises(ConfigError):
@@ -354,12 +362,12 @@ def test_old_effects_go_when_they_are_done_and_stay_while_they_are_in_doubt(engi
     with pytest.raises(TimeoutError):
         effects.call(doubtful, "charge", Provider(TimeoutError()))
     with engine.begin() as connection:
-        assert remove_done(connection, keep=3_600, limit=10_000) == 0
+        assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 0
         ids = [idempotency_key("billing", one, "charge") for one in (done, doubtful)]
         for one in ids:
             sql = text("UPDATE inbox_effect SET started_at = '2020-01-01 00:00:00' WHERE effect_id = :id")
             connection.execute(sql, {"id": one})
-        assert remove_done(connection, keep=3_600, limit=10_000) == 1
+        assert delete_expired_effects(connection, keep=3_600, limit=10_000) == 1
         assert details(connection, ids[1]).effect.state == "unknown"
         with pytest.raises(EffectNotFoundError):
             details(connection, ids[0])

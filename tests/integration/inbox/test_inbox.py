@@ -14,7 +14,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import EngineMismatchError, InvalidEventError, NoTransactionError, UnsafeSavepointError
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import Inbox
 from tests.integration.shop import SYNC, Order, installed, new_name, orders, through
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")

@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from pillarbox.errors import InvalidEventError, NotAwaitedError
-from pillarbox.inbox.inbox import KEY_MARK, AsyncInbox, Inbox
-from pillarbox.inbox.sql.inbox import ROWS, mark, mark_many
+from pillarbox.inbox.deduplication import BUSINESS_KEY_PREFIX, AsyncInbox, Inbox
+from pillarbox.inbox.deduplication_sql import ROWS_PER_STATEMENT, insert_record, insert_records
 from tests.integration.shop import SYNC, Order, installed, new_name, orders, through
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -28,29 +28,29 @@ ISOLATIONS = ["READ COMMITTED", "REPEATABLE READ"]
 @pytest.mark.matrix("each_case_and_database")
 def test_a_batch_tells_which_of_its_ids_are_new(engine: Engine) -> None:
     name = new_name()
-    ids = [f"{name}-{number:04}" for number in range(ROWS + 50)]  # more than one statement
+    ids = [f"{name}-{number:04}" for number in range(ROWS_PER_STATEMENT + 50)]  # more than one statement
     old = {*ids[3:30:3], ids[-1]}
     with engine.begin() as connection:
-        assert mark_many(connection, "stock", old) == old
+        assert insert_records(connection, "stock", old) == old
     with engine.begin() as connection:
-        assert mark_many(connection, "stock", [*ids, *ids[:5]]) == {*ids} - old
-        assert mark_many(connection, "stock", ids) == set()
-        assert mark_many(connection, "stock", []) == set()
-        assert mark_many(connection, "mail", ids[:5]) == {*ids[:5]}
+        assert insert_records(connection, "stock", [*ids, *ids[:5]]) == {*ids} - old
+        assert insert_records(connection, "stock", ids) == set()
+        assert insert_records(connection, "stock", []) == set()
+        assert insert_records(connection, "mail", ids[:5]) == {*ids[:5]}
     with engine.begin() as connection:
-        assert mark_many(connection, "stock", ids) == set()
+        assert insert_records(connection, "stock", ids) == set()
 
 
 def test_marks_of_a_batch_roll_back_with_it_and_the_transaction_goes_on_after_duplicates(engine: Engine) -> None:
     name = new_name()
     ids = [f"{name}-{number}" for number in range(10)]
     with engine.begin() as connection:
-        mark(connection, "stock", ids[4])
+        insert_record(connection, "stock", ids[4])
     with Session(engine) as session:
-        assert mark_many(session.connection(), "stock", ids) == {*ids} - {ids[4]}
+        assert insert_records(session.connection(), "stock", ids) == {*ids} - {ids[4]}
         session.add(Order(name=name))
         session.rollback()
-        assert mark_many(session.connection(), "stock", ids) == {*ids} - {ids[4]}
+        assert insert_records(session.connection(), "stock", ids) == {*ids} - {ids[4]}
         session.add(Order(name=name))
         session.commit()
     assert orders(engine, name) == 1
@@ -60,8 +60,8 @@ def test_a_batch_with_an_id_that_cannot_be_held_marks_nothing(engine: Engine) ->
     name = new_name()
     with engine.begin() as connection:
         with pytest.raises(InvalidEventError):
-            mark_many(connection, "stock", [name, f"{name} "])
-        assert mark(connection, "stock", name)
+            insert_records(connection, "stock", [name, f"{name} "])
+        assert insert_record(connection, "stock", name)
 
 
 @pytest.mark.matrix("each_case_and_database")
@@ -69,9 +69,9 @@ def test_only_the_conflict_of_exactly_that_key_makes_an_id_of_a_batch_old(databa
     with installed(database_url) as engine:
         with engine.begin() as connection:
             connection.execute(text("CREATE UNIQUE INDEX of_another ON inbox_event (event_id)"))
-            mark(connection, "stock", "e")
+            insert_record(connection, "stock", "e")
         with engine.connect() as connection, pytest.raises(IntegrityError):
-            mark_many(connection, "mail", ["d", "e"])
+            insert_records(connection, "mail", ["d", "e"])
 
 
 @through(*SERVERS)
@@ -90,7 +90,7 @@ def test_of_two_consumers_with_the_same_event_one_waits_and_then_sees_it(
             session.execute(text("SELECT count(*) FROM inbox_event"))  # takes the snapshot
             started.set()
             if batch:
-                new = mark_many(session.connection(), "stock", ids)
+                new = insert_records(session.connection(), "stock", ids)
                 assert new == ({*ids} if not commits else {ids[0], ids[2]})
                 first_here = ids[1] in new
             else:
@@ -121,7 +121,7 @@ def test_batches_of_consumers_that_have_the_same_events_do_not_deadlock(engine: 
             together.wait(10)
             with Session(own) as session, session.begin():
                 batch = ids[start : start + 20]
-                found += len(mark_many(session.connection(), "stock", batch if thread else batch[::-1]))
+                found += len(insert_records(session.connection(), "stock", batch if thread else batch[::-1]))
         return found
 
     own = engine.execution_options(isolation_level="READ COMMITTED")
@@ -142,10 +142,10 @@ def test_a_business_key_is_marked_beside_event_ids_and_never_meets_one(engine: E
         for key in ("", "x" * 100, "a\0", "a "):
             with pytest.raises(InvalidEventError):
                 inbox.once_by_key(session, key)
-        with pytest.raises(InvalidEventError, match="marks business keys"):
-            inbox.once(session, KEY_MARK + name)
-        with pytest.raises(InvalidEventError, match="marks business keys"):
-            inbox.once_each(session, [name, KEY_MARK + name])
+        with pytest.raises(InvalidEventError, match="reserved for business keys"):
+            inbox.once(session, BUSINESS_KEY_PREFIX + name)
+        with pytest.raises(InvalidEventError, match="reserved for business keys"):
+            inbox.once_each(session, [name, BUSINESS_KEY_PREFIX + name])
 
 
 def test_many_ids_come_back_as_they_were_given_and_in_their_order(engine: Engine) -> None:

@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import (
 )
 
 from pillarbox.errors import NotAwaitedError, PillarboxError, SessionClosedError, SessionTypeError
-from pillarbox.inbox.inbox import AsyncInbox, Inbox
+from pillarbox.inbox import AsyncInbox, Inbox
 from pillarbox.outbox import AsyncOutbox, Outbox
 from tests.integration.shop import Order, events, insert_order, new_name, orders, with_driver
 from tests.integration.shop import event as order_created

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine, MetaData, create_engine, inspect, make_url, text
 
 from pillarbox import Event, Inbox, Outbox, install, relay_for, tables
-from pillarbox.inbox.effects import Effects
+from pillarbox.inbox import Effects
 from pillarbox.ops.status import Monitor
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")

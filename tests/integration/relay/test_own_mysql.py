@@ -14,7 +14,7 @@ from pillarbox import Event, Outbox
 from pillarbox.brokers.memory.publisher import MemoryPublisher
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.sql import inbox
+from pillarbox.inbox import deduplication_sql as inbox
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from services.process import ServiceError
@@ -126,8 +126,8 @@ def test_a_server_that_cuts_answers_short_cuts_none_of_ours(
         with engine.begin() as connection:
             Outbox().add_all(connection, events, to="orders")
             for one in ids:
-                inbox.mark(connection, "stock", one)
-            assert inbox.marked(connection, "stock", ids) == set(ids)
+                inbox.insert_record(connection, "stock", one)
+            assert inbox.find_records(connection, "stock", ids) == set(ids)
         with relay(own.url, broker) as working:
             wait_until(lambda: working.stats.sent == 60)
     finally:

@@ -10,8 +10,8 @@ from sqlalchemy import Engine, bindparam, text
 from pillarbox.db.engines import Timeouts, relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import ConfigError
-from pillarbox.inbox.effects import Effects
-from pillarbox.inbox.sql.inbox import mark, mark_many
+from pillarbox.inbox import Effects
+from pillarbox.inbox.deduplication_sql import insert_record, insert_records
 from pillarbox.retention.inbox_pruner import DAY, InboxPruner, InboxPruneSettings
 
 pytestmark = pytest.mark.matrix("each_case_on_mysql_and_postgres")
@@ -29,7 +29,7 @@ def engine(database_url: str) -> Iterator[Engine]:
 
 def marked(engine: Engine, consumer: str, ids: list[str], at: str) -> None:
     with engine.begin() as connection:
-        mark_many(connection, consumer, ids)
+        insert_records(connection, consumer, ids)
         stamp = "CAST(:at AS timestamptz)" if engine.dialect.name == "postgresql" else ":at"
         connection.execute(
             text(
@@ -85,9 +85,9 @@ def test_marks_in_the_making_between_old_ones_hold_nothing_up(engine: Engine) ->
         pytest.skip("SQLite has one writer at a time")
     marked(engine, "stock", [f"e-{number:02}" for number in range(40)], OLD)
     with engine.begin() as connection:
-        assert mark(connection, "stock", "e-20-new")
+        assert insert_record(connection, "stock", "e-20-new")
         assert sum(run(InboxPruner(engine, InboxPruneSettings(batch=15)))) == 40
-        assert mark(connection, "stock", "e-21-new")
+        assert insert_record(connection, "stock", "e-21-new")
     assert [event_id for _, event_id in left(engine)] == ["e-20-new", "e-21-new"]
 
 

@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from pillarbox import Received, RetryPolicy
-from pillarbox.consumer.engine import consumer_engine
 from pillarbox.consumer.handlers import HandlerRegistry
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.errors import BrokerUnavailableError, InvalidConsumerError, MissingDependencyError
 from pillarbox_lab.conformance.consumer_world import ConsumerWorld, Thing, write_effect
@@ -92,7 +92,7 @@ def test_a_handler_that_outlasts_the_drain_time_is_reported_by_stop(world: Consu
     world.send(world.message())
     running = consumer.start()
     assert entered.wait(5)
-    with pytest.raises(TimeoutError, match="still runs"):
+    with pytest.raises(TimeoutError, match="is still running"):
         running.stop()
     go_on.set()
     deadline = time.monotonic() + 5
@@ -215,5 +215,5 @@ def test_a_consumer_that_ends_at_an_unknown_type_does_not_say_that_it_sets_it_as
 ) -> None:
     with caplog.at_level(logging.INFO, "pillarbox.consumer"):
         HandlerRegistry().note_unhandled("order.moved", "stock", "raise")
-    assert "set aside" not in caplog.text
-    assert "ends" in caplog.text
+    assert "dead-lettered" not in caplog.text
+    assert "the consumer stops" in caplog.text

@@ -13,8 +13,14 @@ from pillarbox.brokers.dead_letters import dead_letter_headers, dead_letter_name
 from pillarbox.brokers.kafka.offsets import PartitionTracker
 from pillarbox.brokers.kafka.reader import readable_headers
 from pillarbox.brokers.rabbitmq.encoding import MAX_PROPERTIES, copy_properties, text_headers
-from pillarbox.consumer.decisions import MAX_REASON, RetryLater, SetAside, after_failure, reason_of
-from pillarbox.consumer.handlers import HandlerRegistry, Prepared, Unhandled, prepare
+from pillarbox.consumer.failure_handling import (
+    MAX_REASON_LENGTH,
+    MoveToDeadLetters,
+    RetryLater,
+    decide_after_failure,
+    format_reason,
+)
+from pillarbox.consumer.handlers import DecodedEvent, HandlerRegistry, Unhandled, decode_message
 from pillarbox.errors import DeserializationError
 from pillarbox.retry import RetryPolicy
 
@@ -32,16 +38,16 @@ def test_every_name_for_tests_is_there() -> None:
 def test_a_failure_is_tried_again_until_the_attempts_are_used_up() -> None:
     policy = RetryPolicy(base=1, cap=8, max_attempts=3, jitter=False)
     error = ValueError("no such order")
-    assert after_failure(error, 1, policy, 0.5) == RetryLater(1.0, 1)
-    assert after_failure(error, 2, policy, 0.5) == RetryLater(2.0, 2)
-    assert after_failure(error, 3, policy, 0.5) == SetAside("ValueError: no such order", 3)
-    assert after_failure(error, 1, policy, 0.5, final=True) == SetAside("ValueError: no such order", 1)
+    assert decide_after_failure(error, 1, policy, 0.5) == RetryLater(1.0, 1)
+    assert decide_after_failure(error, 2, policy, 0.5) == RetryLater(2.0, 2)
+    assert decide_after_failure(error, 3, policy, 0.5) == MoveToDeadLetters("ValueError: no such order", 3)
+    assert decide_after_failure(error, 1, policy, 0.5, final=True) == MoveToDeadLetters("ValueError: no such order", 1)
 
 
 @given(st.text())
 def test_a_reason_is_one_line_that_fits_a_header(text: str) -> None:
-    reason = reason_of(ValueError(text))
-    assert 0 < len(reason) <= MAX_REASON
+    reason = format_reason(ValueError(text))
+    assert 0 < len(reason) <= MAX_REASON_LENGTH
     assert reason.isprintable() or not {"\n", "\r", "\0"} & set(reason)
     reason.encode()
 
@@ -70,16 +76,16 @@ def incoming(headers: dict[str, str], body: bytes = b"{}") -> IncomingMessage:
 
 
 def test_an_event_of_a_type_without_handler_is_told_apart() -> None:
-    assert prepare(incoming(GOOD), HandlerRegistry()) == Unhandled("1", "order.created")
+    assert decode_message(incoming(GOOD), HandlerRegistry()) == Unhandled("1", "order.created")
 
 
 def test_an_empty_id_is_refused() -> None:
     with pytest.raises(DeserializationError):
-        prepare(incoming(GOOD | {"id": ""}), HandlerRegistry())
+        decode_message(incoming(GOOD | {"id": ""}), HandlerRegistry())
 
 
 def test_the_text_of_an_event_for_logs_names_it() -> None:
-    assert str(Prepared("1", "order.created", "orders", ())) == "event 1 (order.created) of 'orders'"
+    assert str(DecodedEvent("1", "order.created", "orders", ())) == "event 1 (order.created) of 'orders'"
 
 
 def test_amqp_header_values_become_text() -> None:
@@ -96,7 +102,7 @@ def test_amqp_header_values_become_text() -> None:
 def test_an_amqp_header_whose_name_is_no_text_stops_nobody() -> None:
     headers = text_headers({**GOOD, b"\xff\xfe": "x"})  # type: ignore[dict-item]  # so pika delivers it
     assert headers["\ufffd\ufffd"] == "x"
-    assert isinstance(prepare(incoming(headers), HandlerRegistry()), Unhandled)
+    assert isinstance(decode_message(incoming(headers), HandlerRegistry()), Unhandled)
 
 
 def test_a_dead_letter_leaves_out_the_largest_headers_rather_than_burst_the_frame() -> None:

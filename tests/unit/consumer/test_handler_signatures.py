@@ -63,13 +63,13 @@ def test_parameters_are_found_by_annotation_in_any_order_and_under_any_name(cons
     @consumer.on(OrderCreated)
     def three(*, e: Received) -> None: ...
 
-    found = runtime_of(consumer).handlers.of("order.created")
+    found = runtime_of(consumer).handlers.for_type("order.created")
     assert [handler.signature.fills for handler in found] == [
         (("db", "session"), ("what", "event")),
         (("c", "connection"), ("e", "event")),
         (("e", "event"),),
     ]
-    assert [handler.into for handler in found] == [OrderCreated, dict[str, Any], OrderCreated]
+    assert [handler.payload_type for handler in found] == [OrderCreated, dict[str, Any], OrderCreated]
 
 
 def test_types_defined_in_the_same_function_are_resolved(consumer: Consumer) -> None:
@@ -81,7 +81,7 @@ def test_types_defined_in_the_same_function_are_resolved(consumer: Consumer) -> 
     @consumer.on(Happened)
     def handle(event: Received[Happened]) -> None: ...
 
-    assert runtime_of(consumer).handlers.of("local.happened")[0].into is Happened
+    assert runtime_of(consumer).handlers.for_type("local.happened")[0].payload_type is Happened
 
 
 def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered(consumer: Consumer) -> None:
@@ -108,13 +108,14 @@ def test_a_second_class_of_one_type_and_version_is_refused_when_it_is_registered
     def newer(event: Received[NextVersion]) -> None: ...
 
     with pytest.raises(
-        DuplicateEventTypeError, match=r"Version 1 of 'order.created' is .*OrderCreated already.*AnotherView"
+        DuplicateEventTypeError,
+        match=r"Version 1 of 'order.created' is already declared by .*OrderCreated.*AnotherView",
     ):
 
         @consumer.on(AnotherView)
         def other(event: Received[AnotherView]) -> None: ...
 
-    assert len(runtime_of(consumer).handlers.of("order.created")) == 4
+    assert len(runtime_of(consumer).handlers.for_type("order.created")) == 4
 
 
 def test_methods_and_callable_objects_can_be_handlers(consumer: Consumer) -> None:
@@ -125,7 +126,7 @@ def test_methods_and_callable_objects_can_be_handlers(consumer: Consumer) -> Non
 
     consumer.on(OrderCreated)(Handlers().reserve)
     consumer.on(OrderCreated)(Handlers())
-    assert len(runtime_of(consumer).handlers.of("order.created")) == 2
+    assert len(runtime_of(consumer).handlers.for_type("order.created")) == 2
 
 
 def test_a_return_type_that_exists_only_for_type_checkers_does_not_matter(consumer: Consumer) -> None:
@@ -153,7 +154,7 @@ def test_handlers_that_want_unrelated_classes_of_sessions_are_refused(consumer: 
     @consumer.on(OrderCreated)
     def one(event: Received[OrderCreated], session: One) -> None: ...
 
-    with pytest.raises(InvalidHandlerError, match=r"takes a Other, another one of this consumer a One"):
+    with pytest.raises(InvalidHandlerError, match=r"takes the session class Other, but another handler takes One"):
 
         @consumer.on(OrderPaid)
         def two(event: Received[OrderPaid], session: Other) -> None: ...
@@ -190,7 +191,7 @@ def _generator(event: Received[OrderCreated]) -> Any:
         (_other_type, "registered for 'order.created' but takes a payload of 'order.paid'"),
         (_optional, "'session' of handler '_optional' is annotated"),
         (_routing, "a Routing, which chooses its engine itself"),
-        (_needs_more, "a NeedsMore, which cannot be made like a Session"),
+        (_needs_more, "a NeedsMore, which does not accept the arguments of a Session"),
         (_async, "'_async' is async"),
         (_generator, "is a generator"),
     ],
@@ -246,7 +247,8 @@ def test_a_decorator_without_its_event_type_is_refused_instead_of_registering_no
 
 def test_a_batch_handler_that_takes_one_event_is_told_to_take_a_list(consumer: Consumer) -> None:
     with pytest.raises(
-        InvalidHandlerError, match=r"is annotated .*Received\[.*OrderCreated\].*one parameter list\[Received\[T\]\] and"
+        InvalidHandlerError,
+        match=r"is annotated .*Received\[.*OrderCreated\].*one parameter with list\[Received\[T\]\] and",
     ):
 
         @consumer.on_batch(OrderCreated)

@@ -10,7 +10,7 @@ from sqlalchemy.orm import sessionmaker
 
 from pillarbox import Consumer, Received, celery, dramatiq, faststream, install, relay_for, sqlite_engine
 from pillarbox.errors import InvalidHandlerError
-from pillarbox.inbox.effects import Effects
+from pillarbox.inbox import Effects
 from pillarbox.testing import MemoryPublisher
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ import pytest
 
 from pillarbox import Received, event_type, upcaster
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.handlers import ForeignMessage, HandlerRegistry, make_handler, prepare
+from pillarbox.consumer.handlers import HandlerRegistry, MalformedMessageError, decode_message, make_handler
 from pillarbox.errors import DeserializationError
 from pillarbox.events import message as wire
 
@@ -45,16 +45,16 @@ def registry() -> HandlerRegistry:
 
 
 def test_what_an_upcaster_returns_that_is_no_json_is_its_events_failure(registry: HandlerRegistry) -> None:
-    with pytest.raises(DeserializationError, match="upcasters make of version 1"):
-        prepare(incoming(b"{}"), registry)
+    with pytest.raises(DeserializationError, match="result of upcasting version 1"):
+        decode_message(incoming(b"{}"), registry)
 
 
 @pytest.mark.parametrize("event_type", ["plain", "lifted"])
 def test_a_body_that_is_nested_too_deeply_to_be_read_is_foreign(registry: HandlerRegistry, event_type: str) -> None:
-    with pytest.raises(ForeignMessage):
-        prepare(incoming(b"[" * 200_000 + b"]" * 200_000, **{wire.TYPE: event_type}), registry)
+    with pytest.raises(MalformedMessageError):
+        decode_message(incoming(b"[" * 200_000 + b"]" * 200_000, **{wire.TYPE: event_type}), registry)
 
 
 def test_a_version_far_below_zero_keeps_nobody(registry: HandlerRegistry) -> None:
     with pytest.raises(DeserializationError):
-        prepare(incoming(b"{}", **{wire.VERSION: str(-(10**17))}), registry)
+        decode_message(incoming(b"{}", **{wire.VERSION: str(-(10**17))}), registry)

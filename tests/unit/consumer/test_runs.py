@@ -3,13 +3,13 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pillarbox.consumer.inbox_transaction import runs_of
+from pillarbox.consumer.inbox_transaction import group_by_type
 
 Item = tuple[str, str | None, int]
 
 
 def runs(items: list[Item]) -> list[list[Item]]:
-    return runs_of(items, kind=lambda item: item[0], key=lambda item: item[1])
+    return group_by_type(items, type_of=lambda item: item[0], key_of=lambda item: item[1])
 
 
 @given(st.lists(st.tuples(st.sampled_from("XYZ"), st.sampled_from(["a", "b", "c", None])), max_size=30))

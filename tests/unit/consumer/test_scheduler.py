@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pillarbox.brokers.consuming import IncomingMessage
-from pillarbox.consumer.scheduler import OVERHEAD, Job, Scheduler
+from pillarbox.consumer.scheduler import OVERHEAD_BYTES, Job, Scheduler
 
 MANY, MUCH = 1_000, 1 << 30
 
@@ -28,7 +28,7 @@ def test_the_next_event_of_a_key_is_not_handed_out_before_the_one_in_front_is_se
     assert scheduler.take(0, 1) == [first]
     assert scheduler.take(0, 1) == [other]
     assert scheduler.take(0, 1) == []
-    scheduler.done(first)
+    scheduler.finish(first)
     assert scheduler.take(0, 1) == [second]
 
 
@@ -45,12 +45,12 @@ def test_events_without_key_wait_for_nobody() -> None:
 
 def test_an_event_that_waits_for_its_next_attempt_holds_up_its_key_and_nobody_else() -> None:
     scheduler, (first, second, other) = scheduler_of("a", "a", "b")
-    scheduler.back(*scheduler.take(0, 1), 10.0)
+    scheduler.requeue(*scheduler.take(0, 1), 10.0)
     assert scheduler.take(5, 1) == [other]
-    scheduler.done(other)
-    assert (scheduler.take(9.9, 1), scheduler.until_due(5.0)) == ([], 5.0)
+    scheduler.finish(other)
+    assert (scheduler.take(9.9, 1), scheduler.seconds_until_due(5.0)) == ([], 5.0)
     assert scheduler.take(10.0, 1) == [first]
-    scheduler.done(first)
+    scheduler.finish(first)
     assert scheduler.take(10.0, 1) == [second]
 
 
@@ -62,16 +62,16 @@ def test_an_attempt_counted_by_a_retry_topic_is_not_forgotten() -> None:
 def test_the_scheduler_is_full_by_number_and_by_bytes_and_empties_again() -> None:
     scheduler = Scheduler(2, MUCH)
     jobs = [scheduler.add(message(None)) for _ in range(2)]
-    assert (scheduler.room, len(scheduler)) == (0, 2)
+    assert (scheduler.free_slots, len(scheduler)) == (0, 2)
     scheduler.take(0, 1)
-    scheduler.done(jobs[0])
-    assert scheduler.room == 1
+    scheduler.finish(jobs[0])
+    assert scheduler.free_slots == 1
     heavy = Scheduler(10, 1_000)
-    (job,) = [heavy.add(message(None, body=bytes(1_000 - OVERHEAD)))]
-    assert heavy.room == 0
+    (job,) = [heavy.add(message(None, body=bytes(1_000 - OVERHEAD_BYTES)))]
+    assert heavy.free_slots == 0
     heavy.take(0, 1)
-    heavy.done(job)
-    assert heavy.room == 10
+    heavy.finish(job)
+    assert heavy.free_slots == 10
 
 
 # Batches --------------------------------------------------------------------------------------------------------------
@@ -82,7 +82,7 @@ def test_a_batch_takes_many_of_one_key_in_their_order_and_no_other_batch_meets_t
     assert scheduler.take(0, 4) == [jobs[0], jobs[1], jobs[2], jobs[3]]
     assert scheduler.take(0, 4) == [jobs[5]]
     for job in jobs[:4]:
-        scheduler.done(job)
+        scheduler.finish(job)
     assert scheduler.take(0, 4) == [jobs[4]]
 
 
@@ -90,21 +90,21 @@ def test_a_batch_that_failed_is_not_failed_again_by_the_same_event() -> None:
     scheduler, jobs = scheduler_of("a", "b", "a", "c")
     batch = scheduler.take(0, 10)
     assert batch == jobs
-    jobs[0].alone = True
+    jobs[0].isolated = True
     for job in batch:
-        scheduler.back(job)
+        scheduler.requeue(job)
     assert scheduler.take(0, 10) == [jobs[1], jobs[3]]
     assert scheduler.take(0, 10) == [jobs[0]]
-    scheduler.done(jobs[0])
+    scheduler.finish(jobs[0])
     assert scheduler.take(0, 10) == [jobs[2]]
 
 
 def test_one_that_is_alone_behind_others_ends_the_batch_of_its_key() -> None:
     scheduler, jobs = scheduler_of("a", "a", "a")
-    jobs[1].alone = True
+    jobs[1].isolated = True
     for expected in jobs:
         assert scheduler.take(0, 10) == [expected]
-        scheduler.done(expected)
+        scheduler.finish(expected)
 
 
 # Back to the broker ---------------------------------------------------------------------------------------------------
@@ -114,19 +114,19 @@ def test_what_the_broker_took_back_leaves_the_queue_and_what_is_out_stays() -> N
     scheduler, jobs = scheduler_of("a", "a", "b", None, "c")
     (running,) = scheduler.take(0, 1)
     (waiting,) = scheduler.take(0, 1)
-    scheduler.back(waiting, 100.0)
-    assert scheduler.drop_revoked(lambda incoming: incoming.position == 4) == 3
+    scheduler.requeue(waiting, 100.0)
+    assert scheduler.remove_revoked(lambda incoming: incoming.position == 4) == 3
     assert scheduler.take(0, 1) == [jobs[4]]
-    assert (scheduler.take(1_000, 1), scheduler.out, len(scheduler)) == ([], 2, 2)
-    scheduler.done(running)
-    scheduler.done(jobs[4])
-    assert (len(scheduler), scheduler.out, scheduler.until_due(0)) == (0, 0, None)
+    assert (scheduler.take(1_000, 1), scheduler.in_progress, len(scheduler)) == ([], 2, 2)
+    scheduler.finish(running)
+    scheduler.finish(jobs[4])
+    assert (len(scheduler), scheduler.in_progress, scheduler.seconds_until_due(0)) == (0, 0, None)
 
 
 def test_a_key_whose_waiting_head_went_back_does_not_wait_for_it() -> None:
     scheduler, (_, second) = scheduler_of("a", "a")
-    scheduler.back(*scheduler.take(0, 1), 100.0)
-    assert scheduler.drop_revoked(lambda incoming: incoming.position == 1) == 1
+    scheduler.requeue(*scheduler.take(0, 1), 100.0)
+    assert scheduler.remove_revoked(lambda incoming: incoming.position == 1) == 1
     assert scheduler.take(0, 1) == [second]
 
 
@@ -145,7 +145,7 @@ class AnySequence(RuleBasedStateMachine):
         self.out: list[list[Job]] = []
         self.due: dict[int, float] = {}
 
-    @precondition(lambda self: self.scheduler.room > 0)
+    @precondition(lambda self: self.scheduler.free_slots > 0)
     @rule(key=st.sampled_from(["a", "b", "c", None]))
     def arrive(self, key: str | None) -> None:
         number = next(self.numbers)
@@ -159,7 +159,7 @@ class AnySequence(RuleBasedStateMachine):
         if not jobs:
             assert not [key for key in self.queued if self._may_go(key)]
             return
-        assert len(jobs) == 1 or not any(job.alone for job in jobs)
+        assert len(jobs) == 1 or not any(job.isolated for job in jobs)
         for key, ours in self._by_key(jobs).items():
             assert self._may_go(key)
             assert ours == self.queued[key][: len(ours)]
@@ -173,19 +173,19 @@ class AnySequence(RuleBasedStateMachine):
         for job in jobs:
             key = self._key_of(job)
             if key in stuck:
-                self.scheduler.back(job)
+                self.scheduler.requeue(job)
                 continue
             match data.draw(st.sampled_from(["done", "later", "again"])):
                 case "done":
                     self.queued[key].remove(job)
-                    self.scheduler.done(job)
+                    self.scheduler.finish(job)
                 case "later":
-                    job.alone = data.draw(st.booleans())
-                    self.due[job.number] = self.now + data.draw(st.sampled_from([1.0, 5.0]))
-                    self.scheduler.back(job, self.due[job.number])
+                    job.isolated = data.draw(st.booleans())
+                    self.due[job.sequence] = self.now + data.draw(st.sampled_from([1.0, 5.0]))
+                    self.scheduler.requeue(job, self.due[job.sequence])
                     stuck.add(key)
                 case _:
-                    self.scheduler.back(job)
+                    self.scheduler.requeue(job)
                     stuck.add(key)
 
     @rule(seconds=st.sampled_from([0.5, 3.0]))
@@ -200,17 +200,17 @@ class AnySequence(RuleBasedStateMachine):
             for job in jobs
             if job.incoming.position in lost and not any(job in batch for batch in self.out)
         ]
-        assert self.scheduler.drop_revoked(lambda incoming: incoming.position not in lost) == len(gone)
+        assert self.scheduler.remove_revoked(lambda incoming: incoming.position not in lost) == len(gone)
         for job in gone:
             self.queued[self._key_of(job)].remove(job)
 
     @invariant()
     def the_numbers_agree(self) -> None:
         assert len(self.scheduler) == sum(map(len, self.queued.values()))
-        assert self.scheduler.out == sum(map(len, self.out))
+        assert self.scheduler.in_progress == sum(map(len, self.out))
         ready = [self._due(key) for key in self.queued if self.queued[key] and not self._is_out(key)]
         expected = max(0.0, min(ready) - self.now) if ready else None
-        assert self.scheduler.until_due(self.now) == (pytest.approx(expected) if expected is not None else None)
+        assert self.scheduler.seconds_until_due(self.now) == (pytest.approx(expected) if expected is not None else None)
 
     def _key_of(self, job: Job) -> object:
         return job.incoming.position if job.incoming.key is None else job.incoming.key
@@ -226,7 +226,7 @@ class AnySequence(RuleBasedStateMachine):
 
     def _due(self, key: object) -> float:
         head = self.queued[key][0]
-        return self.due.get(head.number, 0.0) if head.due else 0.0
+        return self.due.get(head.sequence, 0.0) if head.due else 0.0
 
     def _may_go(self, key: object) -> bool:
         return bool(self.queued[key]) and not self._is_out(key) and self._due(key) <= self.now
@@ -242,9 +242,9 @@ def test_every_event_comes_once_and_in_the_order_of_its_key(keys: list[str], lim
     while batch := scheduler.take(0, limit):
         seen += batch
         for job in batch:
-            scheduler.done(job)
-    assert sorted(job.number for job in seen) == list(range(len(jobs)))
+            scheduler.finish(job)
+    assert sorted(job.sequence for job in seen) == list(range(len(jobs)))
     for key in set(keys):
-        own = [job.number for job in seen if job.incoming.key == key]
+        own = [job.sequence for job in seen if job.incoming.key == key]
         assert own == sorted(own)
-    assert (len(scheduler), scheduler.room) == (0, MANY)
+    assert (len(scheduler), scheduler.free_slots) == (0, MANY)

@@ -6,7 +6,13 @@ from typing import Any
 import pytest
 
 from pillarbox import Consumer, RetryPolicy
-from pillarbox.consumer.decisions import Discard, RetryLater, SetAside, after_failure, verdict_on
+from pillarbox.consumer.failure_handling import (
+    Drop,
+    MoveToDeadLetters,
+    RetryLater,
+    choose_error_action,
+    decide_after_failure,
+)
 from pillarbox.errors import (
     EffectInDoubtError,
     EffectNotDoneError,
@@ -20,31 +26,39 @@ ONCE = RetryPolicy(base=1, cap=1, max_attempts=2, jitter=False)
 
 
 def test_the_nearest_named_ancestor_decides_and_nobody_named_means_retry() -> None:
-    assert verdict_on(FileNotFoundError(), {OSError: "drop", Exception: "dead_letter"}) == "drop"
-    assert verdict_on(ValueError(), {OSError: "drop", Exception: "dead_letter"}) == "dead_letter"
-    assert verdict_on(ValueError(), {OSError: "drop"}) == "retry"
+    assert choose_error_action(FileNotFoundError(), {OSError: "drop", Exception: "dead_letter"}) == "drop"
+    assert choose_error_action(ValueError(), {OSError: "drop", Exception: "dead_letter"}) == "dead_letter"
+    assert choose_error_action(ValueError(), {OSError: "drop"}) == "retry"
 
 
 def test_effects_that_no_attempt_makes_any_better_are_given_up_unless_the_user_says_otherwise() -> None:
     silent: dict[type[Exception], Any] = {ValueError: "drop"}
-    assert verdict_on(EffectInDoubtError("?"), silent) == verdict_on(EffectRefusedError("no"), silent) == "dead_letter"
-    assert verdict_on(EffectPendingError("?"), silent) == verdict_on(EffectNotDoneError("?"), silent) == "retry"
-    assert verdict_on(EffectRefusedError("no"), {EffectRefusedError: "drop"}) == "drop"
-    assert verdict_on(EffectPendingError("?"), {EffectInDoubtError: "dead_letter"}) == "dead_letter"
-    assert verdict_on(EffectInDoubtError("?"), {Exception: "retry"}) == "retry"
+    assert (
+        choose_error_action(EffectInDoubtError("?"), silent)
+        == choose_error_action(EffectRefusedError("no"), silent)
+        == "dead_letter"
+    )
+    assert (
+        choose_error_action(EffectPendingError("?"), silent)
+        == choose_error_action(EffectNotDoneError("?"), silent)
+        == "retry"
+    )
+    assert choose_error_action(EffectRefusedError("no"), {EffectRefusedError: "drop"}) == "drop"
+    assert choose_error_action(EffectPendingError("?"), {EffectInDoubtError: "dead_letter"}) == "dead_letter"
+    assert choose_error_action(EffectInDoubtError("?"), {Exception: "retry"}) == "retry"
 
 
 def test_an_effect_that_will_be_known_is_looked_at_when_it_is() -> None:
-    assert after_failure(EffectPendingError("?", seconds=40.0), 1, ONCE, 0.5) == RetryLater(40.0, 1)
-    assert after_failure(EffectPendingError("?"), 1, ONCE, 0.5) == RetryLater(1.0, 1)
+    assert decide_after_failure(EffectPendingError("?", seconds=40.0), 1, ONCE, 0.5) == RetryLater(40.0, 1)
+    assert decide_after_failure(EffectPendingError("?"), 1, ONCE, 0.5) == RetryLater(1.0, 1)
 
 
 def test_what_follows_from_a_verdict() -> None:
     error = ValueError("x")
-    assert after_failure(error, 1, ONCE, 0.5, verdict="retry") == RetryLater(1.0, 1)
-    assert after_failure(error, 1, ONCE, 0.5, verdict="dead_letter") == SetAside("ValueError: x", 1)
-    assert after_failure(error, 1, ONCE, 0.5, verdict="drop") == Discard("ValueError: x")
-    assert after_failure(error, 1, ONCE, 0.5, verdict="drop", final=True) == SetAside("ValueError: x", 1)
+    assert decide_after_failure(error, 1, ONCE, 0.5, action="retry") == RetryLater(1.0, 1)
+    assert decide_after_failure(error, 1, ONCE, 0.5, action="dead_letter") == MoveToDeadLetters("ValueError: x", 1)
+    assert decide_after_failure(error, 1, ONCE, 0.5, action="drop") == Drop("ValueError: x")
+    assert decide_after_failure(error, 1, ONCE, 0.5, action="drop", final=True) == MoveToDeadLetters("ValueError: x", 1)
 
 
 @pytest.mark.parametrize(

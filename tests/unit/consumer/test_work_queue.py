@@ -9,12 +9,22 @@ from pillarbox import Consumer, ConsumerSettings, Received
 from pillarbox.brokers.consuming import IncomingMessage
 from pillarbox.brokers.memory.source import MemoryBroker
 from pillarbox.clock import SystemClock
-from pillarbox.consumer.decisions import Discard, Finish, Gone, PutBack, RetryLater, SetAside, Step, Untouched, WaitOut
-from pillarbox.consumer.engine import consumer_engine
-from pillarbox.consumer.lifecycle import PauseFlag, StopFlag
+from pillarbox.consumer.failure_handling import (
+    Acknowledge,
+    Drop,
+    MoveToDeadLetters,
+    MoveToRetryQueue,
+    NextStep,
+    NotAttempted,
+    RetryLater,
+    Revoked,
+    WaitForDatabase,
+)
+from pillarbox.consumer.lifecycle import Flag
+from pillarbox.consumer.monitoring import ConsumerStats
 from pillarbox.consumer.scheduler import Scheduler
-from pillarbox.consumer.stats import ConsumerStats
 from pillarbox.consumer.work_queue import WorkQueue
+from pillarbox.db.consumer_engine import consumer_engine
 from pillarbox.errors import InvalidConsumerError
 
 
@@ -22,23 +32,23 @@ class World:
     """A work queue, and what it was made of."""
 
     def __init__(self, *, most: int = 8, limit: int = 1) -> None:
-        self.stats, self.stop, self.pause = ConsumerStats(), StopFlag(), PauseFlag()
+        self.stats, self.stop, self.pause = ConsumerStats(), Flag(), Flag()
         scheduler = Scheduler(most, 1 << 20)
-        self.queue = WorkQueue(scheduler, self.stats, SystemClock(), self.stop, self.pause, limit=limit, many=most)
+        self.queue = WorkQueue(scheduler, self.stats, SystemClock(), self.stop, self.pause, batch=limit, ack_batch=most)
 
     def put(self, *keys: str | None) -> None:
         self.queue.put([IncomingMessage("orders", {}, b"", key, n, redelivered=False) for n, key in enumerate(keys)])
 
-    def settle(self, step: Step) -> None:
+    def settle(self, step: NextStep) -> None:
         (job,) = self.queue.take()
         self.queue.settle([(job, step)])
 
     def finished(self) -> list[object]:
-        return [incoming.position for incoming in self.queue.finished()]
+        return [incoming.position for incoming in self.queue.take_finished()]
 
 
-@pytest.mark.parametrize("step", [Finish(), Discard("no matter")])
-def test_what_is_finished_is_acknowledged_once(step: Step) -> None:
+@pytest.mark.parametrize("step", [Acknowledge(), Drop("no matter")])
+def test_what_is_finished_is_acknowledged_once(step: NextStep) -> None:
     world = World()
     world.put("a", "a")
     world.settle(step)
@@ -48,8 +58,8 @@ def test_what_is_finished_is_acknowledged_once(step: Step) -> None:
 def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() -> None:
     world = World()
     world.put("a", "a", "b")
-    world.settle(Gone())
-    world.queue.drop_revoked(lambda incoming: incoming.key == "b")
+    world.settle(Revoked())
+    world.queue.remove_revoked(lambda incoming: incoming.key == "b")
     assert (world.stats.revoked, world.finished()) == (2, [])
     assert world.queue.take()[0].incoming.key == "b"
 
@@ -57,12 +67,12 @@ def test_what_the_broker_took_back_while_it_was_handled_is_never_acknowledged() 
 def test_what_is_to_be_forwarded_is_not_acknowledged_before_it_is_and_its_key_waits() -> None:
     world = World()
     world.put("a", "a")
-    world.settle(SetAside("bad", 3))
-    (forward,) = world.queue.to_forward()
-    assert (world.queue.take(), world.finished(), world.queue.to_forward()) == ([], [], [])
-    world.queue.postpone(forward, 60.0)
-    assert (world.queue.to_forward(), world.queue.take()) == ([], [])
-    world.queue.forwarded(forward)
+    world.settle(MoveToDeadLetters("bad", 3))
+    (forward,) = world.queue.take_due_forwards()
+    assert (world.queue.take(), world.finished(), world.queue.take_due_forwards()) == ([], [], [])
+    world.queue.postpone_forward(forward, 60.0)
+    assert (world.queue.take_due_forwards(), world.queue.take()) == ([], [])
+    world.queue.complete_forward(forward)
     assert (world.finished(), world.stats.dead) == ([0], 1)
     assert len(world.queue.take()) == 1
 
@@ -70,29 +80,29 @@ def test_what_is_to_be_forwarded_is_not_acknowledged_before_it_is_and_its_key_wa
 def test_an_event_that_was_put_back_is_acknowledged_and_counted_as_a_retry() -> None:
     world = World()
     world.put("a")
-    world.settle(PutBack(5.0, "later", 1))
-    (forward,) = world.queue.to_forward()
-    world.queue.forwarded(forward)
+    world.settle(MoveToRetryQueue(5.0, "later", 1))
+    (forward,) = world.queue.take_due_forwards()
+    world.queue.complete_forward(forward)
     assert (world.finished(), world.stats.retried, world.stats.dead) == ([0], 1, 0)
 
 
 def test_a_message_that_went_back_and_was_to_be_forwarded_is_dropped() -> None:
     world = World()
     world.put("a")
-    world.settle(SetAside("bad", 3))
-    (forward,) = world.queue.to_forward()
-    world.queue.forwarded(forward, gone=True)
+    world.settle(MoveToDeadLetters("bad", 3))
+    (forward,) = world.queue.take_due_forwards()
+    world.queue.complete_forward(forward, revoked=True)
     assert (world.finished(), world.stats.revoked, world.stats.dead) == ([], 1, 0)
 
 
 def test_while_the_database_is_away_nobody_is_sent_there_and_after_a_busy_mark_only_its_key_waits() -> None:
     world = World()
     world.put("a", "b")
-    world.settle(WaitOut(60.0, everybody=False))
+    world.settle(WaitForDatabase(60.0, blocks_all=False))
     assert [job.incoming.key for job in world.queue.take()] == ["b"]
     world = World()
     world.put("a", "b")
-    world.settle(WaitOut(60.0, everybody=True))
+    world.settle(WaitForDatabase(60.0, blocks_all=True))
     assert world.queue.take() == []
 
 
@@ -100,9 +110,9 @@ def test_nothing_is_handed_out_after_a_stop_or_during_a_pause() -> None:
     world = World()
     world.put("a")
     world.pause.set()
-    assert (world.queue.take(), world.queue.room) == ([], 0)
+    assert (world.queue.take(), world.queue.free_slots) == ([], 0)
     world.pause.clear()
-    assert world.queue.room > 0
+    assert world.queue.free_slots > 0
     world.stop.set()
     assert (world.queue.take(), world.queue.closed) == ([], True)
 
@@ -110,17 +120,17 @@ def test_nothing_is_handed_out_after_a_stop_or_during_a_pause() -> None:
 def test_a_nearly_full_queue_asks_for_more_only_when_its_workers_run_dry() -> None:
     world = World(most=8)
     world.put(*"abcdefg")
-    assert world.queue.room == 0  # one place is free, and there is enough to do
+    assert world.queue.free_slots == 0  # one place is free, and there is enough to do
     while world.queue.take():
         pass
-    assert world.queue.room == 1
+    assert world.queue.free_slots == 1
 
 
 def test_untouched_events_are_handed_out_again_at_once() -> None:
     world = World(limit=5)
     world.put("a", "a", "b")
     jobs = world.queue.take()
-    world.queue.settle([(jobs[0], RetryLater(60.0, 1)), (jobs[1], Untouched()), (jobs[2], Untouched())])
+    world.queue.settle([(jobs[0], RetryLater(60.0, 1)), (jobs[1], NotAttempted()), (jobs[2], NotAttempted())])
     assert [job.incoming.key for job in world.queue.take()] == ["b"]
     assert jobs[0].failures == world.stats.retried == 1
 
@@ -128,10 +138,10 @@ def test_untouched_events_are_handed_out_again_at_once() -> None:
 def test_an_error_of_a_worker_reaches_the_polling_thread() -> None:
     world = World()
     world.put("a")
-    world.queue.fail(ZeroDivisionError())
+    world.queue.report_worker_error(ZeroDivisionError())
     assert world.queue.take() == []
     with pytest.raises(ZeroDivisionError):
-        world.queue.raise_if_broken()
+        world.queue.raise_worker_error()
 
 
 def test_a_pool_that_is_too_small_for_the_workers_is_refused_at_the_start(postgres_url: str) -> None:

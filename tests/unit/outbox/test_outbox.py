@@ -256,7 +256,7 @@ def test_the_wheel_brings_the_migrations(tmp_path: Path) -> None:
 
 def test_importing_the_outbox_brings_no_broker_client_and_no_driver() -> None:
     code = (
-        "import sys, pillarbox.outbox, pillarbox.inbox.inbox, pillarbox.db.migrations.install\n"
+        "import sys, pillarbox.outbox, pillarbox.inbox.deduplication, pillarbox.db.migrations.install\n"
         "print({'pika', 'confluent_kafka', 'pymysql', 'psycopg', 'pydantic', 'typer'} & set(sys.modules))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

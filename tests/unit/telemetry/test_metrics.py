@@ -19,6 +19,7 @@ from pillarbox.telemetry.metrics import (
     RELAY_COUNTERS,
     RelayCollector,
     RelaySnapshot,
+    Snapshot,
     make_renderer,
     metric_names,
 )

@@ -42,7 +42,7 @@ class ControlConformance:
         world.assert_all_acknowledged(consumer)
         assert (tries, world.notes()) == ([1, 1, 2], ["1", "2"])
         assert (consumer.stats.timeouts, consumer.stats.retried) == (1, 1)
-        (report,) = [record.getMessage() for record in caplog.records if "out of time" in record.getMessage()]
+        (report,) = [record.getMessage() for record in caplog.records if "timed out" in record.getMessage()]
         assert "in handle_and_hang" in report
         assert "time.sleep(0.001)" in report
 
@@ -112,7 +112,7 @@ class ControlConformance:
         world.send(world.message())
         running = consumer.start()
         assert entered.wait(WAIT)
-        with pytest.raises(TimeoutError, match="still runs"):
+        with pytest.raises(TimeoutError, match="is still running"):
             running.stop()
         until = time.monotonic() + WAIT
         while running.alive and time.monotonic() < until:

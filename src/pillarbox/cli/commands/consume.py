@@ -49,8 +49,9 @@ def consume(
     The database, broker, sources and shutdown timeout are arguments of the Consumer in your code. On SIGTERM or Ctrl-C,
     the consumer finishes the running handler, acknowledges the processed events and exits.
     """
-    from pillarbox.consumer.endpoints import serving
-    from pillarbox.consumer.lifecycle import DrainInterrupted
+    from pillarbox.consumer.consumer import runtime_of
+    from pillarbox.consumer.handler_timeout import ShutdownInterrupted
+    from pillarbox.consumer.monitoring import serve_endpoints
     from pillarbox.telemetry.server import ListenAddress
 
     context.load()
@@ -60,9 +61,9 @@ def consume(
     code = ExitCode.OK
     existing_threads = set(threading.enumerate())
     try:
-        with serving(address, consumer) if address else nullcontext():
+        with serve_endpoints(address, runtime_of(consumer)) if address else nullcontext():
             consumer.run()
-    except DrainInterrupted:
+    except ShutdownInterrupted:
         code = ExitCode.FAILED
         log.error(
             "consumer %s: a handler did not finish in time and was rolled back; its event will be redelivered",

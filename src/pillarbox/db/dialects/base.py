@@ -186,6 +186,17 @@ class Dialect(ABC):
         """
         return None
 
+    def set_transaction_lock_timeout(self, seconds: int) -> str | None:
+        """Return the statement that limits lock waits in this transaction, or None if they are limited by default."""
+        return None
+
+    def set_idle_session_timeout(self, seconds: float) -> str | None:
+        """Return the statement that makes the server end this session, and release its locks, when it is idle.
+
+        Return None if the database has a timeout for idle transactions instead, or has no server.
+        """
+        return None
+
     def describe_lock_holder(self, connection: Connection, table: str) -> str:
         """Describe, for a log message, the session that has been idle longest while it holds row locks.
 

@@ -69,6 +69,9 @@ class MysqlDialect(Dialect):
             f"SELECT GET_LOCK({key}, 0)", f"SELECT IS_USED_LOCK({key}) = CONNECTION_ID()", f"SELECT RELEASE_LOCK({key})"
         )
 
+    def set_idle_session_timeout(self, seconds: float) -> str:
+        return f"SET SESSION wait_timeout = CAST(LEAST(@@wait_timeout, {seconds:.0f}) AS UNSIGNED)"
+
     def idle_lock_holder_query(self, table: str) -> str:
         # InnoDB does not report which table the locked rows belong to.
         return (

@@ -57,6 +57,9 @@ class PostgresDialect(Dialect):
         key = naming.number(number)
         return AdvisoryLock(f"SELECT pg_try_advisory_lock({key})", "SELECT true", f"SELECT pg_advisory_unlock({key})")
 
+    def set_transaction_lock_timeout(self, seconds: int) -> str:
+        return f"SET LOCAL lock_timeout = '{seconds:d}s'"
+
     def idle_lock_holder_query(self, table: str) -> str:
         return (
             "SELECT a.pid, a.usename, coalesce(host(a.client_addr), 'this host'),"

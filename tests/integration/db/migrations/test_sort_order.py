@@ -10,7 +10,7 @@ from sqlalchemy import Engine, create_engine, text
 
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
-from pillarbox.inbox.inbox import Inbox
+from pillarbox.inbox import Inbox
 from pillarbox.relay.polling.store import PollingStore
 from tests.integration.db.migrations.test_migration import one, put, run
 

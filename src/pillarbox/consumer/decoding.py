@@ -1,0 +1,113 @@
+"""Decode a message into the ``Received`` object that a handler gets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Generic, TypeVar
+
+from pillarbox.errors import DeserializationError, SerializationError
+from pillarbox.events.codec import decode, decode_plain, encode, is_json
+from pillarbox.events.message import Message
+from pillarbox.events.upcasting import needs_upcast, upcast
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Received(Generic[T]):
+    """An event as a handler receives it, with its payload decoded to ``T``.
+
+    Annotate the handler's parameter with ``Received[OrderCreated]`` for a typed payload, or with ``Received[bytes]``
+    for the raw body. With plain ``Received``, the payload has the class that the handler was registered for, or is
+    plain JSON data if the handler was registered by name.
+
+    Attributes:
+        id: The event's ID, which is the same in every delivery. Use it as an idempotency key for other services.
+        type: The name of the event type.
+        version: The schema version with which the event was published.
+        aggregate: The type and ID of the entity that the event is about, if the producer set them.
+        key: The ordering key, if there is one.
+        occurred_at: When the event happened, according to the producer.
+        headers: The custom headers that the producer added.
+        payload: The decoded body.
+        content_type: The media type of the body.
+        source: The topic or queue from which the event was read.
+        redelivered: Whether the broker flagged this message as a redelivery. This is only a hint.
+
+    Example:
+        >>> from pillarbox import Consumer, Received
+        >>> consumer = Consumer("audit", database="sqlite://", broker="kafka://kafka", sources=["orders"])
+        >>> @consumer.on("order.created")
+        ... def log_order(event: Received) -> None:
+        ...     print(event.id, event.occurred_at, event.payload["total"])
+    """
+
+    id: str
+    type: str
+    version: int
+    aggregate: tuple[str, str] | None
+    key: str | None
+    occurred_at: datetime
+    headers: Mapping[str, str]
+    payload: T
+    content_type: str
+    source: str
+    redelivered: bool
+
+
+def make_received(message: Message, payload_type: Any, *, redelivered: bool) -> Received[Any]:
+    """Build the handler's argument from a message. Raises the same errors as ``decode_payload``."""
+    payload = decode_payload(message, payload_type)
+    aggregate = None
+    if message.aggregate_type is not None and message.aggregate_id is not None:
+        aggregate = (message.aggregate_type, message.aggregate_id)
+    return Received(
+        id=message.event_id,
+        type=message.event_type,
+        version=message.schema_version,
+        aggregate=aggregate,
+        key=message.key,
+        occurred_at=message.occurred_at,
+        headers=json.loads(message.headers) if message.headers else {},
+        payload=payload,
+        content_type=message.content_type,
+        source=message.destination,
+        redelivered=redelivered,
+    )
+
+
+def decode_payload(message: Message, payload_type: Any) -> Any:
+    """Decode the body into ``payload_type``. ``bytes`` returns it unchanged, and ``Any`` returns plain JSON data.
+
+    Raises:
+        DeserializationError: The body does not match the type (PB-016).
+        NewerSchemaVersionError: The event has a higher schema version than the type (PB-017).
+    """
+    if payload_type is bytes:
+        return message.payload
+    if is_json(message.content_type):
+        return decode(_upcast_body(message, payload_type), payload_type, event_type=message.event_type)
+    if payload_type is Any or payload_type is object:
+        return message.payload
+    raise DeserializationError(
+        f"Event {message.event_id} of type {message.event_type!r} is {message.content_type!r}, which cannot be decoded "
+        f"into {getattr(payload_type, '__name__', payload_type)!s}.",
+        fix="Annotate the handler's parameter with Received[bytes] and decode the body there.",
+    )
+
+
+def _upcast_body(message: Message, payload_type: Any) -> bytes:
+    """Return the body, converted to the schema version of ``payload_type``."""
+    if not needs_upcast(payload_type, message.event_type, message.schema_version):
+        return message.payload
+    data = decode_plain(message.payload, event_type=message.event_type)
+    try:
+        return encode(upcast(payload_type, data, message.schema_version), event_type=message.event_type)
+    except SerializationError as error:
+        raise DeserializationError(
+            f"The result of upcasting version {message.schema_version} cannot be encoded as JSON: {error.message}",
+            fix="Correct the upcaster, and replay the dead letter.",
+        ) from error

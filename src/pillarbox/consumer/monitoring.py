@@ -1,0 +1,242 @@
+"""A consumer's counters, health checks, tracing spans and HTTP endpoints."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from typing import Final, NamedTuple, Protocol
+
+from sqlalchemy import Connection
+
+from pillarbox import tracing
+from pillarbox.brokers.consuming import IncomingMessage
+from pillarbox.consumer.handlers import DecodedEvent
+from pillarbox.consumer.inbox_connection import InboxConnection
+from pillarbox.consumer.inbox_transaction import BatchResult, DatabaseFailure, Failed, apply_events
+from pillarbox.db.credentials import Database
+from pillarbox.db.engines import Timeouts, relay_engine
+from pillarbox.db.transactions import Transactions
+from pillarbox.errors import DatabaseBusyError, PillarboxError
+from pillarbox.events.cloudevents import to_plain
+from pillarbox.events.message import OCCURRED_AT
+from pillarbox.inbox.effects_sql import IN_DOUBT, in_doubt
+from pillarbox.relay.health import Health
+from pillarbox.telemetry.consumers import ConsumerPages
+from pillarbox.telemetry.server import ListenAddress, serving_pages
+
+# A single worker runs its handlers inside the loop, so these limits are much higher than a relay's.
+NOT_READY_AFTER_SECONDS: Final = 60.0
+NOT_LIVE_AFTER_SECONDS: Final = 300.0
+
+PROBE_INTERVAL_SECONDS: Final = 5.0
+
+_IN_DOUBT_AFTER_SECONDS: Final = 60.0  # a younger external call is probably still running
+_MAX_EFFECTS_COUNTED: Final = 1_000
+
+
+@dataclass(slots=True)
+class ConsumerStats:
+    """The counters of a consumer since it was created. Any thread may read them.
+
+    Attributes:
+        received: Messages that the broker delivered. Each one ends in one of the next seven counters, unless it is
+            moved to a retry queue or is unfinished at shutdown.
+        applied: Events whose handlers ran and committed.
+        duplicates: Events that were already in the inbox.
+        unhandled: Events that were skipped because their type has no handler.
+        skipped: Messages that were skipped because they were malformed or had a newer schema version.
+        dropped: Events that failed with an exception that ``on_error`` maps to ``"drop"``.
+        dead: Messages that were dead-lettered.
+        revoked: Messages that the broker took back before they were finished, for example in a rebalance.
+        acknowledged: Messages that were acknowledged to the broker.
+        retried: Failed attempts that were scheduled for a retry.
+        database_unavailable: Times that an event had to wait for the database.
+        broker_errors: Failed requests to the broker.
+        batches_split: Batches that failed and were then applied one event at a time.
+        timeouts: Handlers that exceeded ``handler_timeout``.
+
+    Example:
+        >>> from pillarbox import Consumer
+        >>> consumer = Consumer("stock", database="sqlite://", broker="kafka://kafka", sources=["orders"])
+        >>> consumer.stats.applied
+        0
+    """
+
+    received: int = 0
+    applied: int = 0
+    duplicates: int = 0
+    unhandled: int = 0
+    skipped: int = 0
+    dropped: int = 0
+    dead: int = 0
+    revoked: int = 0
+    acknowledged: int = 0
+    retried: int = 0
+    database_unavailable: int = 0
+    broker_errors: int = 0
+    batches_split: int = 0
+    timeouts: int = 0
+
+    def as_dict(self) -> dict[str, int]:
+        """Return the counters by name."""
+        return asdict(self)
+
+    def __add__(self, other: ConsumerStats) -> ConsumerStats:
+        return ConsumerStats(**{name: value + getattr(other, name) for name, value in self.as_dict().items()})
+
+
+@dataclass(slots=True)
+class Instruments:
+    """Wraps the inbox transaction in a tracing span and measures its duration.
+
+    ``observe_duration`` receives the seconds that each transaction took. Any worker may call it.
+    """
+
+    consumer: str
+    broker_scheme: str
+    observe_duration: Callable[[float], None] | None = None
+
+    def apply_events(self, inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+        """Call ``inbox_transaction.apply_events`` and return its result."""
+        started_at = time.perf_counter()
+        results = (
+            self._apply_in_span(inbox, events) if tracing.is_enabled() else apply_events(inbox, self.consumer, events)
+        )
+        if self.observe_duration is not None:
+            self.observe_duration(time.perf_counter() - started_at)
+        return results
+
+    def _apply_in_span(self, inbox: InboxConnection, events: Sequence[DecodedEvent]) -> BatchResult:
+        from pillarbox.tracing.spans import mark_failed, processing
+
+        with processing(self.broker_scheme, self.consumer, [event.calls[0][1] for event in events]) as span:
+            results = apply_events(inbox, self.consumer, events)
+            for result in results.values() if isinstance(results, dict) else [results]:
+                if isinstance(result, Failed | DatabaseFailure):
+                    mark_failed(span, type(result.error).__qualname__)  # the message may contain personal data
+            return results
+
+
+# Health
+
+
+class LoopState(NamedTuple):
+    """A snapshot of the consumer loop.
+
+    Attributes:
+        seconds_since_poll: None while the consumer is connecting.
+        errors: The current database and broker errors. Empty strings are ignored.
+        buffered: The messages that are fetched but not finished.
+    """
+
+    seconds_since_poll: float | None
+    errors: Sequence[str]
+    buffered: Sequence[IncomingMessage] = ()
+
+
+def evaluate_health(
+    state: LoopState, now: datetime, *, running: bool, paused: bool, handler_timeout: float | None
+) -> Health:
+    """Return liveness and readiness. An outage affects only readiness, and a pause affects neither.
+
+    >>> evaluate_health(LoopState(301.0, []), datetime.now(), running=True, paused=False, handler_timeout=None)[:3]
+    (False, False, ('the consumer has not polled for 301 s',))
+    """
+    seconds_since_poll, handler_allowance = state.seconds_since_poll or 0.0, 2 * (handler_timeout or 0.0)
+    problems = [error for error in state.errors if error]
+    if not running:
+        problems = ["the consumer is not running"]
+    elif state.seconds_since_poll is None and not problems:
+        problems = ["the consumer is starting"]
+    elif seconds_since_poll > max(NOT_READY_AFTER_SECONDS, handler_allowance):
+        problems.append(f"the consumer has not polled for {seconds_since_poll:.0f} s")
+    live = running and seconds_since_poll <= max(NOT_LIVE_AFTER_SECONDS, handler_allowance)
+    lag = max([0.0, *(_event_age(incoming, now) for incoming in state.buffered)])
+    details = {"paused": paused, "buffered": len(state.buffered), "lag_seconds": lag}
+    return Health(live, not problems, tuple(problems), details)
+
+
+def _event_age(incoming: IncomingMessage, now: datetime) -> float:
+    try:
+        return (now - datetime.fromisoformat(to_plain(incoming.headers)[OCCURRED_AT])).total_seconds()
+    except (KeyError, ValueError, TypeError):  # a malformed message, which the processor reports
+        return 0.0
+
+
+# HTTP endpoints
+
+
+class MonitoredRuntime(Protocol):
+    """The parts of ``ConsumerRuntime`` that the endpoints use."""
+
+    name: str
+    stats: ConsumerStats
+    instruments: Instruments
+
+    def health(self) -> Health: ...
+    def database_for_probe(self) -> Database: ...
+
+
+@contextmanager
+def serve_endpoints(address: ListenAddress, runtime: MonitoredRuntime) -> Iterator[ListenAddress]:
+    """Serve ``/health``, ``/ready`` and ``/metrics`` until the block ends, and yield the address that was bound.
+
+    Raises:
+        ListenError: The address cannot be bound (PB-080).
+        MissingDependencyError: ``prometheus_client`` or the database driver is not installed (PB-003).
+        InvalidUrlError: The database URL is invalid (PB-002).
+    """
+    probe = _DatabaseProbe(runtime)
+    pages = ConsumerPages(runtime.name, runtime.stats.as_dict, probe.health)
+    with serving_pages(address, pages.by_path) as bound_address:
+        runtime.instruments.observe_duration = pages.timed
+        threading.Thread(target=probe.run, name="pillarbox-inbox-probe", daemon=True).start()
+        try:
+            yield bound_address
+        finally:
+            probe.stopped.set()
+            runtime.instruments.observe_duration = None
+
+
+class _DatabaseProbe:
+    """Counts the effects in doubt on its own connection. This also detects an outage while no events arrive."""
+
+    def __init__(self, runtime: MonitoredRuntime) -> None:
+        self.stopped = threading.Event()
+        self._runtime = runtime
+        self._engine = relay_engine(runtime.database_for_probe(), pool_size=1, timeouts=Timeouts(lock=1))
+        self._effects_in_doubt: int | None = None
+        self._problems: tuple[str, ...] = ()
+
+    def health(self) -> Health:
+        live, ready, problems, details = self._runtime.health()
+        probe_problems = self._problems
+        details = {**details, "effects_in_doubt": self._effects_in_doubt}
+        return Health(live, ready and not probe_problems, problems or probe_problems, details)
+
+    def run(self) -> None:
+        transactions = Transactions(self._engine, tries=2)
+        while not self.stopped.is_set():
+            try:
+                self._effects_in_doubt, self._problems = transactions.read(self._count_effects_in_doubt), ()
+            except DatabaseBusyError:
+                self._effects_in_doubt, self._problems = None, ()
+            except Exception as error:  # noqa: BLE001 - a custom connection hook may raise anything; /ready reports it
+                problem = str(error) if isinstance(error, PillarboxError) else f"cannot connect: {type(error).__name__}"
+                self._effects_in_doubt, self._problems = None, (problem,)
+            self.stopped.wait(PROBE_INTERVAL_SECONDS)
+        self._engine.dispose()
+
+    def _count_effects_in_doubt(self, connection: Connection) -> int:
+        effects = in_doubt(
+            connection,
+            IN_DOUBT,
+            consumer=self._runtime.name,
+            older_than=_IN_DOUBT_AFTER_SECONDS,
+            limit=_MAX_EFFECTS_COUNTED,
+        )
+        return len(effects)

@@ -1,0 +1,107 @@
+"""Create the engine of a consumer that was given a database URL.
+
+Handlers run arbitrary queries, so unlike the relay's engine, this one sets no statement timeout and does not restrict
+query plans. It only has timeouts for connecting and for an unresponsive network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
+
+from sqlalchemy import URL, Engine, create_engine
+from sqlalchemy.exc import ArgumentError
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+
+from pillarbox.db.engines import sqlite_engine, use_explicit_begin
+from pillarbox.db.errors import parse_url, translate_error
+from pillarbox.db.pooler import support_poolers
+from pillarbox.db.tls import enforce_tls
+
+E = TypeVar("E", Engine, AsyncEngine)
+
+_CONNECT_TIMEOUT_SECONDS: Final = 10
+_ASYNC_MYSQL_ARGS: Final = {"connect_timeout": _CONNECT_TIMEOUT_SECONDS, "charset": "utf8mb4"}
+_MYSQL_ARGS: Final = {**_ASYNC_MYSQL_ARGS, "read_timeout": 300, "write_timeout": 60}
+_LIBPQ_ARGS: Final = {
+    "connect_timeout": _CONNECT_TIMEOUT_SECONDS,
+    # With UTF-8 on the client, a character that the database cannot store causes an ordinary statement error.
+    "client_encoding": "utf8",
+    "keepalives_idle": 30,
+    "keepalives_interval": 10,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 60_000,
+}
+_CONNECT_ARGS: Final[Mapping[str, Mapping[str, Any]]] = {
+    "pymysql": _MYSQL_ARGS,
+    "mysqldb": _MYSQL_ARGS,
+    "psycopg": _LIBPQ_ARGS,
+    "psycopg2": _LIBPQ_ARGS,
+    "psycopg_async": _LIBPQ_ARGS,
+    "asyncpg": {"timeout": _CONNECT_TIMEOUT_SECONDS},
+    "aiomysql": _ASYNC_MYSQL_ARGS,
+    "asyncmy": _ASYNC_MYSQL_ARGS,
+}
+_ASYNC_DRIVERS: Final = frozenset({"asyncpg", "psycopg_async", "aiomysql", "asyncmy", "aiosqlite"})
+_DEFAULT_DRIVERS: Final[Mapping[str, str]] = {
+    "mysql": "mysql+pymysql",
+    "mariadb": "mariadb+pymysql",
+    "postgresql": "postgresql+psycopg",
+    "postgres": "postgresql+psycopg",
+}
+
+
+def consumer_engine(url: str, *, connections: int = 1) -> Engine:
+    """Create an engine with ``connections`` pooled connections and one spare for handlers. It does not connect yet.
+
+    A URL without a driver uses PyMySQL or psycopg.
+
+    Raises:
+        InvalidUrlError: The URL is invalid (PB-002).
+        MissingDependencyError: The driver is not installed (PB-003).
+    """
+
+    def create_sqlite(parsed_url: URL) -> Engine:
+        return sqlite_engine(parsed_url, pool_size=max(4, connections + 1))
+
+    return _create(url, create_sqlite, create_engine, connections)
+
+
+def consumer_async_engine(url: str, *, connections: int = 1) -> AsyncEngine:
+    """Create the async equivalent of ``consumer_engine``."""
+
+    def create_sqlite(parsed_url: URL) -> AsyncEngine:
+        engine = create_async_engine(parsed_url, connect_args={"timeout": 5.0})
+        use_explicit_begin(engine.sync_engine)
+        return engine
+
+    return _create(url, create_sqlite, create_async_engine, connections)
+
+
+def _create(url: str, create_sqlite: Callable[[URL], E], create: Callable[..., E], connections: int) -> E:
+    parsed = parse_url(url)
+    try:
+        parsed = parsed.set(drivername=_DEFAULT_DRIVERS.get(parsed.drivername, parsed.drivername))
+        if parsed.get_backend_name() == "sqlite":
+            return create_sqlite(parsed)
+        defaults = _CONNECT_ARGS.get(parsed.get_driver_name(), {})
+        connect_args = {name: value for name, value in defaults.items() if name not in parsed.query}
+        engine = create(
+            parsed, connect_args=connect_args, pool_size=connections, max_overflow=1, pool_timeout=10, pool_recycle=280
+        )
+    except (ArgumentError, ImportError) as error:
+        raise translate_error(error, url) from error
+    sync_engine = engine if isinstance(engine, Engine) else engine.sync_engine
+    enforce_tls(sync_engine)
+    if parsed.get_backend_name() == "postgresql":
+        support_poolers(sync_engine)
+    return engine
+
+
+def is_async_url(url: str) -> bool:
+    """Return whether a URL specifies an async driver.
+
+    >>> is_async_url("postgresql+asyncpg://db/stock"), is_async_url("postgresql://db/stock")
+    (True, False)
+    """
+    return url.partition("://")[0].partition("+")[2] in _ASYNC_DRIVERS

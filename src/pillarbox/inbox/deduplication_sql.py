@@ -1,0 +1,307 @@
+"""The SQL that records that a consumer has applied an event. The primary key of ``inbox_event`` detects duplicates.
+
+==========  ===========================================  =========================================================
+database    one record                                   many records
+==========  ===========================================  =========================================================
+PostgreSQL  INSERT … ON CONFLICT DO NOTHING RETURNING    the same, with the IDs in one array
+MySQL       INSERT, and catch the duplicate key error    one INSERT; on a duplicate, SELECT existing IDs and retry
+SQLite      INSERT, and catch the duplicate key error    INSERT … ON CONFLICT DO NOTHING RETURNING
+==========  ===========================================  =========================================================
+
+There is no read before the insert. On MySQL, ``SELECT … FOR UPDATE`` of a missing key gives two sessions the same gap
+lock, and their inserts then deadlock. The row count of an upsert is no help either, because SQLAlchemy enables
+CLIENT_FOUND_ROWS.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from sqlalchemy import Connection, CursorResult
+from sqlalchemy.exc import DBAPIError, IntegrityError
+
+from pillarbox.db.dialects import MYSQL, POSTGRES, SQLITE, Dialect, dialect_of, is_mariadb
+from pillarbox.db.errors import ErrorKind, classify_error
+from pillarbox.db.private_sqlalchemy import get_engine_isolation_level
+from pillarbox.db.raw_sql import chunked, fetch, with_paramstyle
+from pillarbox.errors import InvalidEventError
+
+ROWS_PER_STATEMENT: Final = 400
+"""With two parameters for each row, this stays below the 999 parameters of older SQLite versions."""
+
+_INSERT_INTO: Final = "INSERT INTO inbox_event (consumer, event_id, applied_at)"
+_SKIP_DUPLICATES: Final = "ON CONFLICT (consumer, event_id) DO NOTHING"
+
+
+def insert_record(connection: Connection, consumer: str, event_id: str) -> bool:
+    """Insert an inbox record in the connection's transaction. Return False if it already exists.
+
+    If another transaction has inserted the same record, this waits for it to commit or roll back. Only a conflict on
+    the inbox's primary key counts as a duplicate; every other error propagates.
+    """
+    _check_no_trailing_space(consumer, (event_id,))
+    return _INSERTERS[dialect_of(connection)].insert(connection, consumer, event_id)
+
+
+def insert_records(connection: Connection, consumer: str, event_ids: Iterable[str]) -> set[str]:
+    """Insert many inbox records as ``insert_record`` does, and return the IDs that were new.
+
+    The IDs are inserted in sorted order, so that two consumers with the same events wait instead of deadlocking.
+    """
+    ids = sorted(set(event_ids))
+    _check_no_trailing_space(consumer, ids)
+    return _INSERTERS[dialect_of(connection)].insert_many(connection, consumer, ids)
+
+
+def insert_records_nowait(
+    connection: Connection, consumer: str, event_ids: Sequence[str], idle_timeout: float
+) -> set[str]:
+    """Insert inbox records as ``insert_records`` does, but raise a lock error instead of waiting for long.
+
+    The other transaction may belong to a frozen process or an unreachable host, and then stays open until the server
+    ends it. The lock timeout is part of the INSERT, so it costs no extra round trip (and about 0.1 ms on MySQL 8):
+
+    * PostgreSQL waits for one second. The server also ends this transaction after ``idle_timeout`` idle seconds.
+    * MySQL 8 does not wait, and MariaDB waits for one second.
+    * MySQL 5.7, and batches on MySQL and MariaDB, wait for ``innodb_lock_wait_timeout`` (50 seconds by default).
+    """
+    _check_no_trailing_space(consumer, event_ids)
+    inserter = _INSERTERS[dialect_of(connection)]
+    if len(event_ids) > 1:
+        return inserter.insert_many_nowait(connection, consumer, sorted(set(event_ids)), idle_timeout)
+    return set(event_ids) if inserter.insert_nowait(connection, consumer, event_ids[0], idle_timeout) else set()
+
+
+def record_exists(connection: Connection, consumer: str, event_id: str) -> bool:
+    """Return whether the record is visible to the connection's transaction."""
+    return bool(find_records(connection, consumer, (event_id,)))
+
+
+def find_records(connection: Connection, consumer: str, event_ids: Sequence[str]) -> set[str]:
+    """Return those of up to ``ROWS_PER_STATEMENT`` IDs whose records are visible to the connection's transaction."""
+    if not event_ids:
+        return set()
+    placeholders = ", ".join("?" * len(event_ids))
+    # The explicit LIMIT overrides MySQL's sql_select_limit.
+    sql = f"SELECT event_id FROM inbox_event WHERE consumer = ? AND event_id IN ({placeholders}) LIMIT {len(event_ids)}"
+    return {row[0] for row in _execute(connection, sql, (consumer, *event_ids))}
+
+
+def delete_record(connection: Connection, consumer: str, event_id: str) -> None:
+    """Delete a record that was committed before its event was fully applied."""
+    _execute(connection, "DELETE FROM inbox_event WHERE consumer = ? AND event_id = ?", (consumer, event_id))
+
+
+def _check_no_trailing_space(consumer: str, event_ids: Iterable[str]) -> None:
+    """Raise InvalidEventError (PB-010). MySQL ignores trailing spaces, so it would confuse two different IDs."""
+    for event_id in event_ids:
+        if consumer.endswith(" ") or event_id.endswith(" "):
+            raise InvalidEventError(
+                f"The consumer name {consumer!r} or the event ID {event_id!r} ends in a space.",
+                fix="Remove the trailing space in the producer and in the consumer.",
+            )
+
+
+def _execute(connection: Connection, sql: str, parameters: tuple[Any, ...]) -> CursorResult[Any]:
+    return connection.exec_driver_sql(with_paramstyle(sql, connection.dialect.paramstyle), parameters)
+
+
+class _Inserter(ABC):
+    """Inserts inbox records on one kind of database. By default, it inserts and catches the duplicate key error."""
+
+    def __init__(self, dialect: Dialect) -> None:
+        self._row = f"(?, ?, {dialect.now})"
+        self._insert_sql = f"{_INSERT_INTO} VALUES {self._row}"
+
+    def insert(self, connection: Connection, consumer: str, event_id: str) -> bool:
+        return self._try_insert(connection, self._insert_sql, (consumer, event_id))
+
+    def insert_many(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        new_ids: set[str] = set()
+        for start in range(0, len(ids), ROWS_PER_STATEMENT):
+            new_ids |= self._insert_chunk(connection, consumer, ids[start : start + ROWS_PER_STATEMENT])
+        return new_ids
+
+    def insert_nowait(self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float) -> bool:
+        return self.insert(connection, consumer, event_id)
+
+    def insert_many_nowait(
+        self, connection: Connection, consumer: str, ids: list[str], _idle_timeout: float
+    ) -> set[str]:
+        return self.insert_many(connection, consumer, ids)
+
+    @abstractmethod
+    def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        """Insert up to ``ROWS_PER_STATEMENT`` records and return the new IDs."""
+
+    @abstractmethod
+    def _is_duplicate(self, driver_error: BaseException) -> bool:
+        """Return whether the error is a violation of the primary key of ``inbox_event``."""
+
+    def _try_insert(self, connection: Connection, sql: str, parameters: tuple[str, ...]) -> bool:
+        """Run an INSERT and return False on a duplicate, which rolls back only that statement."""
+        try:
+            _execute(connection, sql, parameters)
+        except IntegrityError as error:
+            if error.orig is not None and self._is_duplicate(error.orig):
+                return False
+            raise
+        return True
+
+    def _multi_row_insert(self, consumer: str, ids: list[str]) -> tuple[str, tuple[str, ...]]:
+        sql = f"{_INSERT_INTO} VALUES {', '.join([self._row] * len(ids))}"
+        return sql, tuple(value for event_id in ids for value in (consumer, event_id))
+
+    def _insert_separately(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        return {event_id for event_id in ids if self.insert(connection, consumer, event_id)}
+
+
+class _SqliteInserter(_Inserter):
+    _CONSTRAINT_PRIMARYKEY: Final = 1555
+
+    def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        sql, parameters = self._multi_row_insert(consumer, ids)
+        return {row[0] for row in _execute(connection, f"{sql} {_SKIP_DUPLICATES} RETURNING event_id", parameters)}
+
+    def _is_duplicate(self, driver_error: BaseException) -> bool:
+        # A trigger could violate the key of another table, so check the column names in the message too.
+        is_primary_key = getattr(driver_error, "sqlite_errorcode", None) == self._CONSTRAINT_PRIMARYKEY
+        return is_primary_key and "inbox_event.consumer, inbox_event.event_id" in str(driver_error)
+
+
+class _MysqlInserter(_Inserter):
+    _ER_DUP_ENTRY: Final = 1062
+    _BATCH_ATTEMPTS: Final = 3
+
+    _MARIADB_NOWAIT: Final = (
+        f"/*M!100102 SET STATEMENT innodb_lock_wait_timeout = 1 FOR */ {_INSERT_INTO} VALUES (?, ?, UTC_TIMESTAMP(6))"
+    )
+    # Only MySQL 8.0.1 and later execute these comments. Under READ COMMITTED, reading a missing key locks nothing.
+    _MYSQL_NOWAIT: Final = (
+        f"{_INSERT_INTO} SELECT ?, ?, /*!80001 COALESCE("
+        "(SELECT applied_at FROM inbox_event WHERE consumer = ? AND event_id = ? FOR UPDATE NOWAIT), */"
+        " UTC_TIMESTAMP(6) /*!80001 ) */"
+    )
+
+    def insert_nowait(self, connection: Connection, consumer: str, event_id: str, _idle_timeout: float) -> bool:
+        if is_mariadb(connection):
+            return self._try_insert(connection, self._MARIADB_NOWAIT, (consumer, event_id))
+        return self._try_insert(connection, self._MYSQL_NOWAIT, (consumer, event_id, consumer, event_id))
+
+    def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        for _ in range(self._BATCH_ATTEMPTS):
+            if self._try_insert(connection, *self._multi_row_insert(consumer, ids)):
+                return set(ids)
+            # Read without locks, because a locking read could scan and wait for unrelated rows of this consumer.
+            existing = find_records(connection, consumer, ids)
+            ids = [event_id for event_id in ids if event_id not in existing]
+            if not ids:
+                return set()
+            if not existing:  # under REPEATABLE READ, the conflicting record may be newer than the snapshot
+                break
+        return self._insert_separately(connection, consumer, ids)
+
+    def _is_duplicate(self, driver_error: BaseException) -> bool:
+        # The message ends with "for key 'PRIMARY'", or with "for key 'inbox_event.PRIMARY'" since MySQL 8.0.19.
+        message = str(driver_error.args[1]) if len(driver_error.args) > 1 else ""
+        is_primary_key = message.endswith(("'PRIMARY'", "'inbox_event.PRIMARY'"))
+        return driver_error.args[:1] == (self._ER_DUP_ENTRY,) and is_primary_key
+
+
+def _replace_setting(name: str, old: str, new_sql: str) -> str:
+    """Return a PostgreSQL expression that changes a setting for this transaction, but only if its value is ``old``."""
+    current = f"current_setting('{name}')"
+    return f"set_config('{name}', CASE {current} WHEN '{old}' THEN {new_sql} ELSE {current} END, true)"
+
+
+class _PostgresInserter(_Inserter):
+    """Uses ON CONFLICT, because a key violation would abort the whole transaction.
+
+    Above READ COMMITTED, ON CONFLICT raises a serialization failure (40001) for a record that was committed after the
+    snapshot. A plain INSERT in a savepoint is used there instead, because it correctly reports a duplicate key.
+    """
+
+    _UNIQUE_VIOLATION: Final = "23505"
+
+    _INSERT: Final = f"{_INSERT_INTO} VALUES (?, ?, clock_timestamp()) {_SKIP_DUPLICATES} RETURNING 1"
+    _INSERT_FROM_ARRAY: Final = (
+        f"{_INSERT_INTO} SELECT CAST(? AS varchar), new_id, clock_timestamp()"
+        " FROM unnest(CAST(? AS varchar[])) AS new_id"
+    )
+    _INSERT_MANY: Final = f"{_INSERT_FROM_ARRAY} {_SKIP_DUPLICATES} RETURNING event_id"
+
+    # Timeouts that the session already has are kept. The unusual value of 1001 ms lets the statement recognize its own
+    # lock timeout and reset it for the handler. If no record is new, the reset may not run, but no handler does either.
+    _SET_TIMEOUTS: Final = (
+        _replace_setting("lock_timeout", "0", "'1001ms'")
+        + " || "
+        + _replace_setting("idle_in_transaction_session_timeout", "0", "CAST(? AS text)")
+    )
+    _RESET_LOCK_TIMEOUT: Final = _replace_setting("lock_timeout", "1001ms", "'0'")
+    _INSERT_NOWAIT: Final = (
+        "INSERT INTO inbox_event (applied_at, consumer, event_id) VALUES"
+        f" (CASE WHEN {_SET_TIMEOUTS} <> '' THEN clock_timestamp() END, ?, ?)"
+        f" {_SKIP_DUPLICATES} RETURNING {_RESET_LOCK_TIMEOUT}"
+    )
+    _INSERT_MANY_NOWAIT: Final = (
+        f"WITH inserted AS ({_INSERT_FROM_ARRAY} WHERE (SELECT {_SET_TIMEOUTS} <> '')"
+        f" {_SKIP_DUPLICATES} RETURNING event_id)"
+        f" SELECT ARRAY(SELECT event_id FROM inserted), {_RESET_LOCK_TIMEOUT}"
+    )
+
+    def insert(self, connection: Connection, consumer: str, event_id: str) -> bool:
+        if not self._uses_snapshot_isolation(connection):
+            return _execute(connection, self._INSERT, (consumer, event_id)).first() is not None
+        try:
+            with connection.begin_nested():
+                _execute(connection, self._insert_sql, (consumer, event_id))
+        except IntegrityError as error:
+            if error.orig is not None and self._is_duplicate(error.orig):
+                return False
+            raise
+        return True
+
+    def insert_nowait(self, connection: Connection, consumer: str, event_id: str, idle_timeout: float) -> bool:
+        sql = with_paramstyle(self._INSERT_NOWAIT, connection.dialect.paramstyle)
+        return bool(fetch(connection, sql, (f"{idle_timeout:.0f}s", consumer, event_id)))
+
+    def insert_many_nowait(
+        self, connection: Connection, consumer: str, ids: list[str], idle_timeout: float
+    ) -> set[str]:
+        sql = with_paramstyle(self._INSERT_MANY_NOWAIT, connection.dialect.paramstyle)
+        new_ids: set[str] = set()
+        for chunk in chunked(ids, ROWS_PER_STATEMENT):
+            new_ids.update(fetch(connection, sql, (consumer, chunk, f"{idle_timeout:.0f}s"))[0][0])
+        return new_ids
+
+    def _insert_chunk(self, connection: Connection, consumer: str, ids: list[str]) -> set[str]:
+        if not self._uses_snapshot_isolation(connection):
+            return {row[0] for row in _execute(connection, self._INSERT_MANY, (consumer, ids))}
+        try:
+            with connection.begin_nested():
+                return {row[0] for row in _execute(connection, self._INSERT_MANY, (consumer, ids))}
+        except DBAPIError as error:
+            if classify_error(error) is not ErrorKind.LOCK_CONFLICT:
+                raise
+        return self._insert_separately(connection, consumer, ids)  # a record is newer than the snapshot
+
+    def _is_duplicate(self, driver_error: BaseException) -> bool:
+        sqlstate = getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None)
+        # psycopg and psycopg2 put the constraint's name in `diag`, and asyncpg puts it in the error's cause.
+        details = getattr(driver_error, "diag", None) or driver_error.__cause__
+        return sqlstate == self._UNIQUE_VIOLATION and getattr(details, "constraint_name", None) == "inbox_event_pkey"
+
+    @staticmethod
+    def _uses_snapshot_isolation(connection: Connection) -> bool:
+        """Return whether the level is above READ COMMITTED. A textual SET TRANSACTION is not detected."""
+        level = connection.get_execution_options().get("isolation_level") or get_engine_isolation_level(connection)
+        return (level or connection.default_isolation_level) in ("REPEATABLE READ", "SERIALIZABLE")
+
+
+_INSERTERS: Final[dict[Dialect, _Inserter]] = {
+    POSTGRES: _PostgresInserter(POSTGRES),
+    MYSQL: _MysqlInserter(MYSQL),
+    SQLITE: _SqliteInserter(SQLITE),
+}

@@ -1,0 +1,325 @@
+"""The SQL for ``inbox_effect``, the table of external effects. Each function runs in the caller's transaction.
+
+============  ========================================================================================================
+state         meaning
+============  ========================================================================================================
+``started``   The call is running, or its process has crashed.
+``done``      The call has a result (``answer``) or was permanently refused (``refusal``).
+``unknown``   The call failed and may or may not have taken effect, or it is waiting for an operator.
+``not_done``  The call certainly had no effect and may be repeated.
+``dead``      Not a call: the row records a consumer's dead letter.
+============  ========================================================================================================
+
+Each attempt has a random token, the ``claim``. Only the attempt that holds the claim may update a row, except that
+the first caller who knows the outcome may set it to ``done``.
+
+Consumers also keep counters of attempts, starts and crashes in this table. These rows are ``done``, so they are pruned
+by age.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final, Literal, NamedTuple
+
+from sqlalchemy import Connection, Row, delete, func, insert, select, text, update
+from sqlalchemy.exc import IntegrityError
+
+from pillarbox.db import clock
+from pillarbox.db.dialects import dialect_of
+from pillarbox.db.schema import inbox_effect, inbox_resolution
+from pillarbox.masking import mask_url
+
+EffectState = Literal["started", "done", "unknown", "not_done"]
+
+IN_DOUBT: Final = ("unknown", "started")
+MAX_ERROR_LENGTH: Final = 4_000
+
+_PRUNABLE_STATES: Final = ("dead", "done")
+_columns: Final = inbox_effect.c
+
+
+@dataclass(frozen=True, slots=True)
+class EffectKey:
+    """Identifies one step that a consumer performs for one event. ``id`` is the idempotency key."""
+
+    id: str
+    consumer: str
+    event_id: str
+    step: str
+
+    def as_row(self) -> dict[str, str]:
+        """Return the values by column name."""
+        return {"effect_id": self.id, "consumer": self.consumer, "event_id": self.event_id, "step": self.step}
+
+
+class EffectRecord(NamedTuple):
+    """The stored state of an effect. ``age`` is the number of seconds since its last attempt started."""
+
+    state: str
+    attempts: int
+    claim: str
+    age: float
+    answer: str | None
+    refusal: str | None
+    error: str | None
+
+
+def _now(connection: Connection) -> Any:
+    return text(dialect_of(connection).now)
+
+
+def _age(connection: Connection) -> Any:
+    return text(dialect_of(connection).seconds_since("started_at"))
+
+
+def _seconds_ago(connection: Connection, seconds: float) -> str:
+    return dialect_of(connection).now_plus(f"{-seconds:.3f}")
+
+
+# Calls
+
+
+def find_effect(connection: Connection, effect_id: str) -> EffectRecord | None:
+    """Return the effect's stored state, if it has any."""
+    columns = _columns["state", "attempts", "claim", "answer", "refusal", "error"]
+    row = connection.execute(select(*columns, _age(connection)).where(_columns.effect_id == effect_id)).one_or_none()
+    if row is None:
+        return None
+    state, attempts, claim, answer, refusal, error, age = row
+    return EffectRecord(state, attempts, claim, float(age), answer, refusal, error)
+
+
+def start_effect(connection: Connection, effect: EffectKey, claim: str) -> EffectRecord | None:
+    """Insert the effect as ``started`` and return None, or return the row of an earlier attempt. Safe to retry."""
+    existing = find_effect(connection, effect.id)
+    if existing is not None:
+        return None if existing.claim == claim and existing.state == "started" else existing
+    values = {**effect.as_row(), "state": "started", "attempts": 1, "claim": claim, "started_at": _now(connection)}
+    try:
+        with connection.begin_nested():
+            connection.execute(insert(inbox_effect).values(**values))
+    except IntegrityError:
+        existing = find_effect(connection, effect.id)
+        if existing is None:
+            raise
+        return existing
+    return None
+
+
+def restart_effect(connection: Connection, effect_id: str, previous_claim: str, claim: str) -> bool:
+    """Start another attempt. Return False if the effect is done or was claimed by someone else. Safe to retry."""
+    result = connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.claim == previous_claim, _columns.state != "done")
+        .values(state="started", claim=claim, attempts=_columns.attempts + 1, started_at=_now(connection), error=None)
+    )
+    if result.rowcount:
+        return True
+    record = find_effect(connection, effect_id)
+    return record is not None and record.claim == claim and record.state == "started"
+
+
+def complete_effect(
+    connection: Connection, effect_id: str, *, answer: str | None = None, refusal: str | None = None
+) -> EffectRecord:
+    """Store the outcome unless the effect already has one, and return the resulting row."""
+    connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.state != "done")
+        .values(state="done", answer=answer, refusal=refusal, error=None, settled_at=_now(connection))
+    )
+    record = find_effect(connection, effect_id)
+    assert record is not None
+    return record
+
+
+def fail_attempt(connection: Connection, effect_id: str, claim: str, state: EffectState, error: str) -> None:
+    """Mark an attempt as ``unknown`` or ``not_done``, if it still holds the claim."""
+    connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.claim == claim, _columns.state != "done")
+        .values(state=state, error=mask_url(error, MAX_ERROR_LENGTH))
+    )
+
+
+# A consumer's counters and dead letters
+
+
+class StoredCounter(NamedTuple):
+    """A counter that survives a crash. The process ``writer`` wrote it ``age`` seconds ago."""
+
+    value: int = 0
+    age: float = 0.0
+    writer: str = ""
+
+
+def read_counters(connection: Connection, keys: Collection[EffectKey]) -> dict[EffectKey, StoredCounter]:
+    """Return a counter for each key. A missing counter is zero."""
+    query = (
+        select(_columns.effect_id, _columns.attempts, _age(connection), _columns.claim)
+        .where(_columns.effect_id.in_([key.id for key in keys]))
+        .limit(len(keys))
+    )
+    rows = connection.execute(query)
+    counters = {effect_id: StoredCounter(value, float(age), writer) for effect_id, value, age, writer in rows}
+    return {key: counters.get(key.id, StoredCounter()) for key in keys}
+
+
+def write_counters(connection: Connection, values: Mapping[EffectKey, int], writer: str = "") -> None:
+    """Replace the counters. A value of 0 deletes the counter."""
+    if sql := dialect_of(connection).set_transaction_lock_timeout(2):  # the previous writer may be frozen
+        connection.exec_driver_sql(sql)
+    connection.execute(delete(inbox_effect).where(_columns.effect_id.in_([key.id for key in values])))
+    if rows := [{**key.as_row(), "attempts": value} for key, value in values.items() if value]:
+        connection.execute(insert(inbox_effect).values(state="done", claim=writer, started_at=_now(connection)), rows)
+
+
+def count_attempt(connection: Connection, key: EffectKey, minimum: int, error: str) -> int:
+    """Add a failed attempt to an event's count, raise the count to ``minimum`` if it is lower, and return it."""
+    existing = find_effect(connection, key.id)
+    attempts = max(minimum, 1 if existing is None else existing.attempts + 1)
+    values = {
+        "state": "done",
+        "attempts": attempts,
+        "claim": "",
+        "started_at": _now(connection),
+        "error": error[:MAX_ERROR_LENGTH],
+    }
+    if existing is None:
+        connection.execute(insert(inbox_effect).values(**key.as_row(), **values))
+    else:
+        connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(**values))
+    return attempts
+
+
+def record_dead_letter(connection: Connection, key: EffectKey, source: str, attempts: int, error: str) -> None:
+    """Record a dead letter for operators. Its topic or queue is stored in the ``answer`` column."""
+    count_attempt(connection, key, attempts, error)
+    connection.execute(update(inbox_effect).where(_columns.effect_id == key.id).values(state="dead", answer=source))
+
+
+# Inspection and manual resolution
+
+
+class Effect(NamedTuple):
+    """The summary of an effect. It has only the error's class name, because the message may contain personal data."""
+
+    id: str
+    consumer: str
+    event_id: str
+    step: str
+    state: str
+    attempts: int
+    started_at: datetime
+    error_type: str
+
+
+class Resolution(NamedTuple):
+    """An operator's decision about an effect. ``was`` is the effect's previous state."""
+
+    resolved_at: datetime
+    resolved_by: str
+    reason: str
+    was: str
+    verdict: str
+
+
+class EffectDetails(NamedTuple):
+    """An effect with its full error message, its result as JSON, and all decisions about it."""
+
+    effect: Effect
+    error: str | None
+    answer: str | None
+    refusal: str | None
+    resolutions: list[Resolution]
+
+
+def in_doubt(
+    connection: Connection, states: Sequence[str], *, consumer: str | None, older_than: float, limit: int
+) -> list[Effect]:
+    """Return the effects in these states that started at least ``older_than`` seconds ago, oldest first."""
+    query = select(inbox_effect).where(text(f"started_at <= {_seconds_ago(connection, older_than)}"))
+    if consumer is not None:
+        query = query.where(_columns.consumer == consumer)
+    effects: list[Effect] = []
+    for state in states:  # a separate query for each state can read one range of the index
+        rows = connection.execute(query.where(_columns.state == state).order_by(_columns.started_at).limit(limit))
+        effects += map(_summarize, rows)
+    return sorted(effects, key=lambda effect: effect.started_at)[:limit]
+
+
+def details(connection: Connection, effect_id: str) -> EffectDetails | None:
+    """Return an effect with its history, or None if it does not exist."""
+    row = connection.execute(select(inbox_effect).where(_columns.effect_id == effect_id)).one_or_none()
+    if row is None:
+        return None
+    history = connection.execute(
+        select(*inbox_resolution.c[Resolution._fields])
+        .where(inbox_resolution.c.effect_id == effect_id)
+        .order_by(inbox_resolution.c.seq)
+    )
+    resolutions = [Resolution(clock.aware(resolved_at), *other_values) for resolved_at, *other_values in history]
+    return EffectDetails(_summarize(row), row.error, row.answer, row.refusal, resolutions)
+
+
+def resolve(
+    connection: Connection,
+    effect_id: str,
+    expected_state: str,
+    verdict: str,
+    *,
+    claim: str,
+    answer: str | None,
+    refusal: str | None,
+    by: str,
+    reason: str,
+) -> bool:
+    """Apply and log an operator's verdict: ``done``, ``refused`` or ``not_done``.
+
+    Return False, and change nothing, if the effect is no longer in ``expected_state``.
+    """
+    now = _now(connection)
+    error = connection.execute(select(_columns.error).where(_columns.effect_id == effect_id)).scalar_one_or_none()
+    state, settled_at = ("not_done", None) if verdict == "not_done" else ("done", now)
+    result = connection.execute(
+        update(inbox_effect)
+        .where(_columns.effect_id == effect_id, _columns.state == expected_state)
+        .values(state=state, claim=claim, answer=answer, refusal=refusal, settled_at=settled_at)
+    )
+    if not result.rowcount:
+        return False
+    decision = {"resolved_by": by, "reason": reason, "was": expected_state, "verdict": verdict, "error": error}
+    connection.execute(insert(inbox_resolution).values(effect_id=effect_id, resolved_at=now, **decision))
+    return True
+
+
+def _summarize(row: Row[Any]) -> Effect:
+    started_at, error_type = clock.aware(row.started_at), (row.error or "").partition(":")[0]
+    return Effect(row.effect_id, row.consumer, row.event_id, row.step, row.state, row.attempts, started_at, error_type)
+
+
+# Pruning
+
+
+def delete_expired_effects(connection: Connection, keep: float, limit: int) -> int:
+    """Delete up to ``limit`` finished effects that started more than ``keep`` seconds ago, and return their number."""
+    query = select(_columns.effect_id).where(*_expired(connection, keep))
+    ids = connection.scalars(query.order_by(_columns.state, _columns.started_at).limit(limit)).all()
+    if ids:
+        connection.execute(delete(inbox_resolution).where(inbox_resolution.c.effect_id.in_(ids)))
+        connection.execute(
+            delete(inbox_effect).where(_columns.effect_id.in_(ids), _columns.state.in_(_PRUNABLE_STATES))
+        )
+    return len(ids)
+
+
+def count_expired_effects(connection: Connection, keep: float) -> int:
+    """Return the number of effects that ``delete_expired_effects`` would delete without a limit."""
+    return connection.scalars(select(func.count()).where(*_expired(connection, keep))).one()
+
+
+def _expired(connection: Connection, keep: float) -> tuple[Any, Any]:
+    return _columns.state.in_(_PRUNABLE_STATES), text(f"started_at < {_seconds_ago(connection, keep)}")

@@ -1,1 +1,0 @@
-"""The consumer's tables: what was applied, and effects outside."""
