@@ -32,7 +32,7 @@ from pillarbox.brokers.publishing import (
 )
 from pillarbox.brokers.registry import make_publisher
 from pillarbox.errors import BrokerUnavailableError, ConfigError, SerializationError
-from pillarbox.events.destination import Exchange
+from pillarbox.events.destination import Destination, Exchange
 from pillarbox.events.event import Event
 from pillarbox.events.ids import EventIds
 from pillarbox.events.message import CORRELATION_ID, PROPERTIES, AmqpProperties, Message
@@ -114,7 +114,7 @@ class _CapturingProducer:
 
     def __init__(self, real_producer: Any) -> None:
         self._real_producer = real_producer
-        self.captured: list[tuple[Event[Any], Exchange]] = []
+        self.captured: list[tuple[Event[Any], Destination]] = []
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._real_producer, name)

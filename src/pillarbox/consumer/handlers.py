@@ -350,7 +350,7 @@ class _SignatureReader:
             )
         if self._kind.asynchronous and not inspect.iscoroutinefunction(routine):
             raise InvalidHandlerError(
-                f"The handler {self._name!r} is not async, but the consumer's engine is. It would block the event loop.",
+                f"The handler {self._name!r} is not async, so it would block the consumer's event loop.",
                 fix="Write `async def`, or give the consumer a synchronous engine.",
             )
 

@@ -189,9 +189,9 @@ class ConsumerLoop:
         incoming, step = forward.job.incoming, forward.step
         try:
             if isinstance(step, MoveToRetryQueue):
-                self._source.put_back(incoming, step.seconds, step.reason, step.attempts)
+                self._source.retry_later(incoming, step.seconds, step.reason, step.attempts)
             else:
-                self._source.set_aside(incoming, step.reason, step.attempts)
+                self._source.dead_letter(incoming, step.reason, step.attempts)
         except PillarboxError as error:
             self._stats.broker_errors += 1
             kind = "retry" if isinstance(step, MoveToRetryQueue) else "dead-letter"

@@ -25,8 +25,8 @@ from pillarbox.events.cloudevents import to_plain
 from pillarbox.events.message import OCCURRED_AT
 from pillarbox.inbox.effects_sql import IN_DOUBT, in_doubt
 from pillarbox.relay.health import Health
-from pillarbox.telemetry.consumers import ConsumerPages
-from pillarbox.telemetry.server import ListenAddress, serving_pages
+from pillarbox.telemetry.metrics import ConsumerCollector
+from pillarbox.telemetry.server import ListenAddress, consumer_routes, serve
 
 # A single worker runs its handlers inside the loop, so these limits are much higher than a relay's.
 NOT_READY_AFTER_SECONDS: Final = 60.0
@@ -191,9 +191,9 @@ def serve_endpoints(address: ListenAddress, runtime: MonitoredRuntime) -> Iterat
         InvalidUrlError: The database URL is invalid (PB-002).
     """
     probe = _DatabaseProbe(runtime)
-    pages = ConsumerPages(runtime.name, runtime.stats.as_dict, probe.health)
-    with serving_pages(address, pages.by_path) as bound_address:
-        runtime.instruments.observe_duration = pages.timed
+    collector = ConsumerCollector(runtime.name, runtime.stats.as_dict, probe.health)
+    with serve(address, consumer_routes(collector)) as bound_address:
+        runtime.instruments.observe_duration = collector.observe_duration
         threading.Thread(target=probe.run, name="pillarbox-inbox-probe", daemon=True).start()
         try:
             yield bound_address

@@ -235,7 +235,7 @@ class EffectCaller:
             self._record_failure(effect, previous.claim, "unknown", previous.error or "crashed or interrupted")
             raise EffectInDoubtError(
                 f"The outcome of the step {effect.step!r} of event {effect.event_id} is unknown.",
-                fix=f"Check with the external service, run `pillarbox effects resolve {effect.id}`, and replay the event.",
+                fix=f"Check the service, run `pillarbox effects resolve {effect.id}`, and replay the event.",
             )
         if isinstance(in_doubt, SameKey):
             return None
@@ -306,7 +306,7 @@ def _check_function(function: object, step: str) -> None:
         problem = "is async, so it would never run" if callable(function) else "is not callable"
         raise ConfigError(
             f"The function of step {step!r} {problem}.",
-            fix="Pass a plain function that takes the key. In an async handler, await asyncio.to_thread(effects.call, …).",
+            fix="Pass a plain function. In an async handler, await asyncio.to_thread(effects.call, …).",
         )
     try:
         signature_of(function).bind("key")

@@ -88,8 +88,7 @@ def find_effect(connection: Connection, effect_id: str) -> EffectRecord | None:
     row = connection.execute(select(*columns, _age(connection)).where(_columns.effect_id == effect_id)).one_or_none()
     if row is None:
         return None
-    state, attempts, claim, answer, refusal, error, age = row
-    return EffectRecord(state, attempts, claim, float(age), answer, refusal, error)
+    return EffectRecord(row.state, row.attempts, row.claim, float(row[-1]), row.answer, row.refusal, row.error)
 
 
 def start_effect(connection: Connection, effect: EffectKey, claim: str) -> EffectRecord | None:

@@ -13,7 +13,7 @@ from pillarbox.errors import ConfigError, ListenError
 from pillarbox.relay.health import Health
 from pillarbox.telemetry import server
 from pillarbox.telemetry.backlog import BacklogReading
-from pillarbox.telemetry.metrics import RelaySnapshot, Snapshot
+from pillarbox.telemetry.metrics import RelaySnapshot
 from pillarbox.telemetry.server import ListenAddress, relay_routes, serve
 
 ANY = ListenAddress("127.0.0.1", 0)

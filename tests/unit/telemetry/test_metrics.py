@@ -19,7 +19,6 @@ from pillarbox.telemetry.metrics import (
     RELAY_COUNTERS,
     RelayCollector,
     RelaySnapshot,
-    Snapshot,
     make_renderer,
     metric_names,
 )
