@@ -8,8 +8,8 @@ MySQL       INSERT, and catch the duplicate key error    one INSERT; on a duplic
 SQLite      INSERT, and catch the duplicate key error    INSERT … ON CONFLICT DO NOTHING RETURNING
 ==========  ===========================================  =========================================================
 
-There is no read before the insert. On MySQL, ``SELECT … FOR UPDATE`` of a missing key gives two sessions the same gap
-lock, and their inserts then deadlock. The row count of an upsert is no help either, because SQLAlchemy enables
+Nothing is read before the insert. On MySQL, ``SELECT … FOR UPDATE`` of a missing key gives two sessions the same gap
+lock, and their inserts then deadlock. The row count of an upsert is also unusable, because SQLAlchemy enables
 CLIENT_FOUND_ROWS.
 """
 

@@ -36,7 +36,7 @@ from pillarbox.brokers.dead_letters import dead_letter_name
 from pillarbox.brokers.publishing import Confirmed, Rejected, Withheld
 from pillarbox.brokers.retries import retry_name
 from pillarbox.events.limits import MAX_HEADERS_BYTES
-from pillarbox.tracing.spans import BATCHES, EVENTS, MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
+from pillarbox.tracing.spans import MAX_BATCH_SPANS, MAX_EVENT_SPANS, SendSpans
 from pillarbox_lab.conformance.publisher_world import message
 from tests.acceptance.events import Shop
 
