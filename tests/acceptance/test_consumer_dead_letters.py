@@ -92,7 +92,7 @@ def test_a_replayed_dead_letter_is_applied_once_by_the_consumer_that_gave_it_up_
         assert healthy.stats.received == 4
     nothing = inline.run("dead-letters", "replay", bad, *names)
     assert (nothing.code, nothing.out) == (1, "No dead letter matches.\n")
-    nothing.says(f"no dead letters: {bad}")
+    nothing.says(f"not a dead letter: {bad}")
 
 
 _KILLED = """

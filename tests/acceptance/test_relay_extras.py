@@ -43,7 +43,7 @@ def test_a_relay_that_listens_is_woken_long_before_it_would_have_polled(
 def test_listening_to_a_database_that_cannot_tell_is_refused(cli: Cli, shop: Shop) -> None:
     ended = cli.run("relay", "--listen", env=shop.env)
     assert ended.code == 3
-    ended.says("PB-001", "Only PostgreSQL can be listened to, not sqlite")
+    ended.says("PB-001", "Only PostgreSQL supports `relay.listen`, but the database is sqlite")
 
 
 def test_a_relay_prunes_by_the_way_and_counts_it(cli: Cli, shop: Shop) -> None:

@@ -138,7 +138,7 @@ def test_draining_several_ends_with_what_is_left_of_all(cli: Cli, tmp_path: Path
         ('[outboxes.shop]\nbroker = "embedded:///x"', "outboxes.shop.database"),
         ('[outboxes.shop]\ndatabse = "sqlite:///x"', "Did you mean"),
         ('[outboxes."Big Shop"]\ndatabase = "sqlite:///x"', "outboxes"),
-        ('[outboxes]\nshop = "sqlite:///x"', "Write [outboxes.shop]"),
+        ('[outboxes]\nshop = "sqlite:///x"', "below a line [outboxes.shop]"),
         ('[outboxes.shop]\ndatabase = "sqlite:///x"', "No broker is given"),
         ('[outboxes.shop]\ndatabase = "nonsense"\nbroker = "embedded:///x"', "PB-002"),
     ],

@@ -90,7 +90,7 @@ def test_the_same_tables_twice_are_refused(cli: Cli, tmp_path: Path) -> None:
     (one,) = two_of(f"sqlite:///{tmp_path / 'both.db'}", tmp_path, "one")
     refused = cli.run(*served(cli, one=one, two=Shop(one.database, "embedded:///other.log", one.table_prefix)))
     assert refused.code == 3
-    refused.says("PB-001", "one and two are the same tables", "table_prefix")
+    refused.says("PB-001", "one and two use the same tables", "table_prefix")
 
 
 def test_a_prefix_that_cannot_be_is_refused_at_the_start(inline: Inline, shop: Shop) -> None:
@@ -137,8 +137,8 @@ def test_each_command_works_on_the_outbox_that_is_named(inline: Inline, tmp_path
             "no outbox 'three' in the settings. fix: Choose one with --outbox:",
         ),
         (("relay", "--outbox", "three"), 3, "Choose one with --outbox: one, two"),
-        (("prune", "--outbox", "one", "--database", "sqlite:///x.db"), 2, "not together with --database or --table"),
-        (("relay", "--outbox", "one", "--table-prefix", "x_"), 2, "not together with --database or --table"),
+        (("prune", "--outbox", "one", "--database", "sqlite:///x.db"), 2, "cannot be used with --database or --table"),
+        (("relay", "--outbox", "one", "--table-prefix", "x_"), 2, "cannot be used with --database or --table"),
     ],
 )
 def test_what_names_no_outbox_is_refused_with_the_names(

@@ -37,7 +37,7 @@ def test_at_the_deadline_it_leaves_with_1(hanging: subprocess.Popen[str]) -> Non
     _, said = hanging.communicate(timeout=10)
     assert hanging.returncode == 1
     assert "SIGTERM: finishing the work in flight, for at most 0.3 s" in said
-    assert "not finished after 0.3 s: exiting; what is in flight comes again" in said
+    assert "not finished after 0.3 s: exiting; events in flight will be published again" in said
 
 
 @pytest.mark.parametrize("hanging", [60], indirect=True)
