@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Mapped, mapped_column
 
 from pillarbox import Event, Pillarbox, Received, event_type
-from pillarbox.litestar import PillarboxPlugin
 
 
 class Item(BigIntBase):
@@ -46,7 +45,7 @@ async def create(name: FromQuery[str], db_session: NamedDependency[AsyncSession]
     return {"id": item.id}
 
 
-app = Litestar([create], plugins=[SQLAlchemyPlugin(alchemy), PillarboxPlugin(pillarbox)])
+app = Litestar([create], plugins=[SQLAlchemyPlugin(alchemy), pillarbox.litestar_plugin()])
 search = pillarbox.consumer("search", sources=["items"])
 
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict
 from datetime import datetime
-from typing import Any, Final, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from sqlalchemy import URL, Engine, MetaData, make_url
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
@@ -29,6 +29,9 @@ from pillarbox.outbox import AsyncOutbox, Queued
 from pillarbox.outbox.drafts import Routes
 from pillarbox.relay import Relay, RelaySettings
 from pillarbox.relay_factory import publisher_for, relay_for
+
+if TYPE_CHECKING:
+    from pillarbox.litestar import PillarboxPlugin
 
 log = get_logger("pillarbox.application")
 
@@ -298,6 +301,19 @@ class Pillarbox:
                 yield state
 
         app.router.lifespan_context = combined_lifespan
+
+    def litestar_plugin(self) -> PillarboxPlugin:
+        """Create a Litestar plugin that runs :meth:`lifespan` and provides this object as the dependency ``pillarbox``.
+
+        Returns:
+            A plugin for ``Litestar(plugins=[pillarbox.litestar_plugin()])``.
+
+        Raises:
+            MissingDependencyError: Litestar is not installed (PB-003).
+        """
+        from pillarbox.litestar import PillarboxPlugin
+
+        return PillarboxPlugin(self)
 
     @contextmanager
     def running(self, app: Any = None) -> Iterator[None]:

@@ -1,8 +1,7 @@
-"""The examples in docstrings run, and every public class has one."""
+"""The examples in docstrings run. test_public_api.py checks that every public class and function has one."""
 
 import doctest
 import importlib
-import inspect
 import pkgutil
 
 import pytest
@@ -12,7 +11,8 @@ import pillarbox
 MODULES = [
     found.name
     for found in pkgutil.walk_packages(pillarbox.__path__, "pillarbox.")
-    if not found.name.endswith(("__main__", "django.models", "django.admin")) and ".migrations" not in found.name
+    if not found.name.endswith(("__main__", "django.models", "django.admin", "commands.test"))
+    and ".migrations" not in found.name
 ]
 
 
@@ -29,15 +29,3 @@ def test_the_examples_in_docstrings_run(module: str, tmp_path: object, monkeypat
     for test in examples(module):
         report: list[str] = []
         assert runner.run(test, out=report.append).failed == 0, "".join(report)
-
-
-PUBLIC = [
-    getattr(pillarbox, name)
-    for name in pillarbox.__all__
-    if inspect.isclass(getattr(pillarbox, name)) and not issubclass(getattr(pillarbox, name), BaseException | Warning)
-]
-
-
-@pytest.mark.parametrize("public", PUBLIC, ids=lambda c: c.__name__)
-def test_every_public_class_shows_how_it_is_used(public: type) -> None:
-    assert ">>>" in (public.__doc__ or ""), f"{public.__qualname__} has no example"

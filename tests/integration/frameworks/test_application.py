@@ -130,14 +130,12 @@ def test_litestars_plugin_runs_the_relay_and_gives_handlers_the_object(sqlite_ur
     from litestar import Litestar, get, testing
     from litestar.di import NamedDependency
 
-    from pillarbox.litestar import PillarboxPlugin
-
     @get()
     async def runs(pillarbox: NamedDependency[Pillarbox]) -> bool:
         return pillarbox.relay is not None
 
     pillarbox = Pillarbox(installed(sqlite_url), broker="memory:", run_relay=True)
-    with testing.TestClient(Litestar([runs], plugins=[PillarboxPlugin(pillarbox)], logging_config=None)) as client:
+    with testing.TestClient(Litestar([runs], plugins=[pillarbox.litestar_plugin()], logging_config=None)) as client:
         assert client.get("/").json() is True
     assert pillarbox.relay is None
 
