@@ -1,30 +1,34 @@
-"""The alarm service's relay, with a switch that makes it publish everything twice. An honest one: `pillarbox relay`."""
+"""The alarm service's relay, with a switch that makes it publish everything twice."""
 
 import signal
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
+from typing import Any
 
-from pillarbox import relay_for
-from pillarbox.brokers.kafka.publisher import KafkaPublisher
-from pillarbox.brokers.publishing import InFlightBatch
-from pillarbox.events.message import Message
+from pillarbox import Pillarbox, relay_for
+from pillarbox.brokers import Message, Outcome
 
 from .. import settings
 from . import world
 
 
-class Liar(KafkaPublisher):
-    """Does on request what a relay does by accident, when it dies between publishing and settling."""
+def duplicate_on_request(publisher: Any) -> None:
+    """Make a publisher do on request what a relay does by accident when it crashes between publishing and settling."""
+    begin_batch = publisher.begin
 
-    def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
+    def begin(messages: Sequence[Message], unordered: Collection[int] = ()) -> Callable[[float], list[Outcome] | None]:
         with closing(world.connect()) as controls:
             (twice,) = controls.execute("SELECT twice FROM controls").fetchone()
-        wait = super().begin([*messages, *messages] if twice else messages, unordered)
+        wait = begin_batch([*messages, *messages] if twice else messages, unordered)
         return lambda seconds: None if (outcomes := wait(seconds)) is None else outcomes[: len(messages)]
+
+    publisher.begin = begin
 
 
 if __name__ == "__main__":
-    publisher = Liar.from_url(settings.kafka(), deadline=settings.RELAY.broker_deadline)
-    relay = relay_for(settings.engine(), publisher, settings.RELAY)
+    engine = settings.engine()
+    publisher = Pillarbox(engine, broker=settings.kafka(), relay_settings=settings.RELAY).publisher()
+    duplicate_on_request(publisher)
+    relay = relay_for(engine, publisher, settings.RELAY)
     signal.signal(signal.SIGTERM, lambda *_: relay.stop())
     relay.run()
