@@ -387,7 +387,7 @@ inbox_resolution = Table(
     Column("resolved_at", _TIMESTAMP, nullable=False),
     Column("resolved_by", _text(255), nullable=False),
     Column("reason", _LONG_TEXT, nullable=False),
-    Column("was", _ascii(9), nullable=False),  # The effect's state before it was resolved.
+    Column("previous_state", _ascii(9), nullable=False),
     Column("verdict", _ascii(9), nullable=False),  # "done", "not_done" or "refused"
     Column("error", _LONG_TEXT, nullable=True),
     Index("inbox_resolution_effect", "effect_id"),

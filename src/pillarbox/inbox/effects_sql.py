@@ -217,12 +217,12 @@ class Effect(NamedTuple):
 
 
 class Resolution(NamedTuple):
-    """An operator's decision about an effect. ``was`` is the effect's previous state."""
+    """An operator's decision about an effect."""
 
     resolved_at: datetime
     resolved_by: str
     reason: str
-    was: str
+    previous_state: str
     verdict: str
 
 
@@ -290,7 +290,13 @@ def resolve(
     )
     if not result.rowcount:
         return False
-    decision = {"resolved_by": by, "reason": reason, "was": expected_state, "verdict": verdict, "error": error}
+    decision = {
+        "resolved_by": by,
+        "reason": reason,
+        "previous_state": expected_state,
+        "verdict": verdict,
+        "error": error,
+    }
     connection.execute(insert(inbox_resolution).values(effect_id=effect_id, resolved_at=now, **decision))
     return True
 

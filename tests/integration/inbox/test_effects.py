@@ -326,7 +326,7 @@ def test_a_person_sees_what_is_in_doubt_and_every_verdict_is_kept(engine: Engine
         with pytest.raises(EffectNotFoundError, match="not in doubt but done"):
             resolve(connection, effect_id, Decision("refused", "carl", "no"))
         found = details(connection, effect_id)
-    assert [(one.resolved_by, one.was, one.verdict) for one in found.resolutions] == [
+    assert [(one.resolved_by, one.previous_state, one.verdict) for one in found.resolutions] == [
         ("anna", "unknown", "not_done"),
         ("bert", "unknown", "done"),
     ]

@@ -116,5 +116,7 @@ def _render_details(record: EffectDetails) -> object:
     )
     if not record.resolutions:
         return fields
-    rows = [(row.resolved_at, row.resolved_by, row.reason, row.was, row.verdict) for row in record.resolutions]
+    rows = [
+        (row.resolved_at, row.resolved_by, row.reason, row.previous_state, row.verdict) for row in record.resolutions
+    ]
     return [fields, "", table(("resolved at", "by", "reason", "previous state", "verdict"), rows)]
