@@ -53,8 +53,7 @@ def configure(broker: dramatiq.Broker, sessions: SessionFactory | None = None, *
         sessions: The sessionmaker for ``@once``. If this is omitted, each ``@once`` needs its own.
         outbox: The outbox for ``send``. Defaults to ``Outbox()``.
 
-    Example::
-
+    Example:
         broker = RedisBroker(url="redis://redis")
         dramatiq.set_broker(broker)
         configure(broker, sessionmaker(engine))
@@ -94,8 +93,7 @@ def send(session: Target | AsyncTarget, actor: Sendable, /, *args: Any, **kwargs
         InvalidConsumerError: ``configure()`` has not been called (PB-041).
         PillarboxError: The other errors of ``Outbox.add()``.
 
-    Example::
-
+    Example:
         with Session(engine) as session, session.begin():
             session.add(order)
             send(session, send_receipt, order.id)
@@ -157,8 +155,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
     Raises:
         InvalidHandlerError: The decorated object is not a plain function (PB-040).
 
-    Example::
-
+    Example:
         @dramatiq.actor
         @once("billing")
         def create_invoice(order_id: int, session: Session) -> None:
@@ -230,7 +227,11 @@ class DramatiqPublisher:
         """Do nothing, because the broker connects on first use."""
 
     def identity(self) -> BrokerIdentity:
-        """Identify a Redis broker by its address and database, and any other broker only by its type."""
+        """Identify a Redis broker by its address and database, and any other broker only by its type.
+
+        Returns:
+            The identity that the relay compares with the one recorded in the outbox.
+        """
         pool = getattr(getattr(self._broker, "client", None), "connection_pool", None)
         options = getattr(pool, "connection_kwargs", {})
         if "host" not in options:
@@ -242,7 +243,15 @@ class DramatiqPublisher:
         """Do nothing, because the application owns the broker."""
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Enqueue the messages one at a time, and return an outcome for each."""
+        """Enqueue the messages one at a time, and return an outcome for each.
+
+        Args:
+            messages: The messages, in the order in which to publish them.
+            unordered: The indexes of the messages that do not have to wait for others with the same key.
+
+        Returns:
+            One outcome for each message, in the same order.
+        """
         return publish_one_by_one(messages, unordered, self._enqueue, _BATCH_TIMEOUT_SECONDS)
 
     def _enqueue(self, message: Message) -> Outcome:

@@ -118,8 +118,7 @@ class BrokerOutbox:
         Raises:
             PillarboxError: The same errors as ``Outbox.add()``.
 
-        Example::
-
+        Example:
             async with sessions.begin() as session:
                 session.add(order)
                 await outbox.publish(OrderPlaced(id=order.id), "orders", session=session, key=str(order.id))
@@ -197,8 +196,7 @@ def once(
         InvalidHandlerError: The function would get no session, or two sessions (PB-040).
         InvalidConsumerError: Raised when the broker starts, if the subscriber uses ``AckPolicy.ACK_FIRST`` (PB-041).
 
-    Example::
-
+    Example:
         @broker.subscriber("orders", ack_policy=AckPolicy.NACK_ON_ERROR)
         @once("stock", async_sessionmaker(engine))
         async def reserve(order: OrderPlaced, session: AsyncSession) -> None:

@@ -50,7 +50,13 @@ class IncomingMessage(NamedTuple):
 
 
 class Source(Protocol):
-    """A subscription to topics or queues of one broker. It is used by a single thread."""
+    """A subscription to topics or queues of one broker. It is used by a single thread.
+
+    Example:
+        source = broker.source("stock", ["orders"])
+        source.open()
+        messages = source.poll(timeout=1.0, limit=100)
+    """
 
     def open(self) -> None:
         """Connect and subscribe.
@@ -136,6 +142,9 @@ class StoredRecord(NamedTuple):
         partition: The partition number. 0 on brokers without partitions.
         offset: The offset or sequence number.
         at: The record's Unix timestamp. None if the broker does not store timestamps.
+
+    Example:
+        record = StoredRecord(headers["id"], partition=0, offset=sequence, at=None)
     """
 
     event_id: str
@@ -149,6 +158,10 @@ class TopicReader(Protocol):
 
     It is used by a single thread. Every call has a timeout, and may raise ``BrokerUnavailableError`` (PB-005),
     ``AccessDeniedError`` (PB-008) or ``SourceMissingError`` (PB-042). A broker without partitions uses partition 0.
+
+    Example:
+        topic = reader.topic_of(Topic("orders"))
+        record_count = sum(len(offsets) for offsets in reader.offsets(topic).values())
     """
 
     def topic_of(self, destination: Destination) -> str:

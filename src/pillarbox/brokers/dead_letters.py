@@ -127,6 +127,9 @@ class DeadLetterMessage(NamedTuple):
         headers: The original headers, and the headers that describe the failure.
         size: The size of the body, in bytes.
         handle: An opaque value that the :class:`DeadLetterQueue` uses to replay and remove the message.
+
+    Example:
+        event_ids = [message.event_id for message in queue.messages()]
     """
 
     location: str
@@ -173,6 +176,10 @@ class ReplayRequest(NamedTuple):
         by: The operator who requested the replay.
         reason: The operator's explanation.
         at: The time of the request.
+
+    Example:
+        request = ReplayRequest(by="ana", reason="The handler is fixed.", at=datetime.now(UTC))
+        queue.send(message, request)
     """
 
     by: str
@@ -181,7 +188,13 @@ class ReplayRequest(NamedTuple):
 
 
 class DeadLetterQueue(Protocol):
-    """The dead letters of one consumer and one source. It is used by a single thread, and every call has a timeout."""
+    """The dead letters of one consumer and one source. It is used by a single thread, and every call has a timeout.
+
+    Example:
+        queue.open()
+        for message in queue.messages():
+            print(message.location, message.event_id)
+    """
 
     def open(self) -> None:
         """Connect to the broker.

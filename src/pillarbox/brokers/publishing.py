@@ -16,6 +16,10 @@ class Confirmed(NamedTuple):
     Attributes:
         partition: The partition that stores the message. None on brokers without partitions, such as RabbitMQ and NATS.
         offset: The message's offset or sequence number. None on brokers without offsets, such as RabbitMQ.
+
+    Example:
+        if response.is_success:
+            return Confirmed()
     """
 
     partition: int | None = None
@@ -31,6 +35,10 @@ class Rejected(NamedTuple):
         destination_wide: Every message for this destination would be rejected, for example because the topic is missing
             or the user may not write to it. Publishing resumes automatically once the broker is fixed.
         route_wide: Like ``destination_wide``, but only for this routing key, for example because no queue is bound.
+
+    Example:
+        if response.status_code == 413:
+            return Rejected("The payload is too large.", permanent=True)
     """
 
     reason: str
@@ -45,6 +53,10 @@ class Unavailable(NamedTuple):
     Attributes:
         reason: The error message to show to operators.
         broker_reachable: Only this destination is unavailable, so the relay continues to publish to others.
+
+    Example:
+        if response.status_code == 503:
+            return Unavailable("HTTP 503", broker_reachable=True)
     """
 
     reason: str
@@ -59,6 +71,12 @@ class Unknown(NamedTuple):
         destination_healthy: False if the destination has an outage (no leader, too few replicas, lost connection). In
             that case the failure does not count as an attempt.
         broker_reachable: The outage affects only this destination.
+
+    Example:
+        try:
+            response = client.post(url, content=message.payload)
+        except httpx.ReadTimeout as error:
+            return Unknown(repr(error), destination_healthy=False)
     """
 
     reason: str
@@ -74,6 +92,10 @@ class Withheld(NamedTuple):
 
     Attributes:
         reason: The explanation to show to operators.
+
+    Example:
+        if message.key in failed_keys:
+            outcomes.append(Withheld("An earlier message with this key was not confirmed."))
     """
 
     reason: str
@@ -140,6 +162,10 @@ class Publisher(Protocol):
 
     Attributes:
         capabilities: The features of this publisher.
+
+    Example:
+        with closing(open_publisher("kafka://localhost:9092")) as publisher:
+            outcomes = publisher.publish(messages)
     """
 
     capabilities: PublisherCapabilities
@@ -181,7 +207,13 @@ class Publisher(Protocol):
 
 @runtime_checkable
 class PipelinedPublisher(Protocol):
-    """A :class:`Publisher` that can start sending a batch while the previous batch is still in flight."""
+    """A :class:`Publisher` that can start sending a batch while the previous batch is still in flight.
+
+    Example:
+        wait_for_first = publisher.begin(first_batch)
+        wait_for_second = publisher.begin(second_batch)
+        first_outcomes = wait_for_first(20.0)
+    """
 
     def begin(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> InFlightBatch:
         """Start publishing a batch without waiting for its outcomes.
@@ -205,6 +237,11 @@ class IdentifiablePublisher(Protocol):
     """A :class:`Publisher` that can identify its broker, so that a relay can detect that it is using the wrong one.
 
     Other publishers are compared only by ``capabilities.scheme``.
+
+    Example:
+        class WebhookPublisher:
+            def identity(self) -> BrokerIdentity:
+                return BrokerIdentity("webhook", ("hooks.example.com:443",))
     """
 
     def identity(self) -> BrokerIdentity:

@@ -81,6 +81,10 @@ class Broker(Protocol):
     """An object that creates sources. Pass it as ``Consumer(broker=...)`` instead of a URL.
 
     ``pillarbox.testing.MemoryBroker`` is an example.
+
+    Example:
+        broker = MemoryBroker()
+        consumer = Consumer("stock", database=engine, broker=broker, sources=["orders"])
     """
 
     def source(self, consumer: str, sources: Sequence[str]) -> Source:

@@ -181,7 +181,11 @@ class CeleryPublisher:
             self._connect()
 
     def identity(self) -> BrokerIdentity:
-        """Identify the broker by its address. Celery reports no cluster ID, so a new address counts as a new broker."""
+        """Identify the broker by its address. Celery reports no cluster ID, so a new address counts as a new broker.
+
+        Returns:
+            The identity that the relay compares with the one recorded in the outbox.
+        """
         return self._identity
 
     @cached_property
@@ -203,7 +207,15 @@ class CeleryPublisher:
             self._event_publisher.close()
 
     def publish(self, messages: Sequence[Message], unordered: Collection[int] = ()) -> list[Outcome]:
-        """Publish a batch, one task at a time. A task is confirmed if the transport accepts it without an error."""
+        """Publish a batch, one task at a time. A task is confirmed if the transport accepts it without an error.
+
+        Args:
+            messages: The messages, in the order in which to publish them.
+            unordered: The indexes of the messages that do not have to wait for others with the same key.
+
+        Returns:
+            One outcome for each message, in the same order.
+        """
         if self._event_publisher is None:
             return self._publish_tasks(messages, unordered)
         outcomes: dict[int, Outcome] = {}

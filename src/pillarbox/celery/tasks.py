@@ -58,8 +58,7 @@ def configure(app: Celery, sessions: SessionFactory | None = None, *, outbox: Ou
         sessions: The sessionmaker for ``@once``. If this is omitted, each ``@once`` needs its own.
         outbox: The outbox for ``delay``. Defaults to ``Outbox()``.
 
-    Example::
-
+    Example:
         app = Celery("shop", broker="redis://redis")
         app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
         configure(app, sessionmaker(engine))
@@ -102,8 +101,7 @@ def delay(session: Target | AsyncTarget, task: Task | Signature, /, *args: Any, 
         ConfigError: The task's class overrides ``apply_async``, or the application uses task protocol 1 (PB-001).
         PillarboxError: The other errors of ``Outbox.add()``.
 
-    Example::
-
+    Example:
         with Session(engine) as session, session.begin():
             session.add(order)
             delay(session, send_receipt, order.id)
@@ -203,8 +201,7 @@ def once(consumer: str, sessions: SessionFactory | None = None) -> Callable[[Fun
     Raises:
         InvalidHandlerError: The decorated object is not a plain function (PB-040).
 
-    Example::
-
+    Example:
         @app.task
         @once("billing")
         def create_invoice(order_id: int, session: Session) -> None:

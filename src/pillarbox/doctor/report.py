@@ -36,6 +36,9 @@ class Evidence:
         verdict: How the check rates this observation.
         text: A description of the observation.
         fix: Commands or SQL statements, one per line, that fix the problem or allow the check to run. May be empty.
+
+    Example:
+        fixes = [evidence.fix for evidence in result.evidence if evidence.fix]
     """
 
     verdict: Verdict
@@ -53,6 +56,10 @@ class Result:
         why: A sentence that explains why the property matters.
         verdict: The worst verdict among the evidence.
         evidence: The observations, worst first.
+
+    Example:
+        for result in report.results:
+            print(result.name, result.verdict)
     """
 
     name: str
@@ -69,6 +76,10 @@ class Skipped:
     Attributes:
         name: The name of the check.
         reason: Why the check does not apply.
+
+    Example:
+        for skipped in report.skipped:
+            print(skipped.name, skipped.reason)
     """
 
     name: str
@@ -87,6 +98,10 @@ class Report:
         errors: Errors that prevented checks from finishing, such as an unavailable server, a locked table or a
             timeout. If there are any, the report is incomplete.
         seconds: How long the checks took.
+
+    Example:
+        report = examine(config)
+        assert not report.errors, "Some checks could not finish."
     """
 
     database: str

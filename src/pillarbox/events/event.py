@@ -183,7 +183,7 @@ def _encode_headers(headers: Mapping[str, str] | None) -> str | None:
             raise InvalidEventError(
                 f"The header {name!r} is reserved for Pillarbox.", fix="Choose another header name."
             )
-        check_name(f"header {name!r}", value, empty=True, most=MAX_HEADERS_BYTES)
+        check_name(f"header {name!r}", value, empty=True, max_length=MAX_HEADERS_BYTES)
     text = json.dumps(dict(headers), ensure_ascii=False, separators=(",", ":"))
     if len(text.encode()) > MAX_HEADERS_BYTES:
         raise InvalidEventError(

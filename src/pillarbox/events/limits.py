@@ -20,7 +20,7 @@ DEFAULT_MAX_PAYLOAD_BYTES = 1_000_000
 """Leaves room for headers within the 1,048,588 bytes that a Kafka broker accepts by default."""
 
 
-def check_name(field: str, value: object, *, empty: bool = False, most: int = MAX_NAME) -> str:
+def check_name(field: str, value: object, *, empty: bool = False, max_length: int = MAX_NAME) -> str:
     """Return ``value`` if every supported database and broker accepts it, or raise InvalidEventError (PB-010).
 
     ``field`` names the value in the error message. ``empty`` allows an empty string.
@@ -31,9 +31,9 @@ def check_name(field: str, value: object, *, empty: bool = False, most: int = MA
         )
     if not value and not empty:
         raise InvalidEventError(f"The {field} is empty.", fix=f"Pass a non-empty {field}.")
-    if len(value) > most:
+    if len(value) > max_length:
         raise InvalidEventError(
-            f"The {field} has {len(value)} characters, the limit is {most}: {value[:40]!r}…",
+            f"The {field} has {len(value)} characters, the limit is {max_length}: {value[:40]!r}…",
             fix=f"Shorten the {field}.",
         )
     if "\0" in value:

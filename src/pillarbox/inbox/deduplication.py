@@ -65,7 +65,7 @@ class Inbox:
     """
 
     def __init__(self, consumer: str, bind: Engine | AsyncEngine | None = None) -> None:
-        self.consumer = check_name("consumer name", consumer, most=MAX_CONSUMER_NAME_LENGTH)
+        self.consumer = check_name("consumer name", consumer, max_length=MAX_CONSUMER_NAME_LENGTH)
         self._bind = sync_engine(bind)
         track_multi_engine_sessions()
 
@@ -116,7 +116,7 @@ class Inbox:
             if inbox.once_by_key(session, f"invoice-{invoice.year}-{invoice.number}"):
                 session.add(Booking(invoice))
         """
-        key = check_name("business key", key, most=MAX_EVENT_ID - len(BUSINESS_KEY_PREFIX))
+        key = check_name("business key", key, max_length=MAX_EVENT_ID - len(BUSINESS_KEY_PREFIX))
         return insert_record(self._connection(session), self.consumer, BUSINESS_KEY_PREFIX + key)
 
     def once_each(self, session: Target, event_ids: Iterable[AnyId]) -> list[AnyId]:
@@ -266,4 +266,4 @@ def _check_event_id(event_id: object) -> str:
             f"The event ID {event_id!r} starts with a character that is reserved for business keys.",
             fix="Use once_by_key(session, key) for a key, and printable characters for an ID.",
         )
-    return check_name("event id", event_id, most=MAX_EVENT_ID)
+    return check_name("event id", event_id, max_length=MAX_EVENT_ID)

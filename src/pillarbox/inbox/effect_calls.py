@@ -89,8 +89,8 @@ def idempotency_key(consumer: str, event_id: str, step: str) -> str:
 def make_effect_key(consumer: str, event: EventOrId, step: str, *, internal: bool = False) -> EffectKey:
     """Return the key of a step. Raise InvalidEventError (PB-010) if the event ID or the step's name is invalid."""
     event_id = event if isinstance(event, str) else str(event if isinstance(event, UUID) else event.id)
-    check_name("event id", event_id, most=MAX_NAME_LENGTH)
-    check_name("step", step, most=MAX_NAME_LENGTH if internal else MAX_STEP_LENGTH)
+    check_name("event id", event_id, max_length=MAX_NAME_LENGTH)
+    check_name("step", step, max_length=MAX_NAME_LENGTH if internal else MAX_STEP_LENGTH)
     if step.startswith(INTERNAL_PREFIX) and not internal:
         raise InvalidEventError(
             f"The step name {step!r} starts with a colon, which is reserved.", fix="Use a name such as 'charge'."
@@ -124,8 +124,7 @@ class Lookup:
     Raises:
         ConfigError: ``find`` is not callable, or ``wait`` is not between 0 and 86,400 (PB-001).
 
-    Example::
-
+    Example:
         find_charge = Lookup(lambda key: bank.find_charge(order_id), wait=30)
         effects.call(event, "charge", charge, in_doubt=find_charge)
     """
@@ -155,7 +154,7 @@ class EffectCaller:
     """Makes the external calls of one consumer and records them, each change in a separate transaction."""
 
     def __init__(self, consumer: str, database: Database) -> None:
-        self.consumer = check_name("consumer name", consumer, most=MAX_NAME_LENGTH)
+        self.consumer = check_name("consumer name", consumer, max_length=MAX_NAME_LENGTH)
         engine = database if isinstance(database, Engine) else relay_engine(database)
         engine = engine.execution_options(schema_translate_map=None)  # as for all other Pillarbox tables
         self._single_writer = not dialect_of(engine).has_row_locks

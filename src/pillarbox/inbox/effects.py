@@ -103,8 +103,7 @@ class Effects:
             ConfigError: ``function`` or ``in_doubt`` is invalid (PB-001). Nothing was called.
             DatabaseUnavailableError: The record could not be written (PB-004).
 
-        Example::
-
+        Example:
             @consumer.on(OrderPlaced)
             def pay(event: Received[OrderPlaced], session: Session) -> None:
                 total = event.payload.total
@@ -123,8 +122,7 @@ class Effects:
         Returns:
             A ``Steps`` context manager.
 
-        Example::
-
+        Example:
             with effects.steps(event) as steps:
                 steps.call("charge", charge, undo=refund)
                 steps.call("ship", book_carrier)
@@ -156,8 +154,11 @@ class Steps:
     Other exceptions undo nothing: the event is retried, and completed steps return their stored results. A step in
     doubt also undoes nothing until it has been resolved.
 
-    Example::
+    Args:
+        caller: Makes and records the calls. ``Effects.steps()`` passes it.
+        event: The event that the steps belong to.
 
+    Example:
         try:
             with effects.steps(event) as steps:
                 steps.call("charge", charge, undo=lambda key, receipt: bank.refund(receipt["id"], key))
@@ -209,8 +210,7 @@ class Steps:
             EffectRefusedError: This step was refused, or the sequence was aborted in an earlier delivery (PB-046).
             PillarboxError: The other errors of ``Effects.call()``.
 
-        Example::
-
+        Example:
             steps.call("charge", charge, undo=lambda key, receipt: bank.refund(receipt["id"], key))
         """
         effect = make_effect_key(self._caller.consumer, self._event, step)
