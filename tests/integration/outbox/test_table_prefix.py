@@ -133,9 +133,13 @@ def test_the_printed_ddl_makes_the_same_tables(empty: Engine, database_url: str)
     put(empty, SHOP, "a")
 
 
+@pytest.mark.parametrize("database_name", ["sqlite", "postgres", "mysql"], indirect=True)
 def test_migrating_one_outbox_leaves_the_other_alone(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    empty: Engine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    engine = empty  # The shared outboxes must stay at the first revision.
+    for prefix in ("shop_", "billing_"):
+        install(engine, ["outbox"], table_prefix=prefix)
     ours, theirs = put(engine, SHOP, "a", "b"), put(engine, BILLING, "c")
     add_second_revision(monkeypatch, tmp_path)
     assert install(engine, ["outbox"], table_prefix="shop_") == ["Migrated the outbox from revision 1 to 2."]
