@@ -17,8 +17,8 @@ from bench.processes.child import started
 from bench.servers import BROKERS, DATABASES, fresh_broker, fresh_database, installed, servers_of, tell
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops import replay
-from pillarbox.ops.sql.dead import DeadFilter
+from pillarbox.ops import dead_letters
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
 
 def add_parser(commands: Any) -> None:
@@ -89,8 +89,8 @@ def _replay(url: str) -> None:
     engine = relay_engine(url)
     try:
         tables = Transactions(engine)
-        letters = tables.read(lambda connection: replay.count(connection, DeadFilter()))
-        if sum(replay.replay(tables, letters, by="bench", reason="measuring")) != 1:
+        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, RelayDeadLetterFilter()))
+        if sum(dead_letters.replay(tables, letters, by="bench", reason="measuring")) != 1:
             raise RuntimeError("there was not one dead letter")
     finally:
         engine.dispose()

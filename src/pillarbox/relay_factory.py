@@ -69,11 +69,11 @@ def open_tables(config: Config) -> Iterator[Transactions]:
 @contextmanager
 def open_monitor(config: Config, inboxes: Sequence[Database] = ()) -> Iterator[Monitor]:
     """A monitor of the configured outbox. Nothing is connected yet. ``inboxes``: further databases of consumers."""
-    from pillarbox.ops.status import QUICK, Monitor
+    from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor
 
     refuse_missing_file(url_of(database_of(config)))
-    with open_engine(config, pool_size=2, timeouts=QUICK) as engine, ExitStack() as stack:
-        others = [relay_engine(one, pool_size=1, timeouts=QUICK) for one in inboxes]
+    with open_engine(config, pool_size=2, timeouts=MONITOR_TIMEOUTS) as engine, ExitStack() as stack:
+        others = [relay_engine(one, pool_size=1, timeouts=MONITOR_TIMEOUTS) for one in inboxes]
         for one in others:
             stack.callback(one.dispose)
             refuse_missing_file(one.url)

@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 
 from pillarbox import Inbox
 from pillarbox.config import Config
-from pillarbox.ops import windows
-from pillarbox.ops.open_systems import open_places
 from pillarbox.ops.reconcile import Scope, reconcile
-from pillarbox.ops.sql import marks
+from pillarbox.ops.sql import events
+from pillarbox.ops.sql import inbox as inbox_sql
+from pillarbox.ops_factory import open_systems
 from tests.acceptance.events import Shop
 from tests.acceptance.planted import KAFKA, PAIRS, QUERIES, RABBITMQ, World
 from tests.acceptance.processes import COMMAND, Cli, environment
@@ -68,19 +68,19 @@ def test_they_are_found_among_a_million_in_little_memory_and_across_a_kill(world
 def test_a_run_that_is_ended_after_every_batch_comes_to_the_same_end(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(windows, "FIRST", 10)
-    monkeypatch.setattr(marks, "STRETCH", 10)
+    monkeypatch.setattr(events, "FIRST_WINDOW_SIZE", 10)
+    monkeypatch.setattr(inbox_sql, "SCAN_SIZE", 10)
     world.plant(20)
 
     def interrupt(rows: int) -> None:
         raise KeyboardInterrupt
 
-    with open_places({"outbox": Config(database=world.shop.database, broker=world.shop.broker)}) as places:
+    with open_systems({"outbox": Config(database=world.shop.database, broker=world.shop.broker)}) as places:
         run = partial(reconcile, places, Scope(grace=0), world.inline.folder / "found")
         whole, resumed, ended = run(), None, 0
         while resumed is None:
             try:
-                resumed = run(resume=ended > 0, told=interrupt)
+                resumed = run(resume=ended > 0, on_progress=interrupt)
             except KeyboardInterrupt:
                 ended += 1
     assert ended > 8
@@ -112,7 +112,7 @@ def test_pruned_events_marks_by_key_and_events_of_another_outbox_are_no_ghosts(w
         f'[outboxes.billing]\ndatabase = "{other.database}"\ntable_prefix = "billing_"\n'
     )
     done = world.run("reconcile", "--outbox", "shop", "--json")
-    assert (done.code, done.json["excused"]) == (0, {"maybe_pruned": 5, "in_flight": 1})
+    assert (done.code, done.json["benign"]) == (0, {"maybe_pruned": 5, "in_flight": 1})
 
 
 def test_a_consumer_is_to_apply_the_types_that_it_knows_and_has_time_for_it(world: World) -> None:
@@ -122,7 +122,7 @@ def test_a_consumer_is_to_apply_the_types_that_it_knows_and_has_time_for_it(worl
     world.order(1)
     world.shop.place(4, event_type="order.viewed")
     world.relay()
-    assert world.run("reconcile", "--json").json["excused"] == {"in_flight": 1}
+    assert world.run("reconcile", "--json").json["benign"] == {"in_flight": 1}
     assert world.run("reconcile", "--grace", "0", "--json").json["found"] == {"behind": 1}
     assert world.run("reconcile", "--grace", "0", "--consumer", "new=orders", "--json").json["found"] == {"behind": 7}
 
@@ -135,7 +135,7 @@ def test_what_retention_has_removed_is_not_lost(world: World, kafka_admin: Admin
     for removed in kafka_admin.delete_records([TopicPartition(world.topic, partition, 3)]).values():
         removed.result(60)
     done = world.run("reconcile", "--json")
-    assert (done.code, done.json["excused"]) == (0, {"expired": 3})
+    assert (done.code, done.json["benign"]) == (0, {"expired": 3})
     assert "removed by retention" in world.run("trace", ids[0], "--timeout", "30").out
 
 
@@ -162,5 +162,5 @@ def test_ghosts_are_found_in_another_database_but_not_at_consumers_of_other_serv
     for consumer, event_id in (("stock", old), ("stock", ghost), ("mail", world.ids.new())):
         theirs.execute(f"INSERT INTO inbox_event VALUES ('{consumer}', '{event_id}', datetime('now'))")
     done = world.run("reconcile", "--inbox", theirs.database, "--out", "found", "--json")
-    assert (world.lines("found"), done.json["excused"]) == ([("ghost", ghost)], {"foreign": 1})
+    assert (world.lines("found"), done.json["benign"]) == ([("ghost", ghost)], {"other_outbox": 1})
     assert "lost in a restore" in world.run("trace", ghost, "--inbox", theirs.database).out

@@ -42,7 +42,7 @@ def test_errors_that_differ_in_numbers_are_one_reason(inline: Inline, shop: Shop
         shop.place(2)
         shop.kill_all(error)
     found = inline.run("dead-letters", "list", "--group-by", "reason", "--json", env=shop.env).json
-    assert [(one["count"], one["common"]) for one in found["reasons"]] == [
+    assert [(one["count"], one["error_prefix"]) for one in found["reasons"]] == [
         (4, "permanent: "),
         (2, "unknown: timed out"),
     ]

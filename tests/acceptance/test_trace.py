@@ -33,9 +33,9 @@ def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_
     with world.consuming():
         wait_until(lambda: "among its dead letters" in world.run(*trace).out, 60)
         wait_until(lambda: world.shop.rows("SELECT 1 FROM inbox_effect WHERE state = 'dead'") != [], 60)
-        assert world.run("reconcile", "--json").json["found"] == {"set_aside": 1}
+        assert world.run("reconcile", "--json").json["found"] == {"consumer_dead_letter": 1}
         world.poison = ""
-        command = verdict_is("set_aside")
+        command = verdict_is("consumer_dead_letter")
         wait_until(lambda: world.run(*command).code == 0, 60)  # RabbitMQ may still be putting it back
         world.wait_for_marks(1)
     done = world.run(*trace)

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from pillarbox.db.schema import inbox_metadata, outbox_hold, outbox_metadata, outbox_partition
-from pillarbox.ops.status import WHY
+from pillarbox.ops.status import STATE_DESCRIPTIONS
 from tests.paths import ROOT
 
 TEXT = (ROOT / "docs" / "tables.md").read_text(encoding="utf-8")
@@ -22,6 +22,6 @@ def test_each_column_of_partitions_and_holds_is_explained(column: str) -> None:
     assert column in {"since", "reason", "destination"} or f"`{column}`" in TEXT
 
 
-@pytest.mark.parametrize("state", [*WHY, "SENT", "ORPHAN"])
+@pytest.mark.parametrize("state", [*STATE_DESCRIPTIONS, "SENT", "ORPHAN"])
 def test_each_state_is_explained(state: str) -> None:
     assert f"`{state}`" in TEXT

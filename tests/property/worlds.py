@@ -14,7 +14,7 @@ from pillarbox.db.migrations.install import install
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
-from pillarbox.ops.sql.replay import replay
+from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import OrderingKey, Store

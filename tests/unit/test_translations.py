@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 from babel.messages.catalog import Catalog, Message
 
-from pillarbox.dashboard.language import Translator
+from pillarbox.dashboard.translation import Translator
 from pillarbox.i18n import gettext, ngettext
 from tests.catalogs import CATALOGS, CatalogFile
 

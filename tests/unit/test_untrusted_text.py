@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from pillarbox.cli.logs import JsonFormatter
 from pillarbox.cli.output import print_lines, table
 from pillarbox.consumer.failure_handling import MAX_REASON_LENGTH, format_reason
-from pillarbox.dashboard import language
-from pillarbox.dashboard.payloads import masked
+from pillarbox.dashboard import translation
+from pillarbox.dashboard.redaction import mask_json
 from pillarbox.db import multi_engine
 from pillarbox.db.errors import classify_error
 from pillarbox.db.schema import MAX_ERROR, sanitize_error
@@ -49,7 +49,7 @@ def log_error(text: str) -> logging.LogRecord:
 
 
 def translate(text: str) -> object:
-    return language.Translator("zh").translate(gettext("dead letters of {consumer}", consumer=text))
+    return translation.Translator("zh").translate(gettext("dead letters of {consumer}", consumer=text))
 
 
 CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
@@ -59,10 +59,10 @@ CASES: dict[str, tuple[Callable[[str], object], tuple[str, ...]]] = {
     "error": (lambda text: format_reason(DeserializationError(text)), ("?pwd", " ")),
     "stored error": (lambda text: reason_id(sanitize_error(text)), ("?pwd", "1,")),
     "table": (lambda text: print_lines([table(["key"], [[text]])]), ("a", " ")),
-    "payload": (lambda text: masked(json.dumps({"note": text})), ("?pwd", "a")),
-    "dashboard sentence": (language.Translator("zh").translate, (" 'a", "`")),
+    "payload": (lambda text: mask_json(json.dumps({"note": text})), ("?pwd", "a")),
+    "dashboard sentence": (translation.Translator("zh").translate, (" 'a", "`")),
     "translated argument": (translate, (" 'a", "{")),
-    "template fields": (language._PLACEHOLDER.findall, ("{a:",)),
+    "template fields": (translation._PLACEHOLDER.findall, ("{a:",)),
     "lab report": (said_in_chinese, (" (relay 1)",)),
     "driver error": (lambda text: classify_error(OperationalError(text[: SIZE // 2])), ("role database ",)),
     "SQL comments": (lambda text: (multi_engine._READS.match(text), ends_transaction(text, "mysql")), ("/*a*/",)),

@@ -1,17 +1,18 @@
-"""The page: what is wrong, since when, why, and what to do. It shows what ``ops/`` reads, and has no SQL of its own.
+"""A web dashboard that shows an outbox's problems and lets operators fix them. It needs `pillarbox[dashboard]`.
 
-:mod:`.site` answers a request and knows no framework; :mod:`.asgi` and Django's admin bring requests to it.
+Mount `Dashboard` in an ASGI application, or run `pillarbox dashboard`. Django's admin includes it automatically.
 """
 
 from importlib.util import find_spec
 
 from pillarbox.errors import MissingDependencyError
 
-if missing := [name for name in ("babel", "jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
-    raise MissingDependencyError(f"The page needs {', '.join(missing)}.", fix="pip install 'pillarbox[dashboard]'")
+if _missing := [name for name in ("babel", "jinja2", "starlette", "uvicorn") if find_spec(name) is None]:
+    raise MissingDependencyError(
+        f"The dashboard needs {', '.join(_missing)}.", fix="pip install 'pillarbox[dashboard]'"
+    )
 
 from pillarbox.dashboard.asgi import Dashboard
-from pillarbox.dashboard.messages import User
-from pillarbox.dashboard.options import DashboardOptions
+from pillarbox.dashboard.options import DashboardOptions, User
 
 __all__ = ["Dashboard", "DashboardOptions", "User"]

@@ -1,46 +1,57 @@
-"""What an operator can do. Each action is proposed first, and its form's ticket names exactly what was shown."""
+"""The actions that operators can perform.
+
+Each action has two functions. The first builds a preview for the confirmation form. The second performs the action when
+the form is submitted, on exactly the data that the preview showed.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection
 
-from pillarbox.brokers import dead_letters as of_consumers
+from pillarbox.brokers import dead_letters as consumer_dead_letters
 from pillarbox.brokers.registry import open_dead_letters
-from pillarbox.dashboard.messages import Fields, Refused
+from pillarbox.dashboard.http import NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import PillarboxError
-from pillarbox.i18n import gettext
-from pillarbox.ops import consumers, effects, held, previews, replay, requeue
-from pillarbox.ops.dead_letters import DeadFilter
+from pillarbox.ops import consumers, dead_letters, effects, holds, previews, requeue
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES
-from pillarbox.ops.discrepancies import Discrepancy, Kind
-from pillarbox.ops.find import event_id_of, moment_of
-from pillarbox.ops.places import InboxPlace
+from pillarbox.ops.find import parse_event_id, resolve_time
+from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 from pillarbox.ops.status import acknowledge
+from pillarbox.ops.systems import InboxAccess
 from pillarbox.relay_factory import broker_to_read, broker_url
 
-FIRST_SECONDS: Final = 6.0
-"""For the broker's word on the one that is sent first."""
+CANARY_TIMEOUT: Final = 6.0
+"""The number of seconds to wait for the outcome when a single event is replayed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal:
-    """``what`` is for the log, ``data`` for the ticket, ``shown`` for the template. ``count`` 0: nothing is left."""
+class Preview:
+    """The effect that an action would have.
 
-    what: str
+    Attributes:
+        subject: A description of the affected events, for the audit log.
+        count: The number of affected items. 0 means that there is nothing to do.
+        data: Identifies those items. It is signed into the form's ticket.
+        context: The values for the form's template.
+    """
+
+    subject: str
     count: int
     data: Any
-    shown: Mapping[str, Any]
+    context: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
-    """A proposal's ``data`` as it came back, with what the operator has filled in."""
+class Submission:
+    """A submitted form: the verified `data` of its preview, and the operator's input."""
 
     data: Any
     form: Fields
@@ -56,183 +67,200 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """``screen``: where it belongs. ``about``: the fields of the query that name its subject; actions on one subject
-    exclude each other. ``typed``: it cannot be undone, and the operator has to type the count."""
+    """An action and its settings.
+
+    Attributes:
+        screen: The screen to return to.
+        subject_fields: The query fields that identify the subject. Of two concurrent actions on one subject, only the
+            first is performed.
+        irreversible: If True, the operator must confirm by typing the number of events.
+    """
 
     screen: str
-    about: tuple[str, ...]
-    propose: Callable[[Sources, Fields], Proposal]
-    perform: Callable[[Sources, Order], Outcome]
-    typed: bool = False
+    subject_fields: tuple[str, ...]
+    preview: Callable[[Sources, Fields], Preview]
+    perform: Callable[[Sources, Submission], Outcome]
+    irreversible: bool = False
 
 
-_NOTHING: Final = Proposal("", 0, None, {})
+_NOTHING_TO_DO: Final = Preview("", 0, None, {})
 
-# Findings ---------------------------------------------------------------------------------------------------------
-
-
-def _finding(sources: Sources, query: Fields) -> Proposal:
-    found = [one for one in sources.monitor.status().findings if one.cause == query["cause"]]
-    sizes = [one.events for one in found]
-    return Proposal(query["cause"], len(found), [query["cause"], sizes], {"findings": found})
+# Findings
 
 
-def _ack(sources: Sources, order: Order) -> Outcome:
-    sources.tables.write(lambda c: acknowledge(c, order.data[0], by=order.by, reason=order.reason))
+def _preview_findings(sources: Sources, query: Fields) -> Preview:
+    findings = [finding for finding in sources.monitor.status().findings if finding.cause == query["cause"]]
+    sizes = [finding.events for finding in findings]
+    return Preview(query["cause"], len(findings), [query["cause"], sizes], {"findings": findings})
+
+
+def _acknowledge(sources: Sources, submission: Submission, resolved: bool = False) -> Outcome:
+    cause, by, reason = submission.data[0], submission.by, submission.reason
+    sources.tables.write(partial(acknowledge, cause=cause, by=by, reason=reason, resolved=resolved))
     return Outcome(1)
 
 
-def _to_settle(sources: Sources, query: Fields) -> Proposal:
-    return _finding(sources, query) if query["cause"] in MANUALLY_CLOSED_CAUSES else _NOTHING
+def _preview_close(sources: Sources, query: Fields) -> Preview:
+    return _preview_findings(sources, query) if query["cause"] in MANUALLY_CLOSED_CAUSES else _NOTHING_TO_DO
 
 
-def _settle(sources: Sources, order: Order) -> Outcome:
-    if _finding(sources, Fields(cause=order.data[0])).data != order.data:  # it would close what nobody has seen
-        return Outcome(0)
-    sources.tables.write(lambda c: acknowledge(c, order.data[0], by=order.by, reason=order.reason, settled=True))
-    return Outcome(1)
+def _close(sources: Sources, submission: Submission) -> Outcome:
+    if _preview_findings(sources, Fields(cause=submission.data[0])).data != submission.data:
+        return Outcome(0)  # the finding has changed, and the operator has not seen the new version
+    return _acknowledge(sources, submission, resolved=True)
 
 
-# The relays' dead letters, and orphans ----------------------------------------------------------------------------
+# The relays' dead letters and orphans
 
 
-def _dead(sources: Sources, query: Fields) -> Proposal:
-    group = DeadFilter(query.get("type"), query.get("to"), without_event=not query["to"])
-    which = [event_id_of(query["id"])] if query["id"] else group
-    found = sources.tables.read(lambda c: previews.dead(c, which, query["to"], query["why"]))
-    data = [[*found.letters.ids], [*found.letters.dests], found.letters.died_by]
-    what = " → ".join(filter(None, (query["id"] or query["type"], query["to"])))
-    return Proposal(what, len(found.letters), data, {"dead": found, "status": sources.status().reading()})
+def _preview_dead_letters(sources: Sources, query: Fields) -> Preview:
+    criteria = RelayDeadLetterFilter(query.get("type"), query.get("to"), without_event=not query["to"])
+    selection = [parse_event_id(query["id"])] if query["id"] else criteria
+    dead = sources.tables.read(lambda conn: previews.preview_dead_letters(conn, selection, query["to"], query["why"]))
+    data = [[*dead.letters.row_ids], [*dead.letters.destination_nos], dead.letters.last_failed_at]
+    subject = " → ".join(filter(None, (query["id"] or query["type"], query["to"])))
+    return Preview(subject, len(dead.letters), data, {"dead": dead, "status": sources.status().result()})
 
 
-def _counted(order: Order) -> replay.Counted:
-    ids, dests, died_by = order.data
-    return replay.Counted(ids, dests, datetime.fromisoformat(died_by), 0)
+def _snapshot_from(submission: Submission) -> dead_letters.DeadLetterSnapshot:
+    row_ids, destination_nos, last_failed_at = submission.data
+    return dead_letters.DeadLetterSnapshot(row_ids, destination_nos, datetime.fromisoformat(last_failed_at), 0)
 
 
-def _replay(sources: Sources, order: Order) -> Outcome:
-    letters = _counted(order)[: 1 if order.form["first"] else None]
-    moved = sum(replay.replay(sources.tables, letters, by=order.by, reason=order.reason))
-    if not moved or len(letters) > 1:
-        return Outcome(moved)
-    unsent = replay.unsent_first(sources.tables, letters, FIRST_SECONDS)
-    if unsent is None:
+def _replay(sources: Sources, submission: Submission) -> Outcome:
+    letters = _snapshot_from(submission)[: 1 if submission.form["first"] else None]
+    replayed = sum(dead_letters.replay(sources.tables, letters, by=submission.by, reason=submission.reason))
+    if not replayed or len(letters) > 1:
+        return Outcome(replayed)
+    unpublished = dead_letters.wait_for_first(sources.tables, letters, CANARY_TIMEOUT)
+    if unpublished is None:
         return Outcome(1, "confirmed")
-    return Outcome(1, "dead again", unsent.error or "") if unsent.state == "DEAD" else Outcome(1, "unconfirmed")
+    return (
+        Outcome(1, "failed_again", unpublished.error or "")
+        if unpublished.state == "DEAD"
+        else Outcome(1, "unconfirmed")
+    )
 
 
-def _bury(sources: Sources, order: Order) -> Outcome:
-    return Outcome(replay.discard(sources.tables, _counted(order), by=order.by, reason=order.reason))
+def _discard(sources: Sources, submission: Submission) -> Outcome:
+    letters = _snapshot_from(submission)
+    return Outcome(dead_letters.discard(sources.tables, letters, by=submission.by, reason=submission.reason))
 
 
-def _orphans(sources: Sources, query: Fields) -> Proposal:
+def _find_orphans(sources: Sources, event_ids: list[str]) -> requeue.Batches:
+    return requeue.find_listed(
+        sources.tables, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in event_ids]
+    )
+
+
+def _preview_orphans(sources: Sources, query: Fields) -> Preview:
     if query["id"]:
-        named = requeue.listed(sources.tables, [Discrepancy(Kind.ORPHAN, event_id_of(query["id"]))])
-        found = [one for batch in named for one in batch]
+        orphans = [orphan for batch in _find_orphans(sources, [parse_event_id(query["id"])]) for orphan in batch]
     else:
-        found = previews.orphans(sources.tables)
-    ids = [one.event.event_id for one in found]
-    return Proposal(query["id"] or "orphans", len(found), ids, {"examples": found[: previews.EXAMPLES]})
+        orphans = previews.preview_orphans(sources.tables)
+    event_ids = [orphan.event.event_id for orphan in orphans]
+    return Preview(query["id"] or "orphans", len(orphans), event_ids, {"examples": orphans[: previews.MAX_EXAMPLES]})
 
 
-def _requeue(sources: Sources, order: Order) -> Outcome:
-    found = requeue.listed(sources.tables, [Discrepancy(Kind.ORPHAN, one) for one in order.data])
-    return Outcome(requeue.requeue(sources.tables, found, by=order.by, reason=order.reason).requeued)
+def _requeue(sources: Sources, submission: Submission) -> Outcome:
+    orphans = _find_orphans(sources, submission.data)
+    return Outcome(requeue.requeue(sources.tables, orphans, by=submission.by, reason=submission.reason).requeued)
 
 
-# Held keys --------------------------------------------------------------------------------------------------------
+# Held keys
 
 
-def _hold(sources: Sources, query: Fields) -> Proposal:
-    hold, line = sources.tables.read(lambda c: previews.hold(c, query["key"], query["to"]))
+def _preview_hold(sources: Sources, query: Fields) -> Preview:
+    hold, deliveries = sources.tables.read(partial(previews.preview_hold, key=query["key"], destination=query["to"]))
     if hold is None or hold.mode == "drain":
-        return _NOTHING
+        return _NOTHING_TO_DO
     data = [hold.key, hold.destination, hold.head_event_id, hold.mode]
-    return Proposal(f"{hold.key} → {hold.destination}", 1, data, {"hold": hold, "line": line})
+    return Preview(f"{hold.key} → {hold.destination}", 1, data, {"hold": hold, "deliveries": deliveries})
 
 
-def _release(sources: Sources, order: Order) -> Outcome:
-    key, destination, *seen = order.data
-    return Outcome(held.release_key(sources.tables, key, destination, seen=held.Seen(*seen)))
+def _release(sources: Sources, submission: Submission) -> Outcome:
+    key, destination, head_event_id, mode = submission.data
+    return Outcome(
+        holds.release_key(sources.tables, key, destination, expected=holds.ExpectedHold(head_event_id, mode))
+    )
 
 
-def _skip(sources: Sources, order: Order) -> Outcome:
-    key, destination, *seen = order.data
-    return Outcome(held.skip(sources.tables, key, destination, by=order.by, reason=order.reason, seen=held.Seen(*seen)))
+def _skip(sources: Sources, submission: Submission) -> Outcome:
+    key, destination, head_event_id, mode = submission.data
+    by, reason, expected = submission.by, submission.reason, holds.ExpectedHold(head_event_id, mode)
+    return Outcome(holds.skip(sources.tables, key, destination, by=by, reason=reason, expected=expected))
 
 
-# Consumers --------------------------------------------------------------------------------------------------------
+# Consumers
 
 
-def _inbox(sources: Sources, name: str) -> InboxPlace:
-    for one in sources.places.inboxes:
-        if one.name == name:
-            return one
-    raise Refused(404, gettext("There is no such page."))
+def _get_inbox(sources: Sources, name: str) -> InboxAccess:
+    for inbox in sources.systems.inboxes:
+        if inbox.name == name:
+            return inbox
+    raise HttpError(404, NOT_FOUND)
 
 
-def _given_up(sources: Sources, query: Fields) -> Proposal:
-    for one in sources.read_inbox(_inbox(sources, query["inbox"])).given_up:
-        if (one.consumer, one.source, one.reason_id) == (query["consumer"], query["source"], query["why"]):
-            broker_url(sources.config)  # without one, say so before a reason is typed
-            data = [query["inbox"], one.consumer, one.source, one.event_ids]
-            return Proposal(
-                f"{one.source} → {one.consumer}",
-                len(one.event_ids),
-                data,
-                {"group": one, "status": sources.status().reading()},
-            )
-    return _NOTHING
+def _preview_consumer_dead_letters(sources: Sources, query: Fields) -> Preview:
+    for group in sources.read_inbox(_get_inbox(sources, query["inbox"])).dead_letters:
+        if (group.consumer, group.source, group.reason_id) == (query["consumer"], query["source"], query["why"]):
+            broker_url(sources.config)  # if no broker is configured, fail before the operator fills in the form
+            data = [query["inbox"], group.consumer, group.source, group.event_ids]
+            context = {"group": group, "status": sources.status().result()}
+            return Preview(f"{group.source} → {group.consumer}", len(group.event_ids), data, context)
+    return _NOTHING_TO_DO
 
 
-def _redeliver(sources: Sources, order: Order) -> Outcome:
-    inbox, consumer, source, ids = order.data
-    tables, sent = _inbox(sources, inbox).tables, list[of_consumers.DeadLetterMessage]()
-    before = moment_of(tables, timedelta(0))
-    most = len(ids) if "" in ids else None  # all messages without an id are counted as one
-    choice = of_consumers.DeadLetterFilter(frozenset(ids), limit=1 if order.form["first"] else most)
+def _redeliver(sources: Sources, submission: Submission) -> Outcome:
+    inbox_name, consumer, source, event_ids = submission.data
+    tables, replayed = _get_inbox(sources, inbox_name).tables, list[consumer_dead_letters.DeadLetterMessage]()
+    started_at = resolve_time(tables, timedelta(0))
+    limit = len(event_ids) if "" in event_ids else None  # all messages without an ID are listed as one entry
+    criteria = consumer_dead_letters.DeadLetterFilter(
+        frozenset(event_ids), limit=1 if submission.form["first"] else limit
+    )
     with open_dead_letters(broker_to_read(broker_url(sources.config)), consumer, source) as queue:
-        request = of_consumers.ReplayRequest(order.by, order.reason, datetime.now(UTC))
-        of_consumers.replay(queue, choice, request, on_message=sent.append)
-    if len(sent) != 1:
-        return Outcome(len(sent))
-    applied, error = consumers.fate(tables, consumer, sent[0].event_id, before, FIRST_SECONDS)
-    return Outcome(1, "applied" if applied else "dead again" if error else "unconfirmed", error or "")
+        request = consumer_dead_letters.ReplayRequest(submission.by, submission.reason, datetime.now(UTC))
+        consumer_dead_letters.replay(queue, criteria, request, on_message=replayed.append)
+    if len(replayed) != 1:
+        return Outcome(len(replayed))
+    applied, error = consumers.wait_for_consumer(tables, consumer, replayed[0].event_id, started_at, CANARY_TIMEOUT)
+    return Outcome(1, "applied" if applied else "failed_again" if error else "unconfirmed", error or "")
 
 
-def _effect(sources: Sources, query: Fields) -> Proposal:
-    inbox = _inbox(sources, query["inbox"])
-    if not any(one.id == query["effect"] for one in sources.read_inbox(inbox).in_doubt):
-        return _NOTHING
-    found = inbox.tables.read(lambda c: effects.details(c, query["effect"]))
-    return Proposal(found.effect.id, 1, [inbox.name, found.effect.id, found.effect.attempts], {"details": found})
+def _preview_effect(sources: Sources, query: Fields) -> Preview:
+    inbox = _get_inbox(sources, query["inbox"])
+    if not any(effect.id == query["effect"] for effect in sources.read_inbox(inbox).in_doubt):
+        return _NOTHING_TO_DO
+    details = inbox.tables.read(partial(effects.details, effect_id=query["effect"]))
+    return Preview(details.effect.id, 1, [inbox.name, details.effect.id, details.effect.attempts], {"details": details})
 
 
-def _resolve(sources: Sources, order: Order) -> Outcome:
-    inbox, effect_id, attempts = order.data
-    kind: Any = order.form["verdict"]
+def _resolve(sources: Sources, submission: Submission) -> Outcome:
+    inbox_name, effect_id, attempts = submission.data
+    verdict: Any = submission.form["verdict"]
     try:
-        decision = effects.Decision(kind, order.by, order.reason, order.form.get("answer"))
+        decision = effects.Decision(verdict, submission.by, submission.reason, submission.form.get("answer"))
     except PillarboxError as error:
         return Outcome(0, "invalid", str(error))
 
-    def unless_called_again(connection: Connection) -> Outcome:
+    def resolve_unless_retried(connection: Connection) -> Outcome:
         if effects.details(connection, effect_id).effect.attempts != attempts:
             return Outcome(0)
         effects.resolve(connection, effect_id, decision, started=True)
-        return Outcome(1, detail=kind)
+        return Outcome(1, detail=verdict)
 
-    return _inbox(sources, inbox).tables.write(unless_called_again)
+    return _get_inbox(sources, inbox_name).tables.write(resolve_unless_retried)
 
 
 ACTIONS: Final = {
-    "ack": Action("now", ("cause",), _finding, _ack),
-    "settle": Action("now", ("cause",), _to_settle, _settle),
-    "requeue": Action("now", ("id",), _orphans, _requeue),
-    "replay": Action("dead", ("type", "to", "why", "id"), _dead, _replay),
-    "discard": Action("dead", ("type", "to", "why", "id"), _dead, _bury, typed=True),
-    "redeliver": Action("dead", ("consumer", "source", "why"), _given_up, _redeliver),
-    "release": Action("waiting", ("key", "to"), _hold, _release),
-    "skip": Action("waiting", ("key", "to"), _hold, _skip, typed=True),
-    "resolve": Action("consumers", ("effect",), _effect, _resolve),
+    "ack": Action("now", ("cause",), _preview_findings, _acknowledge),
+    "close": Action("now", ("cause",), _preview_close, _close),
+    "requeue": Action("now", ("id",), _preview_orphans, _requeue),
+    "replay": Action("dead", ("type", "to", "why", "id"), _preview_dead_letters, _replay),
+    "discard": Action("dead", ("type", "to", "why", "id"), _preview_dead_letters, _discard, irreversible=True),
+    "redeliver": Action("dead", ("consumer", "source", "why"), _preview_consumer_dead_letters, _redeliver),
+    "release": Action("waiting", ("key", "to"), _preview_hold, _release),
+    "skip": Action("waiting", ("key", "to"), _preview_hold, _skip, irreversible=True),
+    "resolve": Action("consumers", ("effect",), _preview_effect, _resolve),
 }

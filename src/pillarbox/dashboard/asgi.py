@@ -1,4 +1,4 @@
-"""The page as an ASGI application, behind the login of the application that mounts it."""
+"""The dashboard as an ASGI application, protected by the login of the application that mounts it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from starlette import requests, responses
 from starlette.concurrency import run_in_threadpool
 from starlette.types import Receive, Scope, Send
 
-from pillarbox.dashboard.messages import MOST_BYTES, Request, Response, User, redirect
-from pillarbox.dashboard.options import DashboardOptions
+from pillarbox.dashboard.http import MAX_FORM_BYTES, Request, Response, redirect
+from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.dashboard.site import Site
 from pillarbox.db.credentials import Database
 from pillarbox.errors import AuthenticationRequiredError
@@ -21,22 +21,39 @@ from pillarbox.relay_factory import config_for
 
 Login = Callable[[requests.Request], User | Awaitable[User | None] | None]
 
-_THREADS: Final = 16
-_BODY_SECONDS: Final = 20.0
+_MAX_THREADS: Final = 16
+_BODY_TIMEOUT: Final = 20.0
 
 
 class Dashboard:
-    """The page of one outbox: ``app.mount("/outbox", Dashboard(engine, login=who, secret=…))``.
+    """The dashboard of one outbox, as an ASGI application to mount in Starlette, FastAPI or Litestar.
 
-    ``login`` gets Starlette's request and returns a :class:`.User`, or None to keep them out; it may be async, and is
-    asked at each request. ``secret`` signs the forms: the same in all processes. ``broker`` is needed to read events
-    back and to replay what consumers gave up. The page has connections of its own, from its first request on.
+    It opens its own database connections when it receives its first request.
 
-    Raises AuthenticationRequiredError (PB-082), ConfigError (PB-001).
+    Args:
+        database: The engine or URL of the outbox's database.
+        login: A function that takes the Starlette request and returns a `User`, or None to deny access. It is called
+            for every request, and can be async.
+        secret: The key that signs the forms, at least 16 characters long. Use the same value in all processes.
+        broker: The broker's URL. Without it (the default), the dashboard cannot check events on the broker or replay
+            consumers' dead letters.
+        table_prefix: The prefix of the outbox's tables. Defaults to none.
+        options: Further settings. Defaults to `DashboardOptions()`.
 
-    >>> import secrets
-    >>> page = Dashboard("sqlite:///shop.db", login=lambda request: None, secret=secrets.token_hex())
-    >>> page.close()
+    Raises:
+        AuthenticationRequiredError: `login` is not callable (PB-082).
+        ConfigError: `database` or `secret` is invalid (PB-001).
+
+    Example:
+        >>> import secrets
+        >>> from starlette.applications import Starlette
+        >>> from pillarbox.dashboard import User
+        >>> def login(request):
+        ...     name = request.session.get("user")
+        ...     return User(name, "operator") if name else None
+        >>> dashboard = Dashboard("sqlite:///shop.db", login=login, secret=secrets.token_hex())
+        >>> app = Starlette()
+        >>> app.mount("/outbox", dashboard)
     """
 
     def __init__(
@@ -50,57 +67,64 @@ class Dashboard:
         options: DashboardOptions | None = None,
     ) -> None:
         if not callable(login):
-            raise AuthenticationRequiredError("The page's login is no function.")
+            raise AuthenticationRequiredError("The dashboard's login must be a function.")
         self._login = login
-        self._adapter = Adapter(Site(config_for(database, broker, table_prefix), options or DashboardOptions(), secret))
+        self._adapter = AsgiAdapter(
+            Site(config_for(database, broker, table_prefix), options or DashboardOptions(), secret)
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
         request = requests.Request(scope, receive)
-        found = await run_in_threadpool(self._login, request)
-        user = await found if inspect.isawaitable(found) else found
+        result = await run_in_threadpool(self._login, request)
+        user = await result if inspect.isawaitable(result) else result
         if user is not None and not isinstance(user, User):
-            raise AuthenticationRequiredError(f"The page's login returned a {type(user).__name__}, not a User or None.")
-        await (await self._adapter.answer(request, user))(scope, receive, send)
+            raise AuthenticationRequiredError(f"login returned a {type(user).__name__}, not a User or None.")
+        await (await self._adapter.handle(request, user))(scope, receive, send)
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close the dashboard's database connections. Call this when the application shuts down.
+
+        Example:
+            >>> dashboard = Dashboard("sqlite:///shop.db", login=lambda request: None, secret="a long random string")
+            >>> dashboard.close()
+        """
         self._adapter.site.close()
 
 
-class Adapter:
-    """Runs a site on threads of its own, so that a database that hangs takes none from the host."""
+class AsgiAdapter:
+    """Runs a `Site` with its own thread limit, so that a hung database cannot use up the host application's threads."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
-        self._threads = anyio.CapacityLimiter(_THREADS)
+        self._threads = anyio.CapacityLimiter(_MAX_THREADS)
 
-    async def answer(self, request: requests.Request, user: User | None) -> responses.Response:
+    async def handle(self, request: requests.Request, user: User | None) -> responses.Response:
         scope = request.scope
         path = scope["path"].removeprefix(scope.get("root_path", "")).strip("/")
-        last = (scope.get("raw_path") or b"").partition(b"?")[0].rpartition(b"/")[2]
-        if last and not path:  # relative links need the slash
-            return outgoing(redirect(f"./{quote(last, safe='%')}/"))
+        last_segment = (scope.get("raw_path") or b"").partition(b"?")[0].rpartition(b"/")[2]
+        if last_segment and not path:  # relative links need a trailing slash
+            return to_starlette(redirect(f"./{quote(last_segment, safe='%')}/"))
         try:
-            body = await _body(request) if user and request.method == "POST" else b""
+            body = await _read_body(request) if user and request.method == "POST" else b""
         except (TimeoutError, requests.ClientDisconnect):
-            return outgoing(Response(408))
-        ours = Request(
+            return to_starlette(Response(408))
+        site_request = Request(
             request.method, path, scope["query_string"].decode(errors="replace"), request.headers, user, body
         )
-        return outgoing(await anyio.to_thread.run_sync(self.site.answer, ours, limiter=self._threads))
+        return to_starlette(await anyio.to_thread.run_sync(self.site.handle, site_request, limiter=self._threads))
 
 
-def outgoing(response: Response) -> responses.Response:
+def to_starlette(response: Response) -> responses.Response:
     return responses.Response(response.body, response.status, response.headers)
 
 
-async def _body(request: requests.Request) -> bytes:
+async def _read_body(request: requests.Request) -> bytes:
     body = bytearray()
-    with anyio.fail_after(_BODY_SECONDS):
-        async for part in request.stream():
-            body += part
-            if len(body) > MOST_BYTES:
+    with anyio.fail_after(_BODY_TIMEOUT):
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > MAX_FORM_BYTES:
                 break
     return bytes(body)

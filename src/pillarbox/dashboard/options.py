@@ -1,4 +1,4 @@
-"""What a page is told beside its outbox."""
+"""The dashboard's options, and the users who can log in to it."""
 
 from __future__ import annotations
 
@@ -10,34 +10,81 @@ from typing import Literal, get_args
 from pillarbox.db.credentials import Database
 from pillarbox.errors import ConfigError
 
-Payloads = Literal["nobody", "operators", "everybody"]
+PayloadAudience = Literal["nobody", "operators", "everybody"]
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """A logged-in user of the dashboard.
+
+    Args:
+        name: The name under which the user's actions appear in the audit log (1 to 255 characters).
+        role: A "viewer" (the default) can only read. An "operator" can also replay, discard and resolve.
+
+    Raises:
+        ConfigError: The name or the role is invalid (PB-001).
+
+    Example:
+        >>> def login(request):
+        ...     name = request.session.get("user")
+        ...     return User(name, "operator" if name in ON_CALL else "viewer") if name else None
+    """
+
+    name: str
+    role: Literal["viewer", "operator"] = "viewer"
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.name, str) or not self.name.strip() or len(self.name) > 255:
+            raise ConfigError("A user's name must have 1 to 255 characters.", fix="Return None for an anonymous user.")
+        if self.role not in ("viewer", "operator"):
+            raise ConfigError(f"Unknown role {self.role!r}.", fix="Choose viewer or operator.")
+
+    @property
+    def is_operator(self) -> bool:
+        """True if the user is allowed to perform actions."""
+        return self.role == "operator"
 
 
 @dataclass(frozen=True, slots=True)
 class DashboardOptions:
-    """Raises ConfigError (PB-001).
+    """Optional settings of a dashboard.
 
-    >>> DashboardOptions(name="shop", mask=["customer"], trace_url="https://jaeger.example/trace/{trace_id}").payloads
-    'operators'
+    Args:
+        name: The name shown in the header and in the browser tab. Defaults to "Pillarbox".
+        inboxes: The engines or URLs of the consumers' databases. The outbox's own database is always included.
+        metrics: The URLs of the consumers' `/metrics` endpoints, which provide lag and duplicate counts.
+        mask: Hide the values of payload fields whose names contain one of these strings. Common names, such as
+            "password" and "email", are always masked.
+        payloads: The users who can see payloads and headers: "nobody", "operators" (the default) or "everybody".
+        trace_url: A link to your tracing tool, with the placeholder `{trace_id}`. Defaults to no link.
+
+    Raises:
+        ConfigError: An option is invalid (PB-001).
+
+    Example:
+        >>> options = DashboardOptions(
+        ...     name="shop",
+        ...     inboxes=["postgresql://dashboard@db/warehouse"],
+        ...     mask=["customer"],
+        ...     trace_url="https://jaeger.example/trace/{trace_id}",
+        ... )
     """
 
-    name: str = "Pillarbox"  # in the corner, and in the browser's tab
-    inboxes: Sequence[Database] = field(default=(), repr=False)  # the consumers' databases, if not the outbox's
-    metrics: Sequence[str] = ()  # the /metrics of consumers
-    mask: Sequence[str] = ()  # parts of field names whose values are hidden, beside the usual ones
-    payloads: Payloads = "operators"  # who sees payloads and headers
-    trace_url: str | None = None  # with {trace_id}
+    name: str = "Pillarbox"
+    inboxes: Sequence[Database] = field(default=(), repr=False)
+    metrics: Sequence[str] = ()
+    mask: Sequence[str] = ()
+    payloads: PayloadAudience = "operators"
+    trace_url: str | None = None
 
     def __post_init__(self) -> None:
         for name in ("inboxes", "metrics", "mask"):
             if not isinstance(getattr(self, name), (list, tuple)):
-                raise ConfigError(f"The page's {name} are no list.", fix=f"Write {name}=[…].")
-        if self.payloads not in get_args(Payloads):
-            fix = f"Choose from {', '.join(get_args(Payloads))}."
-            raise ConfigError(f"Payloads cannot be shown to {self.payloads!r}.", fix=fix)
+                raise ConfigError(f"The dashboard option {name} must be a list.", fix=f"Write {name}=[…].")
+        if self.payloads not in get_args(PayloadAudience):
+            fix = f"Choose from {', '.join(get_args(PayloadAudience))}."
+            raise ConfigError(f"Invalid value {self.payloads!r} for the dashboard option payloads.", fix=fix)
         if self.trace_url is not None and not re.match(r"https?://.+\{trace_id\}", self.trace_url):
-            raise ConfigError("The address of traces cannot be used.", fix="Write https://HOST/trace/{trace_id}.")
-        if not all(re.fullmatch(r"https?://[^@]+", one) for one in self.metrics):
-            raise ConfigError(
-                "An address of metrics cannot be used.", fix="Write http://HOST:PORT/metrics, no password."
-            )
+            raise ConfigError("The trace URL is invalid.", fix="Write https://HOST/trace/{trace_id}.")
+        if not all(re.fullmatch(r"https?://[^@]+", url) for url in self.metrics):
+            raise ConfigError("A metrics URL is invalid.", fix="Write http://HOST:PORT/metrics, without a password.")

@@ -1,33 +1,27 @@
-"""From facts to the graphs and tables of the first screen. Pure."""
+"""Compute the graphs and tables of the overview screen. These functions do no I/O."""
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from pillarbox.ops.consumers import InboxFacts
+from pillarbox.ops.consumers import InboxFacts, MetricSample
 from pillarbox.ops.facts import Facts, Finding, Minute
 from pillarbox.ops.status import Status
 
 _MINUTE: Final = timedelta(minutes=1)
-_STOP_ALL: Final = (
-    "no-relay",
-    "broker-unavailable",
-    "lock",
-    "crash-loop",
-    "relay-stalled",
-    "log-lost",
-    "log-unreadable",
-)
-_STOP_ONE: Final = ("destination-missing", "too-few-replicas", "destination-rejects", "access-denied")
+_BLOCKS_ALL_DESTINATIONS: Final = {
+    *("no-relay", "broker-unavailable", "lock", "crash-loop", "relay-stalled", "log-lost", "log-unreadable")
+}
+_BLOCKS_ONE_DESTINATION: Final = {"destination-missing", "too-few-replicas", "destination-rejects", "access-denied"}
 
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """``points`` lie in a square of 100 by 100, as SVG writes them."""
+    """A metric's current value, its peak, and its SVG points in a box of 100 by 100."""
 
     now: float
     peak: float
@@ -35,12 +29,18 @@ class Graph:
 
 
 @dataclass(frozen=True, slots=True)
-class Hour:
-    """The last ``minutes``: an hour, or as much of it as has a history. ``mark`` is where trouble ``began``, of 100."""
+class History:
+    """The graphs of the last hour.
+
+    Attributes:
+        minutes: The period shown. It is less than 60 if the outbox has a shorter history.
+        problem_since: When the most severe problem began.
+        problem_x: The x coordinate of that time, or None if it is outside the graph.
+    """
 
     minutes: int
-    began: datetime | None
-    mark: float | None
+    problem_since: datetime | None
+    problem_x: float | None
     oldest: Graph
     waiting: Graph
     rate: Graph
@@ -60,99 +60,108 @@ class DestinationRow:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerRow:
-    """``behind`` and ``duplicates`` are None without the consumer's metrics."""
+    """A row of the consumers table. `lag` and `duplicates` are None if the consumer's metrics are not available."""
 
     name: str
-    newest: tuple[datetime, float] | None
-    behind: float | None
+    latest_applied: tuple[datetime, float] | None
+    lag: float | None
     duplicates: int | None
-    set_aside: int
+    dead_letters: int
     in_doubt: int
 
 
-def hour(status: Status) -> Hour:
-    """A point for each minute that is over, and one for this moment."""
-    facts, rows = status.facts, defaultdict(list)
-    for one in facts.minutes:
-        rows[one.at].append(one)
-    began = next((one.since for one in status.findings if one.since), None)
-    count = min(60, max(5, int(max(map(facts.age, [*rows, began])) // 60) + 1))
-    starts = [facts.now.replace(second=0, microsecond=0) - n * _MINUTE for n in range(count, -1, -1)]
-    span = facts.age(starts[1])
-    places = [100 - 100 * max(0.0, facts.age(at + _MINUTE)) / span for at in starts]
+def build_history(status: Status) -> History:
+    """Build graphs with one point for each completed minute, and one for the current time."""
+    facts, stats = status.facts, defaultdict(list)
+    for row in facts.stats:
+        stats[row.at].append(row)
+    problem_since = next((finding.since for finding in status.findings if finding.since), None)
+    length = min(60, max(5, int(max(map(facts.age, [*stats, problem_since])) // 60) + 1))
+    minutes = [facts.now.replace(second=0, microsecond=0) - ago * _MINUTE for ago in range(length, -1, -1)]
+    seconds_ago = [max(0.0, facts.age(minute + _MINUTE)) for minute in minutes]
+    span = facts.age(minutes[1])
 
-    def graph(past: Sequence[float], now: float) -> Graph:
-        values = [*past[:-1], now]
+    def graph(by_minute: Sequence[float], current: float) -> Graph:
+        values = [*by_minute[:-1], current]
         top = max(*values, 1)
-        points = (f"{x:.1f},{100 - 100 * value / top:.1f}" for x, value in zip(places, values, strict=True))
-        return Graph(now, max(*past, now), " ".join(points))
+        pairs = zip(seconds_ago, values, strict=True)
+        points = " ".join(f"{100 - 100 * ago / span:.1f},{100 - 100 * value / top:.1f}" for ago, value in pairs)
+        return Graph(current, max(*by_minute, current), points)
 
-    oldest, dead = status.oldest_age or 0.0, facts.count("DEAD")
-    # Without a relay nobody writes minutes; but what waits now has waited then.
+    oldest_age, dead = status.oldest_age or 0.0, facts.count("DEAD")
+    # No statistics are written while no relay runs, so also derive past ages from the event that is waiting now.
     ages = [
-        max([0.0, oldest - max(0.0, facts.age(at + _MINUTE)), *(one.oldest_age for one in rows[at])]) for at in starts
+        max([0.0, oldest_age - ago, *(row.oldest_age for row in stats[minute])])
+        for minute, ago in zip(minutes, seconds_ago, strict=True)
     ]
-    died = [sum(one.dead for one in rows[at]) for at in starts]
-    return Hour(
-        count,
-        began,
-        100 - 100 * facts.age(began) / span if began and 0 <= facts.age(began) <= span else None,
-        graph(ages, oldest),
-        graph([sum(one.waiting for one in rows[at]) for at in starts], facts.count("READY", "RETRY", "HELD")),
-        graph([sum(one.sent for one in rows[at]) / 60 for at in starts], _rate(facts, facts.minutes)),
-        graph([max(died[n], dead - sum(died[n + 1 :])) for n in range(len(starts))], dead),
+    waiting = [sum(row.waiting for row in stats[minute]) for minute in minutes]
+    rates = [sum(row.sent for row in stats[minute]) / 60 for minute in minutes]
+    new_dead = [sum(row.dead for row in stats[minute]) for minute in minutes]
+    problem_age = facts.age(problem_since)
+    return History(
+        length,
+        problem_since,
+        problem_x=100 - 100 * problem_age / span if problem_since and 0 <= problem_age <= span else None,
+        oldest=graph(ages, oldest_age),
+        waiting=graph(waiting, facts.count("READY", "RETRY", "HELD")),
+        rate=graph(rates, _publish_rate(facts, facts.stats)),
+        dead=graph([max(count, dead - sum(new_dead[index + 1 :])) for index, count in enumerate(new_dead)], dead),
     )
 
 
-def obstacle(findings: Sequence[Finding], destination: str) -> Finding | None:
-    """What keeps events for this destination from being sent now."""
-    stops = (f for f in findings if f.cause in _STOP_ALL or (f.cause in _STOP_ONE and f.subject in ("", destination)))
-    return next(stops, None)
+def find_blocker(findings: Sequence[Finding], destination: str) -> Finding | None:
+    """Return the finding that currently prevents publishing to this destination, if any."""
+    for finding in findings:
+        applies_here = finding.cause in _BLOCKS_ONE_DESTINATION and finding.subject in ("", destination)
+        if applies_here or finding.cause in _BLOCKS_ALL_DESTINATIONS:
+            return finding
+    return None
 
 
-def destinations(status: Status) -> list[DestinationRow]:
-    """The one that has waited longest first. Of many dead letters, each has the share that it has among the newest."""
+def destination_rows(status: Status) -> list[DestinationRow]:
+    """Return up to 50 destinations, longest wait first. Large dead letter counts are extrapolated from a sample."""
     facts = status.facts
-    waiting = {one.name: one for one in facts.backlog.destinations} if facts.backlog else {}
-    dead = [one for one in facts.failures if one.state == "DEAD"]
-    scale = max(1.0, facts.count("DEAD") / max(1, sum(one.events for one in dead)))
-    names = {*waiting, *(one.destination for one in dead), *(one.destination for one in facts.minutes)} - {""}
+    backlogs = {backlog.name: backlog for backlog in facts.backlog.destinations} if facts.backlog else {}
+    dead = [group for group in facts.failures if group.state == "DEAD"]
+    holds = [hold for hold in facts.holds if hold.mode in ("dead", "backoff")]
+    scale = max(1.0, facts.count("DEAD") / max(1, sum(group.events for group in dead)))
+    names = {*backlogs, *(group.destination for group in dead), *(row.destination for row in facts.stats)} - {""}
     rows = [
         DestinationRow(
             name,
-            obstacle(status.findings, name) is not None,
-            waiting[name].waiting if name in waiting else 0,
-            waiting[name].oldest_age if name in waiting else None,
-            _rate(facts, [one for one in facts.minutes if one.destination == name]),
-            sum(one.keys for one in facts.holds if one.destination == name and one.mode in ("dead", "backoff")),
-            round(scale * sum(one.events for one in dead if one.destination == name)),
+            stopped=find_blocker(status.findings, name) is not None,
+            waiting=backlogs[name].waiting if name in backlogs else 0,
+            oldest=backlogs[name].oldest_age if name in backlogs else None,
+            rate=_publish_rate(facts, [row for row in facts.stats if row.destination == name]),
+            held=sum(hold.keys for hold in holds if hold.destination == name),
+            dead=round(scale * sum(group.events for group in dead if group.destination == name)),
         )
         for name in names
     ]
-    return sorted(rows, key=lambda one: (-((one.oldest or 0) // 5), one.name))[:50]
+    return sorted(rows, key=lambda row: (-((row.oldest or 0) // 5), row.name))[:50]
 
 
-def consumers(inboxes: Sequence[InboxFacts], samples: Sequence[tuple[str, str, float]]) -> list[ConsumerRow]:
-    """A row for each name; several processes of one consumer count together."""
-    newest = {name: mark for inbox in inboxes for name, mark in inbox.newest.items()}
-    aside = [one.consumer for inbox in inboxes for one in inbox.given_up for _ in one.event_ids]
-    doubts = [one.consumer for inbox in inboxes for one in inbox.in_doubt]
+def consumer_rows(inboxes: Sequence[InboxFacts], samples: Sequence[MetricSample]) -> list[ConsumerRow]:
+    """Return one row for each consumer. The metrics of several processes of one consumer are combined."""
+    latest_applied = {name: latest for inbox in inboxes for name, latest in inbox.latest_applied.items()}
+    dead = Counter(group.consumer for inbox in inboxes for group in inbox.dead_letters for _ in group.event_ids)
+    in_doubt = Counter(effect.consumer for inbox in inboxes for effect in inbox.in_doubt)
     values = defaultdict(list)
     for metric, name, value in samples:
         values[metric, name].append(value)
     return [
         ConsumerRow(
             name,
-            newest.get(name),
-            max(values["lag_seconds", name], default=None),
-            round(sum(values["duplicates_total", name])) if values["duplicates_total", name] else None,
-            aside.count(name),
-            doubts.count(name),
+            latest_applied.get(name),
+            lag=max(values["lag_seconds", name], default=None),
+            duplicates=round(sum(values["duplicates_total", name])) if values["duplicates_total", name] else None,
+            dead_letters=dead[name],
+            in_doubt=in_doubt[name],
         )
-        for name in sorted({*newest, *aside, *doubts, *(name for _, name, _ in samples)})
+        for name in sorted({*latest_applied, *dead, *in_doubt, *(name for _, name, _ in samples)})
     ]
 
 
-def _rate(facts: Facts, minutes: Sequence[Minute]) -> float:
-    """Sent a second, in this minute and the one before."""
-    return sum(one.sent for one in minutes if facts.age(one.at) < 120) / (60 + facts.now.second)
+def _publish_rate(facts: Facts, stats: Sequence[Minute]) -> float:
+    """Return the events published per second in the current and the previous minute."""
+    return sum(row.sent for row in stats if facts.age(row.at) < 120) / (60 + facts.now.second)

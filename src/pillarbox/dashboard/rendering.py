@@ -1,4 +1,4 @@
-"""From values to HTML. Whatever a template prints is escaped, cut, and rid of control characters."""
+"""Render the templates. Every value that a template prints is escaped, truncated and made printable."""
 
 from __future__ import annotations
 
@@ -13,82 +13,107 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markdown_it import MarkdownIt
 from markupsafe import Markup, escape
 
-from pillarbox.dashboard.language import Translator
-from pillarbox.dashboard.messages import Response, link
-from pillarbox.dashboard.overview import obstacle
-from pillarbox.dashboard.payloads import harmless, masked, trace_id
+from pillarbox.dashboard.http import Response, link
+from pillarbox.dashboard.overview import find_blocker
+from pillarbox.dashboard.redaction import make_printable, mask_json
+from pillarbox.dashboard.translation import Translator
 from pillarbox.ops import previews
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.diagnose import MANUALLY_CLOSED_CAUSES, runbook, runbooks
 from pillarbox.ops.diagnose.relays import format_ranges, is_unresponsive
 from pillarbox.ops.facts import LATE_SECONDS
 
-_TYPES: Final = {"css": "text/css; charset=utf-8", "js": "text/javascript; charset=utf-8", "svg": "image/svg+xml"}
+_CONTENT_TYPES: Final = {
+    "css": "text/css; charset=utf-8",
+    "js": "text/javascript; charset=utf-8",
+    "svg": "image/svg+xml",
+}
+_TRACEPARENT: Final = re.compile(r'"traceparent": ?"[0-9a-f]{2}-([0-9a-f]{32})-')
+_SHARED_TEMPLATES: Final = {"close": "ack", "discard": "replay", "skip": "release"}
 
 
-def render(template: str, language: str, /, **shown: Any) -> str:
-    return _environment(language).get_template(f"{template}.html").render(screen=template, **shown)
+def render(screen: str, language: str, /, **context: Any) -> str:
+    """Render a screen. Its template has the same name, except where two similar actions share one."""
+    template = _environment(language).get_template(f"{_SHARED_TEMPLATES.get(screen, screen)}.html")
+    return template.render(screen=screen, **context)
 
 
 @cache
-def assets() -> dict[str, Response]:
-    """By file name. Links to them carry a hash, so browsers may keep them."""
+def static_files() -> dict[str, Response]:
+    """Return the static files by name. Links to them include a content hash, so browsers can cache them for a year."""
     return {
-        one.name: Response(200, one.read_bytes(), {"Content-Type": kind, "Cache-Control": "max-age=31536000"})
-        for one in files(__package__).joinpath("static").iterdir()
-        if (kind := _TYPES.get(one.name.rpartition(".")[2]))
+        path.name: Response(200, path.read_bytes(), {"Content-Type": content_type, "Cache-Control": "max-age=31536000"})
+        for path in files(__package__).joinpath("static").iterdir()
+        if (content_type := _CONTENT_TYPES.get(path.name.rpartition(".")[2]))
     }
 
 
 @cache
-def _environment(code: str) -> Environment:
-    translator = Translator(code)
+def _environment(language: str) -> Environment:
+    translator = Translator(language)
     environment = Environment(
         loader=PackageLoader(__package__),
         extensions=["jinja2.ext.i18n"],
         autoescape=True,
-        finalize=lambda value: harmless(value) if isinstance(value, str) and not isinstance(value, Markup) else value,
+        finalize=_finalize,
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
         auto_reload=False,
     )
     environment.install_gettext_callables(translator.gettext, translator.ngettext)  # type: ignore[attr-defined]
-    environment.filters.update(translate=translator.translate, duration=translator.duration, time=_time, number=_number)
-    environment.filters.update(masked=masked, reason_id=reason_id, trace_id=trace_id, runs=format_ranges)
+    environment.filters.update(
+        translate=translator.translate,
+        duration=translator.duration,
+        time=_format_time,
+        number=_format_number,
+        mask_json=mask_json,
+        reason_id=reason_id,
+        trace_id=_extract_trace_id,
+        format_ranges=format_ranges,
+    )
     environment.globals.update(
-        language=code,
-        link=lambda screen, query={}, /, **more: escape(link(screen, **{**query, **more})),
-        version=hashlib.sha256(b"".join(one.body for _, one in sorted(assets().items()))).hexdigest()[:8],
-        runbook=cache(partial(_runbook, translator)),
-        obstacle=obstacle,
-        is_silent=is_unresponsive,
-        LATE=LATE_SECONDS,
+        language=language,
+        link=lambda screen, query={}, /, **overrides: escape(link(screen, **{**query, **overrides})),
+        version=hashlib.sha256(b"".join(file.body for _, file in sorted(static_files().items()))).hexdigest()[:8],
+        runbook=cache(partial(_render_runbook, translator)),
+        find_blocker=find_blocker,
+        is_unresponsive=is_unresponsive,
+        LATE_SECONDS=LATE_SECONDS,
         MANUALLY_CLOSED_CAUSES=MANUALLY_CLOSED_CAUSES,
-        MOST=previews.MOST,
-        MOST_BEHIND=previews.MOST_BEHIND,
+        MAX_DELIVERIES=previews.MAX_DELIVERIES,
+        MAX_HELD_COUNTED=previews.MAX_HELD_COUNTED,
     )
     return environment
 
 
-def _number(value: float) -> str:
+def _finalize(value: object) -> object:
+    return make_printable(value) if isinstance(value, str) and not isinstance(value, Markup) else value
+
+
+def _extract_trace_id(headers: str | None) -> str | None:
+    match = _TRACEPARENT.search(headers or "")
+    return match[1] if match else None
+
+
+def _format_number(value: float) -> str:
     if 0 < value < 0.1:
         return "< 0.1"
     return f"{value:.1f}" if isinstance(value, float) and 0 < value < 10 else f"{value:,.0f}"
 
 
-def _time(moment: datetime, exact: bool = False) -> Markup:
-    """By the database's clock, in UTC; the script puts the reader's time before it."""
-    written = moment.astimezone(UTC).replace(tzinfo=None).isoformat(timespec="milliseconds" if exact else "seconds")
-    return Markup('<time datetime="{}Z">{} <small>UTC</small></time>').format(written, written.replace("T", " "))
+def _format_time(timestamp: datetime, exact: bool = False) -> Markup:
+    """Format a time in UTC. In the browser, page.js adds the reader's local time."""
+    iso = timestamp.astimezone(UTC).replace(tzinfo=None).isoformat(timespec="milliseconds" if exact else "seconds")
+    return Markup('<time datetime="{}Z">{} <small>UTC</small></time>').format(iso, iso.replace("T", " "))
 
 
-def _runbook(translator: Translator, name: str) -> tuple[str, Markup] | None:
-    """Its title and the rest, with links to the runbooks that it names."""
+def _render_runbook(translator: Translator, name: str) -> tuple[str, Markup] | None:
+    """Return a runbook's title and body. References to other runbooks become links."""
     if name not in runbooks():
         return None
     text = translator.translations.gettext(english := runbook(name))
-    title, _, rest = text.partition("\n")
-    linked = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\1](./runbook?name=\1)", rest)
-    html = MarkdownIt("commonmark", {"html": False}).render(linked)
+    title, _, body = text.partition("\n")
+    body = re.sub(r"`pillarbox runbook ([a-z-]+)`", r"[\1](./runbook?name=\1)", body)
+    html = MarkdownIt("commonmark", {"html": False}).render(body)
     return title.lstrip("# "), Markup(html if text != english else f'<div lang="en">{html}</div>')

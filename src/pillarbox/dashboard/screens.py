@@ -1,4 +1,4 @@
-"""What each screen asks for. Its template, of the same name, makes HTML of that and asks nothing."""
+"""The read-only screens. Each function loads the context for the template with the same name."""
 
 from __future__ import annotations
 
@@ -9,127 +9,134 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from pillarbox.dashboard import overview
-from pillarbox.dashboard.messages import Fields, Refused
-from pillarbox.dashboard.readings import BRIEF, Question, Reading
+from pillarbox.dashboard.cache import SHORT_WAIT_SECONDS, CachedQuery, QueryResult
+from pillarbox.dashboard.http import BAD_REQUEST, NOT_FOUND, Fields, HttpError
 from pillarbox.dashboard.sources import Sources
 from pillarbox.errors import InvalidEventIdError
 from pillarbox.i18n import gettext
-from pillarbox.ops import audit, dead_letters, held, previews
+from pillarbox.ops import audit, dead_letters, holds, previews
 from pillarbox.ops.diagnose import runbooks
 from pillarbox.ops.diagnose.database import diagnose_database_error
-from pillarbox.ops.find import Query, event_id_of
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.events import EventFilter
 
 T = TypeVar("T")
-Shown = dict[str, Any]
+Context = dict[str, Any]
 
 
-def now(sources: Sources, query: Fields) -> Shown:
-    shown, status = consumers(sources, query), sources.status().reading()
+def now(sources: Sources, query: Fields) -> Context:
+    """Load the overview: findings, graphs, destinations, relays and consumers."""
+    context, status = consumers(sources, query), sources.status().result()
     if status.value is None:
-        return shown | {"status": status, "findings": [diagnose_database_error(status.error)] if status.error else []}
-    return shown | {
+        return context | {"status": status, "findings": [diagnose_database_error(status.error)] if status.error else []}
+    return context | {
         "status": status,
         "findings": status.value.findings,
-        "hour": overview.hour(status.value),
-        "destinations": overview.destinations(status.value),
+        "history": overview.build_history(status.value),
+        "destinations": overview.destination_rows(status.value),
     }
 
 
-def events(sources: Sources, query: Fields) -> Shown:
+def events(sources: Sources, query: Fields) -> Context:
     if not re.fullmatch("[0-9]{0,18}", query["before"]):
-        raise Refused(400, gettext("This request cannot be understood."))
-    wanted = Query(
-        anything=query["q"].strip() or None,
+        raise HttpError(400, BAD_REQUEST)
+    criteria = EventFilter(
+        search_term=query["q"].strip() or None,
         key=query.get("key"),
         event_type=query.get("type"),
         error=query.get("error"),
-        since=_moment(query["since"]),
-        until=_moment(query["until"]),
+        since=_parse_time(query["since"]),
+        until=_parse_time(query["until"]),
     )
-    return {"found": sources.find(wanted, int(query["before"]) if query["before"] else None).reading()}
+    return {"result": sources.find(criteria, int(query["before"]) if query["before"] else None).result()}
 
 
-def event(sources: Sources, query: Fields) -> Shown:
+def event(sources: Sources, query: Fields) -> Context:
     try:
-        event_id = event_id_of(query["id"])
+        event_id = parse_event_id(query["id"])
     except InvalidEventIdError as error:
-        raise Refused(404, gettext("This is no event id of an outbox.")) from error
-    whole = sources.trace(event_id).reading(BRIEF)
-    if whole.value is None:
-        part, whole = sources.trace_in_outbox(event_id).reading(), sources.trace(event_id).reading(0)
-    return {"event_id": event_id, "whole": whole, "traced": part if whole.value is None else whole}
+        raise HttpError(404, gettext("This is not a valid event ID.")) from error
+    full_trace = sources.trace(event_id).result(SHORT_WAIT_SECONDS)
+    if full_trace.value is None:
+        outbox_trace, full_trace = sources.trace_in_outbox(event_id).result(), sources.trace(event_id).result(0)
+    result = outbox_trace if full_trace.value is None else full_trace
+    return {"event_id": event_id, "full_trace": full_trace, "result": result}
 
 
-def dead(sources: Sources, query: Fields) -> Shown:
-    of_relays = sources.outbox("dead", partial(dead_letters.by_reason, which=dead_letters.DeadFilter(), seconds=0.1))
-    inboxes = _read(sources.inboxes())
-    given_up = [(name, one) for name, its in inboxes.items() if its.value for one in its.value.given_up]
-    return {"of_relays": of_relays.reading(), "inboxes": inboxes, "given_up": given_up}
+def dead(sources: Sources, query: Fields) -> Context:
+    read_groups = partial(dead_letters.group_by_reason, criteria=RelayDeadLetterFilter(), timeout=0.1)
+    relay_groups, inboxes = sources.outbox("dead", read_groups), _results(sources.inboxes())
+    consumer_groups = [
+        (name, group) for name, inbox in inboxes.items() if inbox.value for group in inbox.value.dead_letters
+    ]
+    return {"relay_groups": relay_groups.result(), "inboxes": inboxes, "consumer_groups": consumer_groups}
 
 
-def waiting(sources: Sources, query: Fields) -> Shown:
+def waiting(sources: Sources, query: Fields) -> Context:
     key = query.get("key")
-    holds = partial(held.page, destination=None, limit=25, key=key)
-    questions: dict[str, Question[Any]] = {
-        "held": sources.outbox("held", holds) if key is None else sources.search(("held", key), holds),
-        "retries": sources.outbox("retries", partial(previews.due_next, state="RETRY")),
-        "scheduled": sources.outbox("scheduled", partial(previews.due_next, state="SCHEDULED")),
+    list_holds = partial(holds.list_holds, destination=None, limit=25, key=key)
+    queries: dict[str, CachedQuery[Any]] = {
+        "held": sources.outbox("held", list_holds) if key is None else sources.search(("held", key), list_holds),
+        "retries": sources.outbox("retries", partial(previews.list_due_next, state="RETRY")),
+        "scheduled": sources.outbox("scheduled", partial(previews.list_due_next, state="SCHEDULED")),
         "status": sources.status(),
     }
-    return _read(questions)
+    return _results(queries)
 
 
-def consumers(sources: Sources, query: Fields) -> Shown:
-    asked = sources.metrics()
-    inboxes, metrics = _read(sources.inboxes()), _read(asked)
-    samples = [sample for one in metrics.values() for sample in one.value or ()]
-    rows = overview.consumers([one.value for one in inboxes.values() if one.value], samples)
+def consumers(sources: Sources, query: Fields) -> Context:
+    metrics_queries = sources.metrics()  # start these first, so that they run in parallel with the inbox queries
+    inboxes, metrics = _results(sources.inboxes()), _results(metrics_queries)
+    samples = [sample for result in metrics.values() for sample in result.value or ()]
+    rows = overview.consumer_rows([inbox.value for inbox in inboxes.values() if inbox.value], samples)
     return {"inboxes": inboxes, "metrics": metrics, "consumers": rows}
 
 
-def doctor(sources: Sources, query: Fields) -> Shown:
-    return {"report": sources.doctor().reading(BRIEF)}
+def doctor(sources: Sources, query: Fields) -> Context:
+    return {"report": sources.doctor().result(SHORT_WAIT_SECONDS)}
 
 
-def log(sources: Sources, query: Fields) -> Shown:
-    logs = _read(sources.logs())
-    return {"logs": logs, "entries": audit.merged(entry for one in logs.values() for entry in one.value or ())}
+def log(sources: Sources, query: Fields) -> Context:
+    logs = _results(sources.audit_logs())
+    entries = audit.merge_entries(entry for result in logs.values() for entry in result.value or ())
+    return {"logs": logs, "entries": entries}
 
 
-def ghosts(sources: Sources, query: Fields) -> Shown:
-    """Runs the reconciliation that a finding asks for, and no other: it reads every event of its time."""
-    status = sources.status().reading()
+def ghosts(sources: Sources, query: Fields) -> Context:
+    """Run the reconciliation that a finding recommends. Users cannot choose the period, because it is read in full."""
+    status = sources.status().result()
     if status.value is None:
-        return {"found": status, "command": "pillarbox reconcile"}
-    for one in status.value.findings:
-        if asked := re.search(r"pillarbox reconcile --since (\d+)m", " ".join(one.commands)):
-            found = sources.ghosts(one.since, timedelta(minutes=int(asked[1])))
-            return {"found": found.reading(BRIEF), "command": asked[0]}
-    raise Refused(404, gettext("Nothing is left to do here"))
+        return {"result": status, "command": "pillarbox reconcile"}
+    for finding in status.value.findings:
+        if command := re.search(r"pillarbox reconcile --since (\d+)m", " ".join(finding.commands)):
+            report = sources.ghosts(finding.since, timedelta(minutes=int(command[1])))
+            return {"result": report.result(SHORT_WAIT_SECONDS), "command": command[0]}
+    raise HttpError(404, gettext("Nothing is left to do here"))
 
 
-def runbook(sources: Sources, query: Fields) -> Shown:
+def runbook(sources: Sources, query: Fields) -> Context:
     if query["name"] not in runbooks():
-        raise Refused(404, gettext("There is no such page."))
+        raise HttpError(404, NOT_FOUND)
     return {}
 
 
-SCREENS: Final[Mapping[str, Callable[[Sources, Fields], Shown]]] = {
-    one.__name__: one for one in (now, events, event, dead, waiting, consumers, doctor, log, ghosts, runbook)
+SCREENS: Final[Mapping[str, Callable[[Sources, Fields], Context]]] = {
+    screen.__name__: screen for screen in (now, events, event, dead, waiting, consumers, doctor, log, ghosts, runbook)
 }
 
 
-def _read(questions: Mapping[str, Question[T]]) -> dict[str, Reading[T]]:
-    return {name: one.reading() for name, one in questions.items()}
+def _results(queries: Mapping[str, CachedQuery[T]]) -> dict[str, QueryResult[T]]:
+    return {name: query.result() for name, query in queries.items()}
 
 
-def _moment(text: str) -> datetime | None:
+def _parse_time(text: str) -> datetime | None:
     if not text:
         return None
     try:
-        moment = datetime.fromisoformat(text)
-    except ValueError as error:
-        raise Refused(400, gettext("Write a time like 2026-03-01T14:00.")) from error
-    if not 1971 <= moment.year <= 9000:
-        raise Refused(400, gettext("Write a time like 2026-03-01T14:00."))
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+        timestamp = datetime.fromisoformat(text)
+    except ValueError:
+        timestamp = None
+    if timestamp is None or not 1971 <= timestamp.year <= 9000:
+        raise HttpError(400, gettext("Write a time like 2026-03-01T14:00."))
+    return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)

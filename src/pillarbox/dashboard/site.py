@@ -1,4 +1,4 @@
-"""From a request to its response: who may do what, which screen, and the steps that every action goes through."""
+"""Route requests to screens and actions, and check permissions. The ASGI app and Django's admin both use this."""
 
 from __future__ import annotations
 
@@ -7,40 +7,53 @@ from functools import partial
 from typing import Any, Final
 
 from pillarbox.config import Config
-from pillarbox.dashboard.actions import ACTIONS, Order, Outcome
-from pillarbox.dashboard.language import preferred_language
-from pillarbox.dashboard.messages import MOST_BYTES, Fields, Refused, Request, Response, User, link, redirect
-from pillarbox.dashboard.options import DashboardOptions
-from pillarbox.dashboard.readings import BRIEF
-from pillarbox.dashboard.rendering import assets, render
+from pillarbox.dashboard.actions import ACTIONS, Outcome, Submission
+from pillarbox.dashboard.cache import SHORT_WAIT_SECONDS
+from pillarbox.dashboard.http import (
+    BAD_REQUEST,
+    INVALID_FORM,
+    MAX_FORM_BYTES,
+    NOT_FOUND,
+    Fields,
+    HttpError,
+    Request,
+    Response,
+    Ticket,
+    TicketSigner,
+    link,
+    redirect,
+)
+from pillarbox.dashboard.options import DashboardOptions, User
+from pillarbox.dashboard.redaction import redact_for
+from pillarbox.dashboard.rendering import render, static_files
 from pillarbox.dashboard.screens import SCREENS
 from pillarbox.dashboard.sources import Sources
-from pillarbox.dashboard.tickets import Ticket, Tickets
-from pillarbox.dashboard.visibility import visible_to
+from pillarbox.dashboard.translation import preferred_language
 from pillarbox.errors import BrokerUnavailableError, DatabaseUnavailableError, InvalidEventIdError, PillarboxError
 from pillarbox.i18n import gettext
 from pillarbox.logs import get_logger
 from pillarbox.ops import audit
-from pillarbox.ops.find import Query, event_id_of
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.sql.events import EventFilter
 
 log = get_logger("pillarbox.dashboard")
 
-_NEWS: Final = ("done", "met")
-"""Fields of a query that name an action to tell of: one's own, or the one that came first."""
+_BANNER_FIELDS: Final = ("done", "conflict")
+"""Query fields with the ID of an action to report: the user's own, or another user's that came first."""
 
 
 class Site:
-    """Safe between threads. ``how_to_enter`` is said to who is not logged in."""
+    """The dashboard of one outbox. It is thread-safe. `login_hint` is shown to users who are not logged in."""
 
-    def __init__(self, config: Config, options: DashboardOptions, secret: str, how_to_enter: str = "") -> None:
-        self._config, self._options, self._tickets = config, options, Tickets(secret)
-        self._how_to_enter = how_to_enter or gettext("Log in to the application, then open this page again.")
+    def __init__(self, config: Config, options: DashboardOptions, secret: str, login_hint: str = "") -> None:
+        self._config, self._options, self._signer = config, options, TicketSigner(secret)
+        self._login_hint = login_hint or gettext("Log in to the application, then open this page again.")
         self._lock = threading.Lock()
         self._sources: Sources | None = None
 
     @property
     def sources(self) -> Sources:
-        """Made at the first request: a server may fork after it has imported the application."""
+        """The data sources. They are created on first use, because a server may fork after the import."""
         with self._lock:
             self._sources = self._sources or Sources(self._config, self._options)
             return self._sources
@@ -51,102 +64,103 @@ class Site:
                 self._sources.close()
             self._sources = None
 
-    def answer(self, request: Request) -> Response:
+    def handle(self, request: Request) -> Response:
         try:
             return self._route(request)
-        except Refused as refused:
-            return self._html(request, "refused", refused.status, sentence=refused.sentence, words="")
+        except HttpError as error:
+            return self._render(request, "error", error.status, message=error.message, detail="")
         except PillarboxError as error:
-            code = 503 if isinstance(error, (DatabaseUnavailableError, BrokerUnavailableError)) else 400
-            return self._html(request, "refused", code, sentence=gettext("That did not work."), words=str(error))
+            status = 503 if isinstance(error, (DatabaseUnavailableError, BrokerUnavailableError)) else 400
+            return self._render(request, "error", status, message=gettext("The request failed."), detail=str(error))
 
     def _route(self, request: Request) -> Response:
-        name, user, reads = request.path or "now", request.user, request.method in ("GET", "HEAD")
-        if reads and name in assets():
-            return assets()[name]
+        name, user, is_read = request.path or "now", request.user, request.method in ("GET", "HEAD")
+        if is_read and name in static_files():
+            return static_files()[name]
         if user is None:
-            raise Refused(403, self._how_to_enter)
+            raise HttpError(403, self._login_hint)
         query = Fields.parse(request.query)
         if request.method == "POST" and name in ACTIONS:
-            return self._perform(request, user, name, query)
-        if not reads or name not in SCREENS.keys() | ACTIONS.keys():
-            raise Refused(404 if reads else 405, "There is no such page.")
-        if name == "events" and (event_id := self._event_named(query["q"])):
+            return self._perform_action(request, user, name, query)
+        if not is_read or name not in SCREENS.keys() | ACTIONS.keys():
+            raise HttpError(404 if is_read else 405, NOT_FOUND)
+        if name == "events" and (event_id := self._as_event_id(query["q"])):
             return redirect(link("event", id=event_id))
-        news = {kind: query.pop(kind) for kind in _NEWS if kind in query}
+        banners = {field: query.pop(field) for field in _BANNER_FIELDS if field in query}
         status = self.sources.status()
-        shown = SCREENS[name](self.sources, query) if name in SCREENS else self._propose(user, name, query)
-        for kind, turn in news.items():
-            shown[kind] = self.sources.tables.read(partial(audit.entry, turn=turn))
-        shown.setdefault("status", status.reading(None if news else BRIEF))  # after an action none stands in
-        return self._html(request, name if shown.get("count", 1) else "nothing", query=query, **shown)
+        context = SCREENS[name](self.sources, query) if name in SCREENS else self._preview_action(user, name, query)
+        for field, action_id in banners.items():
+            context[field] = self.sources.tables.read(partial(audit.get_entry, action_id=action_id))
+        # An action clears the cache, so there is no earlier status to fall back on.
+        context.setdefault("status", status.result(None if banners else SHORT_WAIT_SECONDS))
+        return self._render(request, name if context.get("count", 1) else "nothing", query=query, **context)
 
-    def _event_named(self, text: str) -> str | None:
-        """A UUID may as well be a key or an aggregate's id."""
+    def _as_event_id(self, search_term: str) -> str | None:
+        """Return the term as an event ID, unless no event has that ID. A UUID can also be a key or an aggregate ID."""
         try:
-            event_id = event_id_of(text)
+            event_id = parse_event_id(search_term)
         except InvalidEventIdError:
             return None
-        found = self.sources.find(Query(event_id=event_id), None).reading().value
-        return event_id if found is None or found.deliveries else None
+        search = self.sources.find(EventFilter(event_id=event_id), None).result().value
+        return event_id if search is None or search.deliveries else None
 
-    def _propose(self, user: User, name: str, query: Fields) -> dict[str, Any]:
-        _must_be_operator(user)
+    def _preview_action(self, user: User, name: str, query: Fields) -> dict[str, Any]:
+        _require_operator(user)
         action = ACTIONS[name]
-        subject = link(action.screen, **{field: query[field] for field in action.about})
-        turn, last = self.sources.tables.read(lambda c: audit.next_turn(c, subject))  # first: none may slip in between
-        found = action.propose(self.sources, query)
-        ticket = self._tickets.sign(
-            Ticket(turn, found.what, found.count, found.data), self.sources.name, user.name, name
-        )
-        return {**found.shown, "action": action, "count": found.count, "ticket": ticket, "last": last}
+        subject = link(action.screen, **{field: query[field] for field in action.subject_fields})
+        # Read the ID before the preview, so that any action after the preview invalidates this form.
+        action_id, previous = self.sources.tables.read(partial(audit.next_action_id, subject=subject))
+        preview = action.preview(self.sources, query)
+        ticket = Ticket(action_id, preview.subject, preview.count, preview.data)
+        signed = self._signer.sign(ticket, self.sources.name, user.name, name)
+        return {**preview.context, "action": action, "count": preview.count, "ticket": signed, "previous": previous}
 
-    def _perform(self, request: Request, user: User, name: str, query: Fields) -> Response:
-        _must_be_operator(user)
-        action, form, tables = ACTIONS[name], _form(request), self.sources.tables
-        ticket = self._tickets.check(form["ticket"], self.sources.name, user.name, name)
-        order = Order(ticket.data, form, user.name, form["reason"].strip())
-        if len(order.reason) > 500 or not any(map(str.isalnum, order.reason)):
-            raise Refused(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
-        if action.typed and form["number"].strip().replace(",", "") != str(ticket.count):
-            raise Refused(400, gettext("That is not the number of events. Nothing was changed."))
+    def _perform_action(self, request: Request, user: User, name: str, query: Fields) -> Response:
+        _require_operator(user)
+        action, form, tables = ACTIONS[name], _parse_form(request), self.sources.tables
+        ticket = self._signer.verify(form["ticket"], self.sources.name, user.name, name)
+        by, reason, action_id = user.name, form["reason"].strip(), ticket.action_id
+        if len(reason) > 500 or not any(map(str.isalnum, reason)):
+            raise HttpError(400, gettext("Give a reason, in at most 500 characters. Nothing was changed."))
+        if action.irreversible and form["number"].strip().replace(",", "") != str(ticket.count):
+            raise HttpError(400, gettext("That is not the number of events. Nothing was changed."))
+        if not audit.start_action(tables, action_id, action=name, subject=ticket.subject, by=by, reason=reason):
+            self.sources.clear_cache()
+            return redirect(link(action.screen, conflict=action_id))
         outcome = Outcome(0, "failed")
-        if not audit.begin(tables, ticket.turn, action=name, what=ticket.what, by=order.by, reason=order.reason):
-            self.sources.forget()
-            return redirect(link(action.screen, met=ticket.turn))
         try:
-            outcome = action.perform(self.sources, order)
+            outcome = action.perform(self.sources, Submission(ticket.data, form, by, reason))
         except PillarboxError as error:
             outcome = Outcome(0, "failed", str(error))
         finally:
-            log.info("%r: %s %r, for %r: %r", order.by, name, ticket.what, order.reason, outcome)
-            tables.write(lambda c: audit.finish(c, ticket.turn, *outcome))
-            self.sources.forget()
+            log.info("%r: %s %r, for %r: %r", by, name, ticket.subject, reason, outcome)
+            tables.write(lambda connection: audit.finish_action(connection, action_id, *outcome))
+            self.sources.clear_cache()
         if form["first"] or outcome.name in ("failed", "invalid"):
-            return redirect(link(name, **{**query, "done": ticket.turn}))
-        return redirect(link(action.screen, done=ticket.turn))
+            return redirect(link(name, **{**query, "done": action_id}))
+        return redirect(link(action.screen, done=action_id))
 
-    def _html(self, request: Request, template: str, code: int = 200, /, **shown: Any) -> Response:
+    def _render(self, request: Request, screen: str, status: int = 200, /, **context: Any) -> Response:
         language = preferred_language(request.headers.get("accept-language", ""))
         options = self._options if request.user else DashboardOptions()
-        shown = visible_to(request.user, options, shown)
-        again = f"./{request.path}?{request.query}" if request.method == "POST" and request.path in ACTIONS else None
-        return Response(
-            code, render(template, language, user=request.user, options=options, again=again, **shown).encode()
-        )
+        context = redact_for(request.user, options, context)
+        is_action = request.method == "POST" and request.path in ACTIONS
+        form_url = f"./{request.path}?{request.query}" if is_action else None
+        html = render(screen, language, user=request.user, options=options, form_url=form_url, **context)
+        return Response(status, html.encode())
 
 
-def _must_be_operator(user: User) -> None:
-    if not user.may_act:
-        raise Refused(403, gettext("Only an operator may do this."))
+def _require_operator(user: User) -> None:
+    if not user.is_operator:
+        raise HttpError(403, gettext("Only an operator may do this."))
 
 
-def _form(request: Request) -> Fields:
-    """Beside the ticket, the browser's own word that the form is ours."""
-    site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
+def _parse_form(request: Request) -> Fields:
+    """Parse a form. As a second defense after the ticket, reject it if the browser reports another origin."""
+    fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
     hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))
-    if site != "same-origin" and (site or (origin and origin.partition("://")[2] not in hosts)):
-        raise Refused(403, gettext("This form was not made for you by this page. Nothing was changed."))
-    if len(request.body) > MOST_BYTES:
-        raise Refused(413, gettext("This request cannot be understood."))
+    if fetch_site != "same-origin" and (fetch_site or (origin and origin.partition("://")[2] not in hosts)):
+        raise HttpError(403, INVALID_FORM)
+    if len(request.body) > MAX_FORM_BYTES:
+        raise HttpError(413, BAD_REQUEST)
     return Fields.parse(request.body.decode(errors="replace"))

@@ -1,4 +1,4 @@
-"""The read model of one outbox, as questions that all open pages share."""
+"""The dashboard's data sources: cached queries on one outbox, its broker and its inboxes."""
 
 from __future__ import annotations
 
@@ -14,106 +14,115 @@ from sqlalchemy import Connection
 
 from pillarbox import doctor
 from pillarbox.config import Config
+from pillarbox.dashboard.cache import WAIT_SECONDS, CachedQuery, QueryCache
 from pillarbox.dashboard.options import DashboardOptions
-from pillarbox.dashboard.readings import PATIENCE, Question, Questions
 from pillarbox.errors import DeadlineExceededError
 from pillarbox.i18n import gettext
 from pillarbox.ops import audit, consumers
-from pillarbox.ops.find import Found, Query, find
-from pillarbox.ops.open_systems import open_places
-from pillarbox.ops.places import InboxPlace, Places
+from pillarbox.ops.find import SearchResult, find
 from pillarbox.ops.reconcile import Report, Scope, reconcile
+from pillarbox.ops.sql.events import EventFilter
 from pillarbox.ops.status import Status
+from pillarbox.ops.systems import InboxAccess, Systems
 from pillarbox.ops.trace import Trace, trace
+from pillarbox.ops_factory import open_systems
 from pillarbox.relay_factory import open_monitor
 
 T = TypeVar("T")
 
-_DOCTOR_EVERY: Final = 60.0
-_RECONCILE_SECONDS: Final = 30.0
+_DOCTOR_CACHE_SECONDS: Final = 60.0
+_RECONCILE_TIMEOUT: Final = 30.0
 
 
 class Sources:
-    """Raises what is wrong with the URLs, and connects to nothing before it is asked."""
+    """The queries shared by all viewers. The constructor validates the URLs but does not connect."""
 
     def __init__(self, config: Config, options: DashboardOptions) -> None:
         self.config, self._options = config, options
         with ExitStack() as stack:
             self.monitor = stack.enter_context(open_monitor(config, options.inboxes))
-            own = stack.enter_context(open_places({gettext("outbox"): config}))
-            others = stack.enter_context(open_places({}, options.inboxes))
-            self._opened = stack.pop_all()
-        self.tables, self.name = own.outboxes[0].tables, f"{own.inboxes[0].name} {config.table_prefix}"
-        inboxes = {one.name: one for one in (*own.inboxes, *others.inboxes)}  # the same as for a diagnosis
-        self.places = replace(own, inboxes=tuple(inboxes.values()))
-        self._panels = Questions(at_once=64)
-        self._searches = Questions(at_once=2)  # anybody can make up new ones: they must leave connections to the rest
-        self._traces = Questions(at_once=2)
+            main = stack.enter_context(open_systems({gettext("outbox"): config}))
+            extra = stack.enter_context(open_systems({}, options.inboxes))
+            self._resources = stack.pop_all()
+        self.tables, self.name = main.outboxes[0].tables, f"{main.inboxes[0].name} {config.table_prefix}"
+        inboxes = {inbox.name: inbox for inbox in (*main.inboxes, *extra.inboxes)}  # the same set as the monitor's
+        self.systems = replace(main, inboxes=tuple(inboxes.values()))
+        self._panels = QueryCache(max_running=64)
+        # Users can start any number of different searches and traces, which must not use up the connection pool.
+        self._searches = QueryCache(max_running=2)
+        self._traces = QueryCache(max_running=2)
 
-    def status(self) -> Question[Status]:
-        return self._panels.ask("status", self.monitor.status)
+    def status(self) -> CachedQuery[Status]:
+        return self._panels.get("status", self.monitor.status)
 
-    def outbox(self, name: str, read: Callable[[Connection], T]) -> Question[T]:
-        return self._panels.ask(name, partial(self.tables.read, read))
+    def outbox(self, name: str, read: Callable[[Connection], T]) -> CachedQuery[T]:
+        """Run a fixed query on the outbox, cached under `name`."""
+        return self._panels.get(name, partial(self.tables.read, read))
 
-    def search(self, key: Hashable, read: Callable[[Connection], T]) -> Question[T]:
-        return self._searches.ask(key, partial(self.tables.read, read))
+    def search(self, key: Hashable, read: Callable[[Connection], T]) -> CachedQuery[T]:
+        """Run a query on the outbox that depends on user input."""
+        return self._searches.get(key, partial(self.tables.read, read))
 
-    def inboxes(self) -> dict[str, Question[consumers.InboxFacts]]:
-        return {one.name: self._panels.ask(one.name, partial(self.read_inbox, one)) for one in self.places.inboxes}
+    def inboxes(self) -> dict[str, CachedQuery[consumers.InboxFacts]]:
+        inboxes = self.systems.inboxes
+        return {inbox.name: self._panels.get(inbox.name, partial(self.read_inbox, inbox)) for inbox in inboxes}
 
-    def read_inbox(self, inbox: InboxPlace) -> consumers.InboxFacts:
-        # Without the outbox's word on what is settled, all is shown.
-        settled = self.outbox("settled", _settled_at).reading(PATIENCE / 2).value
-        within = None if settled is None else time.monotonic() - settled
-        return inbox.tables.read(partial(consumers.of_inbox, within=within, optional=inbox.optional))
+    def read_inbox(self, inbox: InboxAccess) -> consumers.InboxFacts:
+        # Hide dead letters that an operator has closed. If the outbox does not respond, show all of them.
+        closed_at = self.outbox("closed", _dead_letters_closed_at).result(WAIT_SECONDS / 2).value
+        max_age = None if closed_at is None else time.monotonic() - closed_at
+        return inbox.tables.read(partial(consumers.read_inbox_facts, max_age=max_age, optional=inbox.optional))
 
-    def metrics(self) -> dict[str, Question[list[tuple[str, str, float]]]]:
-        return {url: self._panels.ask(url, partial(consumers.of_process, url)) for url in self._options.metrics}
+    def metrics(self) -> dict[str, CachedQuery[list[consumers.MetricSample]]]:
+        return {url: self._panels.get(url, partial(consumers.fetch_metrics, url)) for url in self._options.metrics}
 
-    def logs(self) -> dict[str, Question[list[audit.Entry]]]:
-        return {"outbox": self.outbox("log", audit.of_outbox)} | {
-            one.name: self._panels.ask(("log", one.name), partial(one.tables.read, audit.of_inbox))
-            for one in self.places.inboxes
+    def audit_logs(self) -> dict[str, CachedQuery[list[audit.AuditEntry]]]:
+        return {"outbox": self.outbox("log", audit.read_outbox_entries)} | {
+            inbox.name: self._panels.get(("log", inbox.name), partial(inbox.tables.read, audit.read_inbox_entries))
+            for inbox in self.systems.inboxes
         }
 
-    def doctor(self) -> Question[doctor.Report]:
+    def doctor(self) -> CachedQuery[doctor.Report]:
         options = doctor.Options(inbox=next(iter(self._options.inboxes), None), timeout=20.0)
-        return self._panels.ask("doctor", partial(doctor.examine, self.config, options), _DOCTOR_EVERY)
+        return self._panels.get("doctor", partial(doctor.examine, self.config, options), _DOCTOR_CACHE_SECONDS)
 
-    def ghosts(self, noticed: datetime | None, since: timedelta) -> Question[Report]:
-        deadline = time.monotonic() + _RECONCILE_SECONDS
+    def ghosts(self, detected_at: datetime | None, period: timedelta) -> CachedQuery[Report]:
+        """Reconcile the last `period` to find the ghost messages of a database rewind."""
+        deadline = time.monotonic() + _RECONCILE_TIMEOUT
 
-        def in_time(rows: int) -> None:
+        def check_deadline(rows_read: int) -> None:
             if time.monotonic() > deadline:
-                raise DeadlineExceededError("There are too many events to compare them here.", fix="Run the command.")
+                raise DeadlineExceededError(
+                    "There are too many events to compare here.", fix="Run the command instead."
+                )
 
-        compare = partial(reconcile, self.places, Scope(since), examples=20, told=in_time)
-        return self._panels.ask(("ghosts", noticed), compare, 4 * _RECONCILE_SECONDS)
+        run = partial(reconcile, self.systems, Scope(period), examples=20, on_progress=check_deadline)
+        return self._panels.get(("ghosts", detected_at), run, 4 * _RECONCILE_TIMEOUT)
 
-    def find(self, query: Query, before: int | None) -> Question[Found]:
-        """Who asks to look further back will wait a little longer."""
-        search = partial(find, self.tables, query, limit=30, before=before, seconds=0.1 if before is None else 1.5)
-        return self._searches.ask((query, before), search)
+    def find(self, criteria: EventFilter, before: int | None) -> CachedQuery[SearchResult]:
+        timeout = 0.1 if before is None else 1.5  # a user who asks for older events is willing to wait longer
+        search = partial(find, self.tables, criteria, limit=30, before=before, timeout=timeout)
+        return self._searches.get((criteria, before), search)
 
-    def trace(self, event_id: str) -> Question[Trace]:
-        return self._traces.ask(event_id, partial(trace, self.places, event_id))
+    def trace(self, event_id: str) -> CachedQuery[Trace]:
+        return self._traces.get(event_id, partial(trace, self.systems, event_id))
 
-    def trace_in_outbox(self, event_id: str) -> Question[Trace]:
-        """To be shown while a broker or an inbox keeps the whole trace waiting."""
-        alone = Places((replace(self.places.outboxes[0], broker=None),))
-        return self._searches.ask(event_id, partial(trace, alone, event_id))
+    def trace_in_outbox(self, event_id: str) -> CachedQuery[Trace]:
+        """Trace an event in the outbox only. This is shown while the full trace waits for a broker or an inbox."""
+        outbox_only = Systems((replace(self.systems.outboxes[0], broker=None),))
+        return self._searches.get(event_id, partial(trace, outbox_only, event_id))
 
-    def forget(self) -> None:
-        for questions in (self._panels, self._searches, self._traces):
-            questions.forget()
+    def clear_cache(self) -> None:
+        for cache in (self._panels, self._searches, self._traces):
+            cache.clear()
 
     def close(self) -> None:
-        for questions in (self._panels, self._searches, self._traces):
-            questions.wait(PATIENCE)
-        self._opened.close()
+        for cache in (self._panels, self._searches, self._traces):
+            cache.wait(WAIT_SECONDS)
+        self._resources.close()
 
 
-def _settled_at(connection: Connection) -> float | None:
-    ago = consumers.settled_ago(connection)
-    return None if ago is None else time.monotonic() - ago
+def _dead_letters_closed_at(connection: Connection) -> float | None:
+    """Return the monotonic time at which an operator last closed the consumers' dead letters."""
+    age = consumers.seconds_since_dead_letters_closed(connection)
+    return None if age is None else time.monotonic() - age

@@ -1,4 +1,4 @@
-"""The page on its own: on this machine only, for who can read the terminal in which it runs."""
+"""The server for `pillarbox dashboard`. It listens only on loopback, and prints single-use login URLs."""
 
 from __future__ import annotations
 
@@ -17,30 +17,37 @@ from starlette import requests, responses
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pillarbox.config import Config
-from pillarbox.dashboard.asgi import Adapter, outgoing
-from pillarbox.dashboard.messages import Response, User, redirect
-from pillarbox.dashboard.options import DashboardOptions
+from pillarbox.dashboard.asgi import AsgiAdapter, to_starlette
+from pillarbox.dashboard.http import Response, redirect
+from pillarbox.dashboard.options import DashboardOptions, User
 from pillarbox.dashboard.site import Site
 from pillarbox.errors import AuthenticationRequiredError, ListenError
 from pillarbox.i18n import gettext
 from pillarbox.telemetry.server import ListenAddress
 
 SESSION_SECONDS: Final = 8 * 3600
-_MOST_SESSIONS: Final = 50
-_LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
-_LOOPBACK_HOST: Final = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?", re.I)  # a tunnel has any port
-_HOW_TO_ENTER: Final = gettext("Open the newest address that the command has printed in its terminal. Each works once.")
+_MAX_SESSIONS: Final = 50
+_LOOPBACK_ADDRESSES: Final = ("127.0.0.1", "localhost", "::1")
+_LOOPBACK_HOST: Final = re.compile(r"(?:127\.0\.0\.1|localhost|\[::1\])(?::[0-9]{1,5})?", re.I)  # tunnels change ports
+_LOGIN_HINT: Final = gettext(
+    "Open the most recent URL that the command printed in its terminal. Each URL works only once."
+)
 
 
 class TokenLogin:
-    """An address with a token opens one session; then ``announce`` gets the next.
+    """An ASGI application in which each login URL starts one session. `announce` then receives the next URL's path.
 
-    Browsers send a cookie to every port of a host. So the page lies under a random path, and its cookie is for that
-    path only: another server on this machine does not get it.
+    Browsers send a cookie to every port of a host. The dashboard is therefore served under a random path, and its
+    cookie is limited to that path, so that other servers on this machine do not receive it.
     """
 
-    def __init__(self, site: Site, user: User, announce: Callable[[str], None], lasts: float) -> None:
-        self._adapter, self._user, self._announce, self._lasts = Adapter(site), user, announce, lasts
+    def __init__(self, site: Site, user: User, announce: Callable[[str], None], session_seconds: float) -> None:
+        self._adapter, self._user, self._announce, self._session_seconds = (
+            AsgiAdapter(site),
+            user,
+            announce,
+            session_seconds,
+        )
         self._root = f"/{secrets.token_hex(6)}"
         self._sessions: dict[str, float] = {}
         self._new_token()
@@ -49,20 +56,22 @@ class TokenLogin:
         request = requests.Request({**scope, "root_path": self._root}, receive)
         token = request.query_params.get("token", "").encode()
         if not _LOOPBACK_HOST.fullmatch(request.headers.get("host", "")):
-            # DNS rebinding: another site's name can resolve to 127.0.0.1, and its scripts could then read our answers.
-            response = outgoing(Response(400, b"Invalid Host header. Use localhost, 127.0.0.1 or [::1]."))
+            # DNS rebinding: another site's name can resolve to 127.0.0.1, and its scripts could then read responses.
+            response = to_starlette(Response(400, b"Invalid Host header. Use localhost, 127.0.0.1 or [::1]."))
         elif request.method == "GET" and hmac.compare_digest(token, self._token.encode()):
-            response = self._enter()
+            response = self._start_session()
         else:
-            known = time.time() < self._sessions.get(request.cookies.get("pillarbox", ""), 0.0)
-            response = await self._adapter.answer(request, self._user if known else None)
+            logged_in = time.time() < self._sessions.get(request.cookies.get("pillarbox", ""), 0.0)
+            response = await self._adapter.handle(request, self._user if logged_in else None)
         await response(scope, receive, send)
 
-    def _enter(self) -> responses.Response:
+    def _start_session(self) -> responses.Response:
         session = secrets.token_urlsafe(32)
-        self._sessions = dict([*self._sessions.items(), (session, time.time() + self._lasts)][-_MOST_SESSIONS:])
+        self._sessions = dict(
+            [*self._sessions.items(), (session, time.time() + self._session_seconds)][-_MAX_SESSIONS:]
+        )
         self._new_token()
-        response = outgoing(redirect(f"{self._root}/"))
+        response = to_starlette(redirect(f"{self._root}/"))
         response.set_cookie("pillarbox", session, path=self._root, httponly=True, samesite="lax")
         return response
 
@@ -80,13 +89,13 @@ def serving(
     announce: Callable[[str], None],
     session: float = SESSION_SECONDS,
 ) -> Iterator[None]:
-    """Serve the page for the length of the block. Raises AuthenticationRequiredError (PB-082), ListenError (PB-080)."""
-    if address.host not in _LOOPBACK:
+    """Serve the dashboard within the block. Raises AuthenticationRequiredError (PB-082), ListenError (PB-080)."""
+    if address.host not in _LOOPBACK_ADDRESSES:
         raise AuthenticationRequiredError(
-            f"Without an application's login the page is for this machine only, not for {address}."
+            f"Without an application's login, the dashboard listens only on loopback, not on {address}."
         )
-    with closing(Site(config, options, secrets.token_hex(), _HOW_TO_ENTER)) as site, _listen(address) as listener:
-        site.sources.status()  # raises what no waiting can cure
+    with closing(Site(config, options, secrets.token_hex(), _LOGIN_HINT)) as site, _listen(address) as listener:
+        site.sources.status()  # raises configuration errors now instead of on the first request
         bound = ListenAddress(address.host, listener.getsockname()[1])
         with running(TokenLogin(site, user, lambda path: announce(f"http://{bound}{path}"), session), listener):
             yield
@@ -94,7 +103,7 @@ def serving(
 
 @contextmanager
 def running(app: ASGIApp, listener: socket.socket) -> Iterator[None]:
-    """On a thread. There is no access log: it would hold tokens, and what people search for."""
+    """Run the server in a thread. The access log is disabled, because it would contain tokens and search terms."""
     settings = uvicorn.Config(
         app, lifespan="off", ws="none", log_config=None, log_level="warning", access_log=False, server_header=False,
         proxy_headers=False, timeout_graceful_shutdown=10,
@@ -114,6 +123,6 @@ def _listen(address: ListenAddress) -> socket.socket:
     try:
         listener = socket.create_server((address.host, address.port), family=family)
     except OSError as error:
-        raise ListenError(f"{address} cannot be listened on: {error.strerror or error}.") from error
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # else each body waits 40 ms behind its headers
+        raise ListenError(f"Cannot listen on {address}: {error.strerror or error}.") from error
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # avoids a 40 ms delay after the headers
     return listener

@@ -20,8 +20,8 @@ from pillarbox.django import conf, engines
 from pillarbox.django.models import DeadLetter, HeldKey, OutboxEvent, Overview
 from pillarbox.django.transactions import borrow_connection
 from pillarbox.errors import ConfigError, MissingDependencyError
-from pillarbox.ops.sql.replay import replay
-from pillarbox.ops.sql.states import states_of
+from pillarbox.ops.sql.deliveries import states_of
+from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import EVERY_KEY
 from pillarbox.relay_factory import config_for
 
@@ -183,12 +183,13 @@ def dashboard_view(request: Any, alias: str, screen: str = "") -> HttpResponse:
         site = get_site(conf.current(), alias)
     except (MissingDependencyError, ConfigError) as error:
         return HttpResponse(str(error), status=500, content_type="text/plain; charset=utf-8")
-    from pillarbox.dashboard.messages import Request, User
+    from pillarbox.dashboard.http import Request
+    from pillarbox.dashboard.options import User
 
     user = User(
         request.user.get_username(), "operator" if request.user.has_perm("pillarbox.operate_outbox") else "viewer"
     )
-    response = site.answer(
+    response = site.handle(
         Request(request.method, screen, request.GET.urlencode(), request.headers, user, request.body)
     )
     return HttpResponse(response.body, status=response.status, headers=response.headers)

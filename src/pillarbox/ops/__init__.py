@@ -1,4 +1,7 @@
-"""What an operator does: look, find the dead letters, send them again. One read model for command line and page."""
+"""Inspect and repair an outbox: status, findings, dead letters, holds, tracing and reconciliation.
+
+The CLI, the dashboard and the metrics all use this package, so they always report the same facts.
+"""
 
 from pillarbox.retention.archive import ArchivedEvent
 

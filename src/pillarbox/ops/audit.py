@@ -1,7 +1,7 @@
-"""Who did what, when and why; and how two people at one thing do not both do it.
+"""The audit log of operator actions. It also prevents two operators from performing the same action twice.
 
-Actions on one subject are numbered, and the number is part of a primary key. Two who have seen the same last action ask
-for the same next number, and one of them gets it.
+Dashboard actions on the same subject are numbered, and the number is part of the primary key of `outbox_incident`. Two
+operators who saw the same previous action both try to insert the same next number, and only one of them succeeds.
 """
 
 from __future__ import annotations
@@ -13,31 +13,42 @@ import secrets
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import groupby
 from typing import Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, func, select
+from sqlalchemy.exc import IntegrityError
 
-from pillarbox.db import incidents as notes
+from pillarbox.db import clock, incidents
 from pillarbox.db.incidents import Incident
+from pillarbox.db.inspection import has_table
+from pillarbox.db.schema import inbox_resolution, outbox_incident, outbox_replay, sanitize_text
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.sql import audit
-from pillarbox.ops.sql.replay import DISCARDED, REQUEUED
+from pillarbox.ops.sql.repair import DISCARDED_PREFIX, REQUEUED_PREFIX
 
-MOST: Final = 100
-_DIGITS: Final = 8
-_SAME_ACTION: Final = timedelta(minutes=1)
+MAX_ENTRIES: Final = 100
+_MAX_REPLAY_ROWS: Final = 5_000
+_SEQUENCE_DIGITS: Final = 8
+_SAME_ACTION_WINDOW: Final = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """``count``: of events or keys that it changed. ``outcome`` is ``begun`` until it has ended, and stays so if its
-    process died; ``detail`` has a server's words. ``id`` is empty for what a command did."""
+class AuditEntry:
+    """One action by an operator.
+
+    Attributes:
+        subject: The object of the action, such as a key or an event type.
+        count: The number of events or keys that the action changed.
+        outcome: "started" until the action finishes. It keeps that value if the process crashes.
+        detail: The server's error message, if any.
+        id: The action ID. Empty for actions from the command line.
+    """
 
     at: datetime
     by: str
     action: str
-    what: str
+    subject: str
     reason: str
     count: int = 0
     outcome: str = "done"
@@ -45,76 +56,114 @@ class Entry:
     id: str = ""
 
 
-def next_turn(connection: Connection, subject: str) -> tuple[str, Entry | None]:
-    """The id for the next action on this subject, and the last one."""
+def next_action_id(connection: Connection, subject: str) -> tuple[str, AuditEntry | None]:
+    """Return the ID for the next action on this subject, and the previous action if there is one."""
     prefix = hashlib.sha256(subject.encode()).hexdigest()[:32]
-    last = audit.last_note(connection, prefix)
-    number = int(last.incident_id[-_DIGITS:]) + 1 if last else 1
-    return f"{prefix}{number:0{_DIGITS}}", _entry(last) if last else None
+    previous = _read_last_action(connection, prefix)
+    number = int(previous.incident_id[-_SEQUENCE_DIGITS:]) + 1 if previous else 1
+    return f"{prefix}{number:0{_SEQUENCE_DIGITS}}", _to_entry(previous) if previous else None
 
 
-def begin(tables: Transactions, turn: str, *, action: str, what: str, by: str, reason: str) -> bool:
-    """Record an action before it is done. False: the turn is taken, and nothing must be done."""
-    # By the nonce it knows its own note when the answer to its commit was lost.
-    body = json.dumps({"action": action, "reason": reason, "outcome": "begun", "nonce": secrets.token_hex(8)})
-    tables.write(lambda c: audit.claim(c, turn, by=by, subject=what, body=body))
-    there = tables.read(lambda c: audit.last_note(c, turn))
-    return there is not None and there.body == body
+def start_action(tables: Transactions, action_id: str, *, action: str, subject: str, by: str, reason: str) -> bool:
+    """Record an action before it is performed. Return False if the ID is taken; the caller must then do nothing."""
+    # If the response to the commit is lost and the insert is retried, the nonce shows that the row is this call's.
+    body = json.dumps({"action": action, "reason": reason, "outcome": "started", "nonce": secrets.token_hex(8)})
+    tables.write(partial(_insert_action, action_id=action_id, by=by, subject=subject, body=body))
+    stored = tables.read(partial(_read_last_action, id_prefix=action_id))
+    return stored is not None and stored.body == body
 
 
-def finish(connection: Connection, turn: str, count: int, outcome: str, detail: str) -> None:
-    """Add how it ended."""
-    if note := audit.last_note(connection, turn):
-        body = json.dumps(json.loads(note.body) | {"count": count, "outcome": outcome, "detail": detail[:500]})
-        notes.write(connection, audit.ACTION, by=note.reported_by, subject=note.subject, body=body, incident_id=turn)
+def finish_action(connection: Connection, action_id: str, count: int, outcome: str, detail: str) -> None:
+    """Record the outcome of an action."""
+    if row := _read_last_action(connection, action_id):
+        body = json.dumps(json.loads(row.body) | {"count": count, "outcome": outcome, "detail": detail[:500]})
+        incidents.write(
+            connection, incidents.ACTION, by=row.reported_by, subject=row.subject, body=body, incident_id=action_id
+        )
 
 
-def entry(connection: Connection, turn: str) -> Entry | None:
-    """One action by its id."""
-    note = audit.last_note(connection, turn) if re.fullmatch("[0-9a-f]{40}", turn) else None
-    return _entry(note) if note else None
+def get_entry(connection: Connection, action_id: str) -> AuditEntry | None:
+    """Return the action with this ID, or None."""
+    row = _read_last_action(connection, action_id) if re.fullmatch("[0-9a-f]{40}", action_id) else None
+    return _to_entry(row) if row else None
 
 
-def of_outbox(connection: Connection) -> list[Entry]:
-    """The newest of each kind."""
-    said = (one for kind in (notes.ACK, notes.SETTLED) for one in notes.newest(connection, kind, MOST))
+def read_outbox_entries(connection: Connection) -> list[AuditEntry]:
+    """Return the most recent actions of each kind from an outbox's database."""
+    entries = [*map(_to_entry, incidents.newest(connection, incidents.ACTION, MAX_ENTRIES))]
+    for kind, action in ((incidents.ACK, "ack"), (incidents.SETTLED, "close")):
+        for row in incidents.newest(connection, kind, MAX_ENTRIES):
+            entries.append(AuditEntry(row.reported_at, row.reported_by, action, row.subject, row.body))
+    return [*entries, *_read_replay_entries(connection)]
+
+
+def read_inbox_entries(connection: Connection) -> list[AuditEntry]:
+    """Return the most recent resolutions of effects. The list is empty if the database has no inbox."""
+    if not has_table(connection, inbox_resolution.name):
+        return []
+    columns = inbox_resolution.c
+    query = select(
+        columns.resolved_at,
+        columns.resolved_by,
+        columns.effect_id,
+        func.substr(columns.reason, 1, 600),
+        columns.verdict,
+    )
+    rows = connection.execute(query.order_by(columns.seq.desc()).limit(MAX_ENTRIES))
     return [
-        *map(_entry, notes.newest(connection, audit.ACTION, MOST)),
-        *(
-            Entry(n.reported_at, n.reported_by, "ack" if n.kind == notes.ACK else "settle", n.subject, n.body)
-            for n in said
-        ),
-        *_runs(audit.replays(connection)),
+        AuditEntry(clock.aware(at), by, "resolve", effect_id, reason, count=1, detail=verdict)
+        for at, by, effect_id, reason, verdict in rows
     ]
 
 
-def of_inbox(connection: Connection) -> list[Entry]:
-    """The newest decisions about effects."""
-    found = audit.resolutions(connection, MOST)
-    return [Entry(one.at, one.by, "resolve", one.subject, one.reason, 1, detail=one.verdict) for one in found]
+def merge_entries(entries: Iterable[AuditEntry]) -> list[AuditEntry]:
+    """Sort entries newest first, and drop the duplicates that dashboard actions have left in other tables."""
+    newest_first = sorted(entries, key=lambda entry: entry.at, reverse=True)
+    dashboard_actions = [entry for entry in newest_first if entry.id]
+    return [
+        entry for entry in newest_first if entry.id or not any(_duplicates(entry, other) for other in dashboard_actions)
+    ][:MAX_ENTRIES]
 
 
-def merged(entries: Iterable[Entry]) -> list[Entry]:
-    """The newest first, without the records that a numbered action has left in other tables."""
-    found = sorted(entries, key=lambda one: one.at, reverse=True)
-    numbered = [one for one in found if one.id]
-    return [one for one in found if one.id or not any(_left_by(one, action) for action in numbered)][:MOST]
+def _duplicates(entry: AuditEntry, dashboard_action: AuditEntry) -> bool:
+    action = "discard" if dashboard_action.action == "skip" else dashboard_action.action
+    matches = (entry.by, entry.reason, entry.action) == (dashboard_action.by, dashboard_action.reason, action)
+    return matches and abs(entry.at - dashboard_action.at) < _SAME_ACTION_WINDOW
 
 
-def _left_by(record: Entry, action: Entry) -> bool:
-    kind = "discard" if action.action == "skip" else action.action
-    same = (record.by, record.reason, record.action) == (action.by, action.reason, kind)
-    return same and abs(record.at - action.at) < _SAME_ACTION
+def _read_replay_entries(connection: Connection) -> Iterator[AuditEntry]:
+    """Yield one entry for consecutive rows of `outbox_replay` that have the same operator, reason and minute."""
+    columns = outbox_replay.c
+    query = select(columns.replayed_at, columns.replayed_by, func.substr(columns.reason, 1, 600).label("reason"))
+    rows = connection.execute(query.order_by(columns.seq.desc()).limit(_MAX_REPLAY_ROWS))
+    actions = {DISCARDED_PREFIX: "discard", REQUEUED_PREFIX: "requeue", "": "replay"}
+    for (by, reason, _), group in groupby(rows, lambda row: (row.replayed_by, row.reason, f"{row.replayed_at:%F %R}")):
+        times = [clock.aware(row.replayed_at) for row in group]
+        prefix = next(prefix for prefix in actions if reason.startswith(prefix))
+        yield AuditEntry(times[-1], by, actions[prefix], "", reason.removeprefix(prefix), len(times))
 
 
-def _runs(records: Iterable[audit.Record]) -> Iterator[Entry]:
-    for (by, reason, _), run in groupby(records, lambda one: (one.by, one.reason, f"{one.at:%F %R}")):
-        rows = list(run)
-        prefix = next((one for one in (DISCARDED, REQUEUED) if reason.startswith(one)), "")
-        action = {DISCARDED: "discard", REQUEUED: "requeue", "": "replay"}[prefix]
-        yield Entry(rows[-1].at, by, action, "", reason.removeprefix(prefix), len(rows))
+def _insert_action(connection: Connection, action_id: str, by: str, subject: str, body: str) -> None:
+    """Insert the action's row, unless a row with this ID exists."""
+    subject = sanitize_text(subject)[:255]
+    row = Incident(action_id, incidents.ACTION, clock.read(connection), sanitize_text(by), subject, body, 0, 0)
+    try:
+        with connection.begin_nested():
+            connection.execute(outbox_incident.insert().values(row._asdict()))
+    except IntegrityError:
+        if _read_last_action(connection, action_id) is None:
+            raise
 
 
-def _entry(note: Incident) -> Entry:
-    said = {name: value for name, value in json.loads(note.body).items() if name != "nonce"}
-    return Entry(note.reported_at, note.reported_by, what=note.subject, id=note.incident_id, **said)
+def _read_last_action(connection: Connection, id_prefix: str) -> Incident | None:
+    incident_id = outbox_incident.c.incident_id
+    query = select(outbox_incident).where(incident_id.between(id_prefix, f"{id_prefix}~"))
+    row = connection.execute(query.order_by(incident_id.desc()).limit(1)).first()
+    if row is None or row.kind != incidents.ACTION:
+        return None
+    return Incident(*row)._replace(reported_at=clock.aware(row.reported_at))
+
+
+def _to_entry(row: Incident) -> AuditEntry:
+    fields = {name: value for name, value in json.loads(row.body).items() if name != "nonce"}
+    return AuditEntry(row.reported_at, row.reported_by, subject=row.subject, id=row.incident_id, **fields)

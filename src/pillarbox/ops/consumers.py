@@ -1,4 +1,4 @@
-"""How consumers are doing: what their inboxes show, and what their processes count."""
+"""Read the health of consumers from their inboxes and from their metrics endpoints."""
 
 from __future__ import annotations
 
@@ -14,27 +14,29 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.brokers.url import open_url
-from pillarbox.db import clock
-from pillarbox.db import incidents as notes
+from pillarbox.db import clock, incidents
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import MetricsUnavailableError
 from pillarbox.ops.dead_letters import reason_id
 from pillarbox.ops.effects import Effect, in_doubt
-from pillarbox.ops.sql import facts, marks
+from pillarbox.ops.sql import inbox
 
-MOST: Final = 50
-_SECONDS: Final = 3.0
-_MOST_BYTES: Final = 1 << 20
-_SAMPLE: Final = re.compile(
+MAX_CONSUMERS: Final = 50
+_METRICS_TIMEOUT: Final = 3.0
+_MAX_METRICS_BYTES: Final = 1 << 20
+_METRIC_LINE: Final = re.compile(
     r'^pillarbox_consumer_(lag_seconds|duplicates_total)\{consumer="([^"\n]*)"\}'
     r" (\d{1,18}(?:\.\d+)?(?:e[+-]\d\d)?)$",
     re.M,
 )
 
+MetricSample = tuple[str, str, float]
+"""A metric's name without its prefix, the consumer's name, and the value."""
+
 
 @dataclass(frozen=True, slots=True)
-class GivenUp:
-    """What one consumer has set aside on one source for one reason, the oldest first."""
+class ConsumerDeadLetterGroup:
+    """A consumer's dead letters from one topic or queue that have the same error. `event_ids` is oldest first."""
 
     consumer: str
     source: str
@@ -47,73 +49,89 @@ class GivenUp:
 
 @dataclass(frozen=True, slots=True)
 class InboxFacts:
-    """``newest``: by consumer, when it applied its newest event, and how many seconds old that was; None where the
-    ids tell no time."""
+    """The state of the consumers that use one inbox.
 
-    newest: Mapping[str, tuple[datetime, float] | None] = field(default_factory=dict)
-    given_up: Sequence[GivenUp] = ()
+    Attributes:
+        latest_applied: For each consumer, when it applied its newest event, and the event's age in seconds at that
+            time. None if the event IDs contain no timestamp.
+    """
+
+    latest_applied: Mapping[str, tuple[datetime, float] | None] = field(default_factory=dict)
+    dead_letters: Sequence[ConsumerDeadLetterGroup] = ()
     in_doubt: Sequence[Effect] = ()
 
 
-def settled_ago(connection: Connection) -> float | None:
-    """Of the outbox's database: seconds since somebody closed all that consumers had given up."""
-    said = (one for one in notes.newest(connection, notes.SETTLED, 200) if one.subject == "consumer-dead-letters")
-    return next(((clock.read(connection) - one.reported_at).total_seconds() for one in said), None)
+def seconds_since_dead_letters_closed(outbox: Connection) -> float | None:
+    """Return the seconds since an operator last closed the finding `consumer-dead-letters`, or None."""
+    for closing in incidents.newest(outbox, incidents.SETTLED, 200):
+        if closing.subject == "consumer-dead-letters":
+            return (clock.read(outbox) - closing.reported_at).total_seconds()
+    return None
 
 
-def of_inbox(connection: Connection, within: float | None, *, optional: bool) -> InboxFacts:
-    """Of the newest thousand events that were given up ``within`` so many seconds, and the oldest effects in doubt."""
-    names = marks.consumers(connection, optional=optional)
-    if names is None:
+def read_inbox_facts(connection: Connection, max_age: float | None, *, optional: bool) -> InboxFacts:
+    """Read an inbox, including up to 1,000 dead letters of the last `max_age` seconds and the oldest effects in doubt.
+
+    If `optional` is set, a database without an inbox gives an empty result instead of an error.
+    """
+    consumers = inbox.list_consumers(connection, optional=optional)
+    if consumers is None:
         return InboxFacts()
-    now, groups = clock.read(connection), defaultdict(list)
-    for row in facts.set_aside(connection, now, within):
-        groups[row.consumer, row.answer, reason_id(row.error)].append(row)
-    given_up = [
-        GivenUp(
-            name,
+    now, rows_by_group = clock.read(connection), defaultdict(list)
+    for row in inbox.read_dead_letter_rows(connection, now, max_age):
+        rows_by_group[row.consumer, row.answer, reason_id(row.error)].append(row)
+    dead_letters = [
+        ConsumerDeadLetterGroup(
+            consumer,
             source,
             rows[0].error,
-            [r.event_id for r in rows],
+            [row.event_id for row in rows],
             clock.aware(rows[0].started_at),
             clock.aware(rows[-1].started_at),
             reason,
         )
-        for (name, source, reason), rows in groups.items()
+        for (consumer, source, reason), rows in rows_by_group.items()
     ]
-    abandoned = in_doubt(connection, states=["started"], older_than=facts.CALL.total_seconds())
-    doubts = [*in_doubt(connection, states=["unknown"]), *abandoned]
-    return InboxFacts({name: marks.newest(connection, name, now) for name in names[:MOST]}, given_up, doubts)
+    abandoned = in_doubt(connection, states=["started"], older_than=inbox.MAX_CALL_DURATION.total_seconds())
+    latest = {consumer: inbox.read_latest_applied(connection, consumer, now) for consumer in consumers[:MAX_CONSUMERS]}
+    return InboxFacts(latest, dead_letters, [*in_doubt(connection, states=["unknown"]), *abandoned])
 
 
-def fate(
-    tables: Transactions, consumer: str, event_id: str, since: datetime, seconds: float
+def wait_for_consumer(
+    tables: Transactions, consumer: str, event_id: str, replayed_at: datetime, timeout: float
 ) -> tuple[bool, str | None]:
-    """After a replay, wait for the consumer: whether it has applied the event, and why it has given it up again."""
+    """Wait up to `timeout` seconds for a consumer to process a replayed event.
 
-    def look(connection: Connection) -> tuple[bool, str | None]:
-        again = (
-            row for row in facts.set_aside(connection, since, 0) if (row.consumer, row.event_id) == (consumer, event_id)
-        )
-        return bool(marks.marks_of(connection, event_id, [consumer])), next((row.error for row in again), None)
+    Returns:
+        Whether the consumer applied the event, and the error if the event became a dead letter again.
+    """
 
-    deadline = time.monotonic() + seconds
-    while not any(found := tables.read(look)) and time.monotonic() < deadline:
+    def read_outcome(connection: Connection) -> tuple[bool, str | None]:
+        applied = bool(inbox.read_applied_times(connection, event_id, [consumer]))
+        rows = inbox.read_dead_letter_rows(connection, replayed_at, max_age=0)
+        return applied, next((row.error for row in rows if (row.consumer, row.event_id) == (consumer, event_id)), None)
+
+    deadline = time.monotonic() + timeout
+    while not any(outcome := tables.read(read_outcome)) and time.monotonic() < deadline:
         time.sleep(0.2)
-    return found
+    return outcome
 
 
-def of_process(url: str) -> list[tuple[str, str, float]]:
-    """Metric, consumer and value from the ``/metrics`` of ``pillarbox consume --http``. MetricsUnavailableError (PB-083)."""
-    body, deadline = b"", time.monotonic() + _SECONDS
+def fetch_metrics(url: str) -> list[MetricSample]:
+    """Fetch the lag and duplicate counts from a consumer's `/metrics` endpoint.
+
+    Raises:
+        MetricsUnavailableError: The endpoint does not respond, or has no consumer metrics (PB-083).
+    """
+    body, deadline = b"", time.monotonic() + _METRICS_TIMEOUT
     try:
-        with open_url(url, timeout=_SECONDS) as answer:
-            while part := answer.read1(_MOST_BYTES):
-                body += part
-                if len(body) > _MOST_BYTES or time.monotonic() > deadline:
-                    raise TimeoutError("the answer does not end")
+        with open_url(url, timeout=_METRICS_TIMEOUT) as response:
+            while chunk := response.read1(_MAX_METRICS_BYTES):
+                body += chunk
+                if len(body) > _MAX_METRICS_BYTES or time.monotonic() > deadline:
+                    raise TimeoutError("the response is too long or too slow")
     except (OSError, ValueError, HTTPException) as error:
-        raise MetricsUnavailableError(f"{url} does not answer: {error}.") from error
-    if not (found := _SAMPLE.findall(body.decode(errors="replace"))):
-        raise MetricsUnavailableError(f"{url} has no metrics of a consumer.")
-    return [(metric, name, float(value)) for metric, name, value in found]
+        raise MetricsUnavailableError(f"Cannot read metrics from {url}: {error}.") from error
+    if not (samples := _METRIC_LINE.findall(body.decode(errors="replace"))):
+        raise MetricsUnavailableError(f"{url} has no consumer metrics.")
+    return [(metric, consumer, float(value)) for metric, consumer, value in samples]

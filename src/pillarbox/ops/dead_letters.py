@@ -1,4 +1,8 @@
-"""Looking at dead letters: a page of them, their reasons, all about one. :mod:`.replay` sends them again."""
+"""List, group, replay and discard the relays' dead letters.
+
+A bulk action has two steps. `take_snapshot` records which dead letters match, so that the operator can confirm their
+number. `replay` or `discard` then changes exactly those, and none that failed in the meantime.
+"""
 
 from __future__ import annotations
 
@@ -6,74 +10,177 @@ import hashlib
 import os
 import re
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
-from typing import Final, NamedTuple
+from itertools import islice, takewhile
+from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, select
 
+from pillarbox.clock import Clock, SystemClock
 from pillarbox.db.clock import aware
 from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import outbox_event
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.overview import DeadLetter
-from pillarbox.ops.replay import BATCH
-from pillarbox.ops.sql import events, inspect
-from pillarbox.ops.sql.dead import PAGE, DeadFilter, DeadRow, dead_rows
-from pillarbox.ops.sql.deliveries import deliveries_of
-from pillarbox.ops.sql.inspect import DeadLetterDetails
-from pillarbox.ops.sql.replay import discard as discard_in_transaction
+from pillarbox.errors import DeadLetterNotFoundError
+from pillarbox.events.message import Message
+from pillarbox.ops.sql import repair
+from pillarbox.ops.sql.dead_letters import (
+    PAGE_SIZE,
+    DeadLetterRow,
+    RelayDeadLetterFilter,
+    count_possibly_delivered,
+    iter_dead_rows,
+    parse_row_name,
+    read_dead_by_row_ids,
+    read_dead_or_discarded,
+)
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.events import ReplayRecord, get_by_event_ids, get_by_row_ids, read_replays
 
-__all__ = [
-    "DeadFilter",
-    "DeadLetter",
-    "DeadLetterDetails",
-    "DeadLetterPage",
-    "DeadReason",
-    "DeadReasons",
-    "by_reason",
-    "details",
-    "discard",
-    "look_up",
-    "page",
-    "reason_id",
-]
+BATCH_SIZE: Final = 200
+"""The maximum number of deliveries changed in one transaction."""
 
-_NUMBERS: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d[\d,.]*")
-_MOST_REASONS: Final = 1_000
+_NUMBERS_AND_IDS: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|\d[\d,.]*")
+_MAX_GROUPS: Final = 1_000
+_POLL_INTERVAL: Final = 0.2
+
+
+class DeadLetter(NamedTuple):
+    """A delivery that is no longer retried. `state` is DEAD or DISCARDED.
+
+    If the event was deleted, `event_id` has the form `row:<row ID>`.
+    """
+
+    event_id: str
+    event_type: str
+    destination: str
+    destination_no: int
+    attempts: int
+    error: str
+    error_at: datetime
+    replays: int
+    state: str = "DEAD"
 
 
 class DeadLetterPage(NamedTuple):
-    """Letters in the order in which they died first; ``next`` is where the following page begins, None at the end."""
+    """A page of dead letters. `next` is the `after` argument for the next page, or None on the last page."""
 
     letters: list[DeadLetter]
     next: str | None
 
 
-def page(connection: Connection, which: DeadFilter, *, limit: int, after: str | None = None) -> DeadLetterPage:
-    """``limit`` letters behind the event ``after``, a few more when an event has several destinations.
+class DeadLetterDetails(NamedTuple):
+    """An event's message, its dead or discarded deliveries, and its earlier replays."""
 
-    Work without its event (``row:<number>`` in place of the event id) is shown when nothing narrows the choice.
+    message: Message
+    letters: list[DeadLetter]
+    replays: list[ReplayRecord]
+
+
+def list_dead_letters(
+    connection: Connection, limit: int = 100, after: str | None = None, *, criteria: RelayDeadLetterFilter | None = None
+) -> list[DeadLetter]:
+    """Return dead letters in the order in which their events were added, starting after the event ID `after`.
+
+    The result can exceed `limit` slightly, because the deliveries of one event are never split across pages. Without
+    `criteria`, it includes dead letters whose event was deleted.
     """
-    letters = inspect.dead_letters(connection, limit, after, which=None if which == DeadFilter() else which)
+    if limit < 1:
+        return []
+    after_id = 0 if after is None else _row_id_of(connection, after)
+    rows = iter_dead_rows(
+        connection, criteria or RelayDeadLetterFilter(), after=after_id, include_deleted=criteria is None
+    )
+    if page := list(islice(rows, limit)):
+        last_id = page[-1].id
+        page += takewhile(lambda row: row.id == last_id, rows)
+    return [_to_dead_letter(row) for row in page]
+
+
+def read_page(
+    connection: Connection, criteria: RelayDeadLetterFilter, *, limit: int, after: str | None = None
+) -> DeadLetterPage:
+    """Return one page of `list_dead_letters`, with the position of the next page."""
+    letters = list_dead_letters(
+        connection, limit, after, criteria=None if criteria == RelayDeadLetterFilter() else criteria
+    )
     return DeadLetterPage(letters, letters[-1].event_id if len(letters) >= limit else None)
 
 
-def details(connection: Connection, event_id: str) -> DeadLetterDetails:
-    """The message, its dead deliveries and its replays. DeadLetterNotFoundError (PB-050) when no delivery of it is dead."""
-    return inspect.dead_letter(connection, event_id)
+def get_dead_letter(connection: Connection, event_id: str) -> DeadLetterDetails:
+    """Return the details of a dead or discarded event.
+
+    Raises:
+        DeadLetterNotFoundError: The event has no dead or discarded delivery, or it was deleted (PB-050).
+    """
+    rows = read_dead_or_discarded(connection, event_id)
+    if not rows:
+        raise DeadLetterNotFoundError(f"No dead letter has the event ID {event_id!r}.")
+    event = connection.execute(select(outbox_event).where(outbox_event.c.id == rows[0].id)).one_or_none()
+    if event is None:
+        raise DeadLetterNotFoundError(
+            f"The event of {event_id} was deleted manually. Only its error remains: {rows[0].error}.",
+            fix=f"Run `pillarbox dead-letters discard {event_id}`. `prune --keep-dead` then removes the row.",
+        )
+    letters = [_to_dead_letter(row) for row in rows]
+    return DeadLetterDetails(_to_message(event), letters, read_replays(connection, event.id, limit=None))
 
 
-# By reason --------------------------------------------------------------------------------------------------------
+def _row_id_of(connection: Connection, name: str) -> int:
+    if (row_id := parse_row_name(name)) is not None:
+        return row_id
+    if events := get_by_event_ids(connection, [name]):
+        return events[0].id
+    raise DeadLetterNotFoundError(f"Cannot continue after {name!r}: there is no event with that ID.")
+
+
+def _to_dead_letter(row: DeadLetterRow) -> DeadLetter:
+    return DeadLetter(
+        row.name,
+        row.event_type or "",
+        row.destination.name,
+        row.destination_no,
+        row.attempts,
+        row.error,
+        aware(row.error_at),
+        row.replays,
+        row.state,
+    )
+
+
+def _to_message(event: Any) -> Message:
+    return Message(
+        event.event_id,
+        event.event_type,
+        event.schema_version,
+        event.aggregate_type,
+        event.aggregate_id,
+        event.event_key,
+        aware(event.occurred_at),
+        event.headers,
+        event.content_type,
+        bytes(event.payload),
+        event.destination,
+        event.routing_key,
+    )
+
+
+# Grouping by error
 
 
 @dataclass(frozen=True, slots=True)
-class DeadReason:
-    """Dead letters of one type and destination whose errors differ in numbers and ids at most.
+class DeadLetterGroup:
+    """Dead letters with the same type and destination, whose errors differ only in numbers and IDs.
 
-    ``error`` and ``event_id`` are those of the first; ``common`` is what all their errors begin with, for a filter.
-    ``event_type`` is None where the events are gone.
+    Attributes:
+        event_type: None if the events were deleted.
+        error: The error of the first dead letter.
+        event_id: The ID of the first dead letter.
+        error_prefix: The common prefix of all errors, which can be used as a filter.
     """
 
     count: int
@@ -83,71 +190,196 @@ class DeadReason:
     last_at: datetime
     error: str
     event_id: str
-    common: str
+    error_prefix: str
 
 
 @dataclass(frozen=True, slots=True)
-class DeadReasons:
-    """The commonest first. Unless ``complete``, they are those of the oldest ``counted`` letters only."""
+class DeadLetterGroups:
+    """The groups, largest first. If `complete` is False, they cover only the oldest `counted` dead letters."""
 
-    reasons: tuple[DeadReason, ...]
+    reasons: tuple[DeadLetterGroup, ...]
     counted: int
     complete: bool
 
 
 def reason_id(error: str) -> str:
-    """A short name, the same for errors that differ in numbers and ids only."""
-    return hashlib.sha256(_NUMBERS.sub("#", error).encode()).hexdigest()[:16]
+    """Return a short hash that is the same for errors that differ only in numbers and IDs."""
+    return hashlib.sha256(_NUMBERS_AND_IDS.sub("#", error).encode()).hexdigest()[:16]
 
 
-def by_reason(connection: Connection, which: DeadFilter, *, seconds: float = 0.15) -> DeadReasons:
-    """Dead letters in groups. It reads a page, and more for ``seconds`` or until it has a thousand groups."""
-    deadline, counted, complete = time.monotonic() + seconds, 0, True
-    groups: dict[tuple[str | None, str, str], DeadReason] = {}
-    for row in dead_rows(connection, which, with_orphans=True):
-        if len(groups) >= _MOST_REASONS or (counted >= PAGE and time.monotonic() > deadline):
+def group_by_reason(
+    connection: Connection, criteria: RelayDeadLetterFilter, *, timeout: float = 0.15
+) -> DeadLetterGroups:
+    """Group dead letters by error. This reads at least one page, and stops after `timeout` seconds or 1,000 groups."""
+    deadline, counted, complete = time.monotonic() + timeout, 0, True
+    groups: dict[tuple[str | None, str, str], DeadLetterGroup] = {}
+    for row in iter_dead_rows(connection, criteria, include_deleted=True):
+        if len(groups) >= _MAX_GROUPS or (counted >= PAGE_SIZE and time.monotonic() > deadline):
             complete = False
             break
-        name = (row.event_type, row.goes_to.name, reason_id(row.error))
-        groups[name], counted = _with(groups.get(name), row), counted + 1
-    return DeadReasons(tuple(sorted(groups.values(), key=lambda one: -one.count)), counted, complete)
+        key = (row.event_type, row.destination.name, reason_id(row.error))
+        groups[key] = _add_to_group(groups.get(key), row)
+        counted += 1
+    return DeadLetterGroups(tuple(sorted(groups.values(), key=lambda group: -group.count)), counted, complete)
 
 
-def _with(group: DeadReason | None, row: DeadRow) -> DeadReason:
+def _add_to_group(group: DeadLetterGroup | None, row: DeadLetterRow) -> DeadLetterGroup:
     at = aware(row.error_at)
     if group is None:
-        return DeadReason(1, row.event_type, row.goes_to.name, at, at, row.error, row.name, row.error)
-    common = os.path.commonprefix([group.common, row.error])  # noqa: RUF071 - these are no paths
-    times = min(at, group.first_at), max(at, group.last_at)
-    return DeadReason(group.count + 1, group.event_type, group.destination, *times, group.error, group.event_id, common)
+        return DeadLetterGroup(1, row.event_type, row.destination.name, at, at, row.error, row.name, row.error)
+    prefix = os.path.commonprefix([group.error_prefix, row.error])  # noqa: RUF071 - these are not paths
+    first_at, last_at = min(at, group.first_at), max(at, group.last_at)
+    return replace(group, count=group.count + 1, first_at=first_at, last_at=last_at, error_prefix=prefix)
 
 
-# By name ----------------------------------------------------------------------------------------------------------
+# Actions on named dead letters
 
 
-class Named(NamedTuple):
-    """What names say: those of no dead letter, with what became of the event; those of a letter whose event is gone
-    (``row:<number>``), which can only be discarded; and those of events whose work is gone, as good as dead letters."""
+class NameLookup(NamedTuple):
+    """The names given by an operator that are not ordinary dead letters.
+
+    Attributes:
+        not_dead: Names that are not dead letters, each with the event's actual state.
+        without_event: Dead letters whose event was deleted. They can only be discarded.
+        orphans: Events that are neither queued nor published. They can be treated like dead letters.
+    """
 
     not_dead: dict[str, str]
     without_event: list[str]
-    without_work: list[str]
+    orphans: list[str]
 
 
-def look_up(connection: Connection, names: Sequence[str]) -> Named:
-    """What is to be had by these names."""
-    found = {row.name: row.event_id for row in dead_rows(connection, names)}
-    states: dict[str, set[str]] = {name: set() for name in names if name not in found}
-    for one in deliveries_of(connection, events.named(connection, [*states])):
-        states.setdefault(one.event.event_id, set()).add(one.state.lower())
-    return Named(
-        {name: " and ".join(sorted(its)) or "no such event" for name, its in states.items() if its != {"orphan"}},
-        [name for name in names if name in found and found[name] is None],
-        [name for name, its in states.items() if its == {"orphan"}],
+def look_up_names(connection: Connection, names: Sequence[str]) -> NameLookup:
+    """Classify event IDs and `row:<row ID>` names before they are replayed or discarded."""
+    event_ids = {row.name: row.event_id for row in iter_dead_rows(connection, names)}
+    others: dict[str, set[str]] = {name: set() for name in names if name not in event_ids}
+    for delivery in deliveries_of(connection, get_by_event_ids(connection, [*others])):
+        others.setdefault(delivery.event.event_id, set()).add(delivery.state.lower())
+    orphans = [name for name, states in others.items() if states == {"orphan"}]
+    descriptions = {name: " and ".join(sorted(states)) or "no such event" for name, states in others.items()}
+    return NameLookup(
+        {name: description for name, description in descriptions.items() if description != "orphan"},
+        [name for name in names if name in event_ids and event_ids[name] is None],
+        orphans,
     )
 
 
-def discard(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
-    """Give these dead letters or orphans up for good; returns how many deliveries. What waited behind them goes on."""
-    some = partial(discard_in_transaction, by=by, reason=reason)
-    return sum(tables.write(partial(some, event_ids=part)) for part in chunked(names, BATCH))
+def discard_by_name(tables: Transactions, names: Sequence[str], *, by: str, reason: str) -> int:
+    """Discard these dead letters or orphans, release the events behind them, and return the number of deliveries."""
+    batches = chunked(names, BATCH_SIZE)
+    return sum(tables.write(partial(repair.discard, names=batch, by=by, reason=reason)) for batch in batches)
+
+
+# Bulk actions
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterSnapshot:
+    """A fixed set of dead letters, stored in ten bytes each. It supports `len` and slicing.
+
+    Attributes:
+        last_failed_at: The latest failure in the set. Pass it to `take_snapshot`, even in another process, to select
+            what remains of this set without any dead letters that have failed since.
+        possibly_delivered: The number of them for which the broker did not respond to an attempt.
+    """
+
+    row_ids: Sequence[int] = field(repr=False)
+    destination_nos: Sequence[int] = field(repr=False)
+    last_failed_at: datetime | None
+    possibly_delivered: int
+
+    def __len__(self) -> int:
+        return len(self.row_ids)
+
+    def __getitem__(self, part: slice) -> DeadLetterSnapshot:
+        return replace(self, row_ids=self.row_ids[part], destination_nos=self.destination_nos[part])
+
+
+def take_snapshot(
+    connection: Connection, selection: RelayDeadLetterFilter | Sequence[str], *, failed_by: datetime | None = None
+) -> DeadLetterSnapshot:
+    """Record the dead letters that match a filter or list of event IDs, optionally only up to the time `failed_by`."""
+    rows = iter_dead_rows(connection, selection)
+    return snapshot_of(connection, (row for row in rows if failed_by is None or aware(row.error_at) <= failed_by))
+
+
+def snapshot_of(connection: Connection, rows: Iterable[DeadLetterRow]) -> DeadLetterSnapshot:
+    """Record rows that the caller has selected."""
+    row_ids, destination_nos, remaining = array("q"), array("h"), iter(rows)
+    last_failed_at, possibly_delivered = None, 0
+    while page := list(islice(remaining, PAGE_SIZE)):
+        row_ids.extend(row.id for row in page)
+        destination_nos.extend(row.destination_no for row in page)
+        latest = aware(max(row.error_at for row in page))
+        last_failed_at = max(latest, last_failed_at or latest)
+        possibly_delivered += count_possibly_delivered(connection, page)
+    return DeadLetterSnapshot(row_ids, destination_nos, last_failed_at, possibly_delivered)
+
+
+def replay(
+    tables: Transactions,
+    letters: DeadLetterSnapshot,
+    *,
+    by: str,
+    reason: str,
+    rate: float = 500.0,
+    clock: Clock | None = None,
+    sleep: Callable[[float], None] = time.sleep,
+) -> Iterator[int]:
+    """Replay the dead letters at up to `rate` per second (0 means no limit), yielding the size of each committed batch.
+
+    A dead letter that another operator has replayed or discarded in the meantime is skipped, even if it has failed
+    again. If the caller stops early, the batches so far stay replayed and the rest stay dead.
+
+    Raises:
+        ConfigError: `by` is empty or too long (PB-001).
+    """
+    repair.check_operator_name(by)
+    clock, replay_rows = clock or SystemClock(), partial(repair.replay_rows, by=by, reason=reason)
+    for batch in _split(letters, BATCH_SIZE if rate <= 0 else max(1, min(BATCH_SIZE, int(rate)))):
+        started = clock.monotonic()  # measured per batch, so that a stall is not followed by a burst
+        if replayed := tables.write(partial(_apply_to_unchanged, letters=batch, action=replay_rows)):
+            yield replayed
+            if rate > 0:
+                sleep(max(0.0, started + replayed / rate - clock.monotonic()))
+
+
+def discard(tables: Transactions, letters: DeadLetterSnapshot, *, by: str, reason: str) -> int:
+    """Discard the dead letters, release the events behind them, and return the number of deliveries."""
+    repair.check_operator_name(by)
+    discard_batch = partial(_apply_to_unchanged, action=partial(repair.discard_rows, by=by, reason=reason))
+    return sum(tables.write(partial(discard_batch, letters=batch)) for batch in _split(letters, BATCH_SIZE))
+
+
+def wait_for_first(tables: Transactions, letters: DeadLetterSnapshot, timeout: float) -> DeliveryState | None:
+    """Wait up to `timeout` seconds for the broker to confirm the first dead letter, which the caller has replayed.
+
+    Returns:
+        None if it was published, otherwise its current state.
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        deliveries = tables.read(lambda conn: deliveries_of(conn, get_by_row_ids(conn, [letters.row_ids[0]])))
+        first = next((state for state in deliveries if state.destination_no == letters.destination_nos[0]), None)
+        if first is None or first.state == "SENT":  # with `keep = 0`, an event is deleted as soon as it is published
+            return None
+        if first.state in ("DEAD", "DISCARDED") or time.monotonic() > deadline:
+            return first
+        time.sleep(_POLL_INTERVAL)
+
+
+def _split(letters: DeadLetterSnapshot, size: int) -> Iterator[DeadLetterSnapshot]:
+    return (letters[start : start + size] for start in range(0, len(letters), size))
+
+
+def _apply_to_unchanged(
+    connection: Connection, letters: DeadLetterSnapshot, action: Callable[[Connection, Sequence[DeadLetterRow]], int]
+) -> int:
+    assert letters.last_failed_at is not None
+    wanted = set(zip(letters.row_ids, letters.destination_nos, strict=True))
+    rows = [
+        row
+        for row in read_dead_by_row_ids(connection, letters.row_ids)
+        if (row.id, row.destination_no) in wanted and aware(row.error_at) <= letters.last_failed_at
+    ]
+    return action(connection, rows)

@@ -1,4 +1,4 @@
-"""A person's word on effects in doubt, for the record."""
+"""List and resolve external effects whose outcome is unknown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Literal
 from sqlalchemy import Connection
 
 from pillarbox.errors import ConfigError, EffectNotFoundError, InvalidEventError
-from pillarbox.inbox import effects_sql as effects
+from pillarbox.inbox import effects_sql
 from pillarbox.inbox.effects_sql import IN_DOUBT, Effect, EffectDetails, Resolution
 
 __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "details", "in_doubt", "resolve"]
@@ -19,8 +19,15 @@ __all__ = ["Decision", "Effect", "EffectDetails", "Resolution", "details", "in_d
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """``done``: it was done, with this answer (JSON text; None: an answer of null). ``refused``: it was not done and
-    must not be. ``not_done``: it was not, and the next delivery may call again. ``by`` and ``reason`` are kept."""
+    """An operator's decision about an effect in doubt.
+
+    Attributes:
+        kind: "done" if the call took effect. "not_done" if it did not, and the next delivery may repeat it.
+            "refused" if it did not, and must not be repeated.
+        by: The operator's name, for the audit log.
+        reason: The reason, for the audit log.
+        answer: For "done", the result that the handler receives, as JSON text. None stands for `null`.
+    """
 
     kind: Literal["done", "refused", "not_done"]
     by: str
@@ -29,14 +36,14 @@ class Decision:
 
     def __post_init__(self) -> None:
         if self.kind not in ("done", "refused", "not_done"):
-            raise ConfigError(f"There is no verdict {self.kind!r}.", fix="Choose done, refused or not_done.")
+            raise ConfigError(f"Unknown verdict {self.kind!r}.", fix="Choose done, refused or not_done.")
         if not self.by or not self.reason:
-            raise ConfigError("Who decides, and why, must be given.", fix="Pass --by and --reason.")
+            raise ConfigError("A decision needs the operator's name and a reason.", fix="Pass --by and --reason.")
         try:
             json.loads(self.answer or "null")
         except (ValueError, RecursionError) as error:
-            fix = 'Write it like {"id": 7} or "paid". In a shell, put single quotes around that.'
-            raise InvalidEventError(f"The answer is no JSON: {error}.", fix=fix) from error
+            fix = 'Write it like {"id": 7} or "paid". In a shell, enclose it in single quotes.'
+            raise InvalidEventError(f"The result is not valid JSON: {error}.", fix=fix) from error
 
 
 def in_doubt(
@@ -47,35 +54,40 @@ def in_doubt(
     limit: int = 50,
     states: Sequence[str] = IN_DOUBT,
 ) -> list[Effect]:
-    """Effects whose outcome is not known, begun more than ``older_than`` seconds ago, the oldest first. Those that are
-    ``started`` may be at work."""
-    return effects.in_doubt(connection, states, consumer=consumer, older_than=older_than, limit=limit)
+    """Return the effects with an unknown outcome that started more than `older_than` seconds ago, oldest first.
+
+    An effect in the state "started" may still be running.
+    """
+    return effects_sql.in_doubt(connection, states, consumer=consumer, older_than=older_than, limit=limit)
 
 
 def details(connection: Connection, effect_id: str) -> EffectDetails:
-    """One effect; EffectNotFoundError (PB-047)."""
-    found = effects.details(connection, effect_id)
-    if found is None:
+    """Return the details of an effect. Raises EffectNotFoundError (PB-047) if it does not exist."""
+    effect = effects_sql.details(connection, effect_id)
+    if effect is None:
         raise EffectNotFoundError(f"There is no effect {effect_id!r}.")
-    return found
+    return effect
 
 
 def resolve(connection: Connection, effect_id: str, decision: Decision, *, started: bool = False) -> Effect:
-    """Settle it by a person's word, and keep that; returns what it was.
+    """Apply and record an operator's decision, and return the effect as it was before.
 
-    One that is ``started`` may be at work this very moment: ``started`` says that it is not. What is done is not
-    touched. Raises EffectNotFoundError (PB-047).
+    Args:
+        started: Also resolve an effect in the state "started". The caller must be sure that it is no longer running.
+
+    Raises:
+        EffectNotFoundError: The effect does not exist or is not in doubt (PB-047).
     """
-    found = details(connection, effect_id).effect
-    if found.state not in IN_DOUBT or (found.state == "started" and not started):
+    effect = details(connection, effect_id).effect
+    if effect.state not in IN_DOUBT or (effect.state == "started" and not started):
         raise EffectNotFoundError(
-            f"The effect {effect_id} is not in doubt but {found.state}.",
-            fix="If you know that its process is gone: --force." if found.state == "started" else "Nothing to do.",
+            f"The effect {effect_id} is not in doubt: its state is {effect.state}.",
+            fix="If its process has stopped, pass --force." if effect.state == "started" else "No action is needed.",
         )
-    changed = effects.resolve(
+    changed = effects_sql.resolve(
         connection,
         effect_id,
-        found.state,
+        effect.state,
         decision.kind,
         claim=secrets.token_hex(16),
         answer=decision.answer if decision.kind == "done" else None,
@@ -84,5 +96,5 @@ def resolve(connection: Connection, effect_id: str, decision: Decision, *, start
         reason=decision.reason,
     )
     if not changed:
-        raise EffectNotFoundError(f"The effect {effect_id} has just been settled.", fix="Look again.")
-    return found
+        raise EffectNotFoundError(f"The effect {effect_id} was resolved in the meantime.", fix="Check its state again.")
+    return effect

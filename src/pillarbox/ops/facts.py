@@ -1,4 +1,7 @@
-"""What is known about an outbox at one moment, and what is concluded from it. Moments are the database's, in UTC."""
+"""A snapshot of an outbox's state (`Facts`), and the problems derived from it (`Finding`).
+
+All timestamps are in UTC and come from the database's clock.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +15,29 @@ from pillarbox.db.incidents import Incident
 
 MOST_DESTINATIONS: Final = 50
 OTHER: Final = "(other)"
-"""Stands for all destinations beyond MOST_DESTINATIONS: names that are made up per event must fill nothing."""
+"""Stands for all destinations beyond MOST_DESTINATIONS, so that generated names cannot fill tables or metrics."""
 
 LATE_SECONDS: Final = 5.0
 """An event that has waited this long is late, and needs a finding to explain it."""
 
 Severity = Literal["critical", "warning", "notice"]
-"""Somebody is needed now; somebody is needed; it ends by itself."""
+"""A critical finding needs action now, a warning needs action later, and a notice usually resolves itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is wrong. ``cause`` names its runbook, ``subject`` tells it from others of that cause.
+    """A problem with the outbox, and what to do about it.
 
-    ``events`` and ``keys`` affected, and ``since``, are None where they are not known. ``evidence`` is word for word.
-    ``advice`` says what to do, ``commands`` do it. ``ack``: who is on it.
+    Attributes:
+        cause: The kind of problem, which is also the name of its runbook.
+        advice: What the operator should do.
+        commands: The commands that carry out the advice.
+        evidence: Details and error messages. These are not translated.
+        since: When the problem began, if known.
+        events: The number of affected events, if known.
+        keys: The number of affected ordering keys, if known.
+        subject: Distinguishes findings with the same cause, for example by destination.
+        ack: The acknowledgment of the operator who is working on it, if any.
     """
 
     cause: str
@@ -43,7 +54,7 @@ class Finding:
 
 
 class RelayFacts(NamedTuple):
-    """A relay's row. ``heard_at``: when it last settled or renewed; None when it owns nothing."""
+    """A registered relay. `last_active_at` is its last settlement or lease renewal; None if it owns no partition."""
 
     relay_id: str
     host: str
@@ -54,13 +65,17 @@ class RelayFacts(NamedTuple):
     state_since: datetime
     reason: str
     partitions: Sequence[int]
-    heard_at: datetime | None
+    last_active_at: datetime | None
 
 
 class PartitionFacts(NamedTuple):
-    """``owner`` is empty when its lease has ended. ``first_id``: of its first ready row.
+    """The state of a partition.
 
-    ``oldest``: when that was recorded, or when a scheduled event fell due, whichever is earlier.
+    Attributes:
+        owner: The ID of the relay that holds the lease. Empty if the lease has expired.
+        first_id: The row ID of the first pending event.
+        oldest: When that event was added, or when a scheduled event became due, whichever is earlier.
+        in_flight: Whether the owner has events in flight.
     """
 
     number: int
@@ -70,11 +85,11 @@ class PartitionFacts(NamedTuple):
     recovery_max_id: int
     first_id: int | None
     oldest: datetime | None
-    under_way: bool = False
+    in_flight: bool = False
 
 
 class DestinationInfo(NamedTuple):
-    """Deliveries that could have been sent, the age of the oldest in seconds, and the keys seen among them."""
+    """A destination's backlog: its waiting deliveries, the age of the oldest in seconds, and the keys in a sample."""
 
     name: str
     waiting: int
@@ -83,7 +98,7 @@ class DestinationInfo(NamedTuple):
 
 
 class HoldFacts(NamedTuple):
-    """The holds of one mode and destination, with the reason and key of one of them."""
+    """The holds with the same mode and destination. `reason` and `key` are examples from the group."""
 
     mode: str
     destination: str
@@ -93,10 +108,12 @@ class HoldFacts(NamedTuple):
     key: str | None
 
 
-class Failures(NamedTuple):
-    """Deliveries that are DEAD, in RETRY, or wait for the end of an OUTAGE of their destination, for one reason.
+class FailureGroup(NamedTuple):
+    """Deliveries that failed with the same error.
 
-    ``event_id`` is that of one of them; None when their events are gone.
+    Attributes:
+        state: DEAD, RETRY, or OUTAGE if they are waiting for their destination to recover.
+        event_id: An example from the group. None if the events were deleted.
     """
 
     state: str
@@ -110,7 +127,7 @@ class Failures(NamedTuple):
 
 
 class Orphans(NamedTuple):
-    """Events with neither work nor receipt, their row ids, and when the first was recorded."""
+    """Events that are neither queued nor published: their number, row ID range, and the time of the first."""
 
     events: int
     first_id: int
@@ -118,18 +135,18 @@ class Orphans(NamedTuple):
     since: datetime
 
 
-class Lock(NamedTuple):
-    """A session that others wait for. ``session`` None: the server does not say which. ``end``: SQL that ends it."""
+class BlockingSession(NamedTuple):
+    """A database session that blocks others. `session` is its ID, or None if the server does not reveal it."""
 
     session: int | None
-    who: str
+    user: str
     seconds: float
     statement: str
-    end: str
+    kill_statement: str
 
 
-class SetAside(NamedTuple):
-    """What a consumer gave up on one source and has not applied since, with the newest reason."""
+class ConsumerDeadLetters(NamedTuple):
+    """A consumer's unresolved dead letters from one topic or queue. `reason` is the most recent error."""
 
     consumer: str
     source: str
@@ -138,8 +155,8 @@ class SetAside(NamedTuple):
     reason: str
 
 
-class InDoubt(NamedTuple):
-    """Effects of a consumer of which nobody knows whether they took place."""
+class EffectsInDoubt(NamedTuple):
+    """The number of a consumer's external calls whose outcome is unknown."""
 
     consumer: str
     effects: int
@@ -147,7 +164,7 @@ class InDoubt(NamedTuple):
 
 
 class Minute(NamedTuple):
-    """A row of ``outbox_stats``; ``oldest_age`` in seconds."""
+    """A row of `outbox_stats`: the statistics of one destination for one minute. `oldest_age` is in seconds."""
 
     at: datetime
     destination: str
@@ -158,10 +175,15 @@ class Minute(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """What waits in one outbox: deliveries by state, holds by mode, living relays, unowned partitions.
+    """The size of an outbox's backlog, as exported to the metrics.
 
-    ``oldest_age``: seconds since the oldest delivery that is neither sent nor given up was recorded; None: none waits.
-    ``estimated``: the states that were not counted row by row. ``findings`` are added for the metrics.
+    Attributes:
+        states: The number of deliveries by state.
+        holds: The number of holds by mode.
+        oldest_age: The age in seconds of the oldest delivery waiting to be published, or None if there is none.
+        relays: The number of active relays.
+        unowned: The number of partitions without an owner.
+        estimated: The states whose counts are estimates.
     """
 
     states: Mapping[str, int]
@@ -177,9 +199,13 @@ class Backlog(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """``unread``: the parts that the database did not give, each with its error; they stand here as empty.
+    """Everything that is known about an outbox at the time `now`.
 
-    ``written``: events a second, of late. ``minutes``: the last hour. ``mode``: that of ``outbox_meta``.
+    Attributes:
+        mode: How the outbox is published, from `outbox_meta`.
+        stats: The per-minute statistics of the last hour.
+        write_rate: The number of events added per second in the last few seconds.
+        read_errors: The error for each part that could not be read. Those parts have their default values here.
     """
 
     now: datetime
@@ -188,31 +214,37 @@ class Facts:
     relays: Sequence[RelayFacts] = ()
     partitions: Sequence[PartitionFacts] = ()
     holds: Sequence[HoldFacts] = ()
-    failures: Sequence[Failures] = ()
+    failures: Sequence[FailureGroup] = ()
     orphans: Orphans | None = None
     log: LogFacts | None = None
-    locks: Sequence[Lock] = ()
-    notes: Sequence[Incident] = ()
-    minutes: Sequence[Minute] = ()
-    written: float = 0.0
-    set_aside: Sequence[SetAside] = ()
-    in_doubt: Sequence[InDoubt] = ()
+    locks: Sequence[BlockingSession] = ()
+    incidents: Sequence[Incident] = ()
+    stats: Sequence[Minute] = ()
+    write_rate: float = 0.0
+    consumer_dead_letters: Sequence[ConsumerDeadLetters] = ()
+    effects_in_doubt: Sequence[EffectsInDoubt] = ()
     schemas_without_relay: Sequence[str] = ()
-    unread: Mapping[str, str] = field(default_factory=dict)
+    read_errors: Mapping[str, str] = field(default_factory=dict)
 
-    def age(self, moment: datetime | None) -> float:
-        """Seconds since then; 0 for None."""
-        return 0.0 if moment is None else (self.now - moment).total_seconds()
+    def age(self, timestamp: datetime | None) -> float:
+        """Return the seconds since `timestamp`, or 0 for None."""
+        return 0.0 if timestamp is None else (self.now - timestamp).total_seconds()
+
+    def count(self, *states: str) -> int:
+        """Return the number of deliveries in these states."""
+        return sum(self.backlog.states.get(state, 0) for state in states) if self.backlog else 0
 
     def active_relays(self) -> list[RelayFacts]:
         """Return the relays whose registration has not expired."""
         return [relay for relay in self.relays if relay.alive_until > self.now]
 
-    def open_incidents(self, kind: str) -> list[Incident]:
-        """Return the incidents of this kind that were recorded after an operator last closed their finding."""
-        closed = [note.reported_at for note in self.notes if (note.kind, note.subject) == ("settled", kind)]
-        return [note for note in self.notes if note.kind == kind and all(time < note.reported_at for time in closed)]
+    def closed_at(self, cause: str) -> datetime | None:
+        """Return the time at which an operator last closed the finding with this cause."""
+        closings = (incident for incident in self.incidents if (incident.kind, incident.subject) == ("settled", cause))
+        return max((closing.reported_at for closing in closings), default=None)
 
-    def count(self, *states: str) -> int:
-        """Deliveries in these states."""
-        return sum(self.backlog.states.get(state, 0) for state in states) if self.backlog else 0
+    def open_incidents(self, kind: str) -> list[Incident]:
+        """Return the incidents of this kind that were reported after an operator last closed their finding."""
+        closed_at = self.closed_at(kind)
+        incidents = (incident for incident in self.incidents if incident.kind == kind)
+        return [incident for incident in incidents if closed_at is None or incident.reported_at > closed_at]

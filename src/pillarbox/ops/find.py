@@ -1,10 +1,11 @@
-"""Finding events, the newest first, for as long as the caller will wait; the answer says how far back it has looked."""
+"""Search for events, newest first, within a time limit. The result shows how far back the search got."""
 
 from __future__ import annotations
 
 import time
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from uuid import UUID
 
 from sqlalchemy import Connection
@@ -14,86 +15,91 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError, InvalidEventIdError
 from pillarbox.ops.sql import events
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
-from pillarbox.ops.sql.events import EventRow, Query
-from pillarbox.ops.windows import newest_first
+from pillarbox.ops.sql.events import EventFilter
 
-__all__ = ["DeliveryState", "EventRow", "Found", "Query", "When", "event_id_of", "find", "moment_of"]
-
-When = datetime | timedelta
-"""A moment with its zone, or a time before the database's now."""
+TimeOrAge = datetime | timedelta
+"""A timezone-aware time, or a duration before the database's current time."""
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """A delivery for each event and destination.
+class SearchResult:
+    """The deliveries of the matching events.
 
-    ``next`` is the ``before`` with which to go on, None when all was searched. ``back_to``: when the oldest event that
-    was looked at was recorded. ``trouble``: the database's words, where it stopped answering on the way.
+    Attributes:
+        searched_back_to: The time at which the oldest examined event was added.
+        next: The `before` argument that continues the search, or None if the search is complete.
+        error: The database's error, if it interrupted the search.
     """
 
     deliveries: tuple[DeliveryState, ...] = ()
-    back_to: datetime | None = None
+    searched_back_to: datetime | None = None
     next: int | None = None
-    trouble: str | None = None
+    error: str | None = None
 
 
-def event_id_of(text: str) -> str:
-    """An event id as the outbox writes it. InvalidEventIdError (PB-077) for what is no UUID.
+def parse_event_id(text: str) -> str:
+    """Return an event ID in the form that the outbox stores. Raises InvalidEventIdError (PB-077) if it is not a UUID.
 
-    >>> event_id_of(" 0197C2A47A5E7C1B9D3E0F6A1B2C3D4E ")
+    >>> parse_event_id(" 0197C2A47A5E7C1B9D3E0F6A1B2C3D4E ")
     '0197c2a4-7a5e-7c1b-9d3e-0f6a1b2c3d4e'
     """
     try:
         return str(UUID(text.strip()))
     except ValueError as error:
-        raise InvalidEventIdError(f"{text[:80]!r} is not an event id.") from error
+        raise InvalidEventIdError(f"{text[:80]!r} is not an event ID.") from error
 
 
-def moment_of(tables: Transactions, when: When) -> datetime:
-    """The moment by the database's clock; this machine's may be wrong."""
-    return tables.read(clock.read) - when if isinstance(when, timedelta) else when
+def resolve_time(tables: Transactions, time_or_age: TimeOrAge) -> datetime:
+    """Convert an age to a time using the database's clock, because this machine's clock may be wrong."""
+    return tables.read(clock.read) - time_or_age if isinstance(time_or_age, timedelta) else time_or_age
 
 
 def find(
-    tables: Transactions, query: Query, *, limit: int = 50, before: int | None = None, seconds: float = 0.1
-) -> Found:
-    """Up to ``limit`` events below the row id ``before``. No step begins after ``seconds``, but for the first.
+    tables: Transactions, criteria: EventFilter, *, limit: int = 50, before: int | None = None, timeout: float = 0.1
+) -> SearchResult:
+    """Return up to `limit` matching events with row IDs below `before`.
 
-    Raises InvalidEventIdError (PB-077), ConfigError (PB-001) for a text that no column can hold, DatabaseUnavailableError (PB-004).
+    The search reads at least one window of rows, and starts no further window after `timeout` seconds.
+
+    Raises:
+        InvalidEventIdError: The event ID is not a UUID (PB-077).
+        ConfigError: A criterion contains text that the database cannot store (PB-001).
+        DatabaseUnavailableError: The first window could not be read (PB-004).
     """
-    _check(query)
-    deadline = time.monotonic() + seconds
-    ids = tables.read(lambda c: _ids(c, query))
-    ids = range(ids.start, ids.stop if before is None else min(ids.stop, before))
-    found, left = Found(), limit
+    _check_storable(criteria)
+    deadline = time.monotonic() + timeout
+    row_ids = tables.read(partial(_candidate_row_ids, criteria=criteria))
+    row_ids = range(row_ids.start, row_ids.stop if before is None else min(row_ids.stop, before))
+    result, remaining = SearchResult(), limit
 
-    def look(connection: Connection, window: range) -> tuple[int, Found]:
-        rows = events.matching(connection, query, window, left)
-        reached = rows[-1].id if len(rows) == left else window.start
-        oldest = events.first_from(connection, reached)
-        deliveries = (*found.deliveries, *deliveries_of(connection, rows))
-        return len(rows), Found(deliveries, oldest[1] if oldest else None, reached if reached > ids.start else None)
+    def search(connection: Connection, window: range) -> tuple[int, SearchResult]:
+        matches = events.search_window(connection, criteria, window, remaining)
+        lowest_id = matches[-1].id if len(matches) == remaining else window.start
+        oldest = events.first_event_from(connection, lowest_id)
+        deliveries = (*result.deliveries, *deliveries_of(connection, matches))
+        next_id = lowest_id if lowest_id > row_ids.start else None
+        return len(matches), SearchResult(deliveries, oldest[1] if oldest else None, next_id)
 
     try:
-        for _, (count, so_far) in newest_first(tables, ids, look):
-            found, left = so_far, left - count
-            if not left or time.monotonic() > deadline:
+        for _, (count, extended) in events.scan_newest_first(tables, row_ids, search):
+            result, remaining = extended, remaining - count
+            if not remaining or time.monotonic() > deadline:
                 break
     except DatabaseUnavailableError as error:
-        if found.next is None:
+        if result.next is None:
             raise
-        return Found(found.deliveries, found.back_to, found.next, error.message)
-    return found
+        return replace(result, error=error.message)
+    return result
 
 
-def _ids(connection: Connection, query: Query) -> range:
-    if query.event_id is None:
-        return events.ids_between(connection, query.since, query.until)
-    found = events.named(connection, [event_id_of(query.event_id)])
-    return range(found[0].id, found[0].id + 1) if found else range(0)
+def _candidate_row_ids(connection: Connection, criteria: EventFilter) -> range:
+    if criteria.event_id is None:
+        return events.row_ids_between(connection, criteria.since, criteria.until)
+    matches = events.get_by_event_ids(connection, [parse_event_id(criteria.event_id)])
+    return range(matches[0].id, matches[0].id + 1) if matches else range(0)
 
 
-def _check(query: Query) -> None:
-    for text in (one for one in astuple(query) if isinstance(one, str)):
+def _check_storable(criteria: EventFilter) -> None:
+    for text in (value for value in astuple(criteria) if isinstance(value, str)):
         if "\0" in text or text.encode(errors="replace").decode() != text:
-            raise ConfigError(f"No event can hold {text[:80]!r}.", fix="Search for text in UTF-8, without NUL.")
+            raise ConfigError(f"Cannot search for {text[:80]!r}.", fix="Use valid UTF-8 text without NUL characters.")

@@ -1,4 +1,4 @@
-"""What an action would take, and what would follow from it. Nothing here changes anything."""
+"""Show which deliveries a dashboard action would affect. Nothing here changes the database."""
 
 from __future__ import annotations
 
@@ -11,70 +11,79 @@ from typing import Final
 from sqlalchemy import Connection
 
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.dead_letters import reason_id
-from pillarbox.ops.replay import Counted, count_rows
-from pillarbox.ops.sql import events, holds, one_event, waiting
-from pillarbox.ops.sql.dead import DeadFilter, DeadRow, dead_rows
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.dead_letters import DeadLetterSnapshot, reason_id, snapshot_of
+from pillarbox.ops.sql import events, holds
+from pillarbox.ops.sql.dead_letters import DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, orphans_in, row_ids_due_next
 from pillarbox.ops.sql.holds import HeldKey
 from pillarbox.ops.sql.orphan_watch import known_orphans
-from pillarbox.ops.sql.replay import ordering_key_of
-from pillarbox.ops.sql.requeue import orphans_in
-from pillarbox.ops.windows import oldest_first
+from pillarbox.ops.sql.repair import ordering_key_of
 
-MOST: Final = 2_000
-"""Deliveries in one preview."""
-MOST_BEHIND: Final = 10_000
-EXAMPLES: Final = 8
-_SEARCHED: Final = 50_000
-_SECONDS: Final = 2.0
+MAX_DELIVERIES: Final = 2_000
+MAX_HELD_COUNTED: Final = 10_000
+MAX_EXAMPLES: Final = 8
+_MAX_ROWS_SCANNED: Final = 50_000
+_SEARCH_TIMEOUT: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class DeadPreview:
-    """``content`` is that of the first example. ``behind``: deliveries that wait for them, of so many ``keys``."""
+class DeadLetterPreview:
+    """The dead letters that a replay or discard would affect.
 
-    letters: Counted
-    examples: Sequence[DeadRow]
-    content: one_event.Content | None
-    behind: int
-    keys: int
+    Attributes:
+        content: The headers and payload of the first example.
+        held_events: The number of deliveries that are held behind the dead letters.
+        held_keys: The number of keys of those deliveries.
+    """
 
-
-def dead(connection: Connection, which: DeadFilter | Sequence[str], destination: str, reason: str) -> DeadPreview:
-    """The oldest dead letters for a destination; with ``reason``, those whose errors have this :func:`.reason_id`."""
-    found = (row for row in islice(dead_rows(connection, which), _SEARCHED) if row.goes_to.name == destination)
-    rows = list(islice((row for row in found if reason in ("", reason_id(row.error))), MOST))
-    behind = waiting.held_behind(connection, map(ordering_key_of, rows), MOST_BEHIND)
-    content = one_event.content(connection, rows[0].id) if rows else None
-    return DeadPreview(count_rows(connection, rows), rows[:EXAMPLES], content, len(behind), len(dict(behind)))
+    letters: DeadLetterSnapshot
+    examples: Sequence[DeadLetterRow]
+    content: events.EventContent | None
+    held_events: int
+    held_keys: int
 
 
-def hold(connection: Connection, key: str, destination: str) -> tuple[HeldKey | None, list[DeliveryState]]:
-    """The hold of a key, and its first events: the head, then those behind it."""
-    found = next((one for one in holds.held_keys(connection, destination, 4, key) if one.key == key), None)
-    if found is None:
+def preview_dead_letters(
+    connection: Connection, selection: RelayDeadLetterFilter | Sequence[str], destination: str, reason: str
+) -> DeadLetterPreview:
+    """Preview a destination's oldest dead letters. If `reason` is not empty, include only those with that reason ID."""
+    scanned = islice(iter_dead_rows(connection, selection), _MAX_ROWS_SCANNED)
+    matches = (row for row in scanned if row.destination.name == destination and reason in ("", reason_id(row.error)))
+    rows = list(islice(matches, MAX_DELIVERIES))
+    held = holds.read_held_rows(connection, map(ordering_key_of, rows), MAX_HELD_COUNTED)
+    content = events.read_content(connection, rows[0].id) if rows else None
+    held_keys = len({key for key, _ in held})
+    return DeadLetterPreview(snapshot_of(connection, rows), rows[:MAX_EXAMPLES], content, len(held), held_keys)
+
+
+def preview_hold(connection: Connection, key: str, destination: str) -> tuple[HeldKey | None, list[DeliveryState]]:
+    """Return the hold on a key and its first deliveries: the blocking one, followed by those behind it."""
+    hold = next(iter(holds.read_hold_of_key(connection, key, destination)), None)
+    if hold is None:
         return None, []
-    behind = waiting.held_behind(connection, holds.streams_of_key(connection, key, destination), EXAMPLES)
+    held = holds.read_held_rows(connection, holds.find_by_key(connection, key, destination), MAX_EXAMPLES)
     rows = {
-        *events.named(connection, [found.head_event_id or ""]),
-        *events.numbered(connection, [n for _, n in behind]),
+        *events.get_by_event_ids(connection, [hold.head_event_id or ""]),
+        *events.get_by_row_ids(connection, [row_id for _, row_id in held]),
     }
-    return found, [one for one in deliveries_of(connection, sorted(rows)) if one.destination.name == destination]
+    deliveries = deliveries_of(connection, sorted(rows))
+    return hold, [delivery for delivery in deliveries if delivery.destination.name == destination]
 
 
-def orphans(tables: Transactions) -> list[DeliveryState]:
-    """The oldest of the orphans that a diagnosis knows of."""
-    known, found, deadline = tables.read(known_orphans), list[DeliveryState](), time.monotonic() + _SECONDS
-    for _, some in oldest_first(tables, range(known.first_id, known.last_id + 1) if known else range(0), orphans_in):
-        found += sorted(some)
-        if len(found) >= MOST or time.monotonic() > deadline:
+def preview_orphans(tables: Transactions) -> list[DeliveryState]:
+    """Return the oldest of the orphans that the `orphans` finding reports."""
+    known, deadline = tables.read(known_orphans), time.monotonic() + _SEARCH_TIMEOUT
+    row_ids = range(known.first_id, known.last_id + 1) if known else range(0)
+    orphans: list[DeliveryState] = []
+    for _, batch in events.scan_oldest_first(tables, row_ids, orphans_in):
+        orphans += sorted(batch)
+        if len(orphans) >= MAX_DELIVERIES or time.monotonic() > deadline:
             break
-    return found[:MOST]
+    return orphans[:MAX_DELIVERIES]
 
 
-def due_next(connection: Connection, state: str, limit: int = 25) -> list[DeliveryState]:
-    """The deliveries in RETRY or SCHEDULED whose time comes first."""
-    ids = waiting.due_next(connection, state, limit)
-    rows = sorted(events.numbered(connection, ids), key=lambda one: ids.index(one.id))
-    return [one for one in deliveries_of(connection, rows) if one.state == state]
+def list_due_next(connection: Connection, state: str, limit: int = 25) -> list[DeliveryState]:
+    """Return the RETRY or SCHEDULED deliveries that are due first."""
+    row_ids = row_ids_due_next(connection, state, limit)
+    rows = sorted(events.get_by_row_ids(connection, row_ids), key=lambda event: row_ids.index(event.id))
+    return [delivery for delivery in deliveries_of(connection, rows) if delivery.state == state]

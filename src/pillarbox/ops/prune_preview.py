@@ -12,7 +12,7 @@ from pillarbox.db import clock
 from pillarbox.db.event_rows import DEAD_STATES
 from pillarbox.db.raw_sql import fetch
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.sql import inspect
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.selection import (
     PruneScope,
@@ -57,7 +57,7 @@ def preview(database: Transactions, keep: RetentionPeriods, *, batch: int) -> Pr
     if keep.dead is not None:
         for state in DEAD_STATES:
             prunable[state] = _sum_pages(database, partial(_count_dead_page, state=state, scope=scope))
-    counts = database.read(inspect.overview).counts
+    counts = database.read(count_deliveries).counts
     ages = database.read(_read_oldest_ages)
     states = {state: StateCount(count, ages.get(state), prunable.get(state, 0)) for state, count in counts.items()}
     return Preview(states, sum(prunable.values()), sum(-(-count // batch) for count in prunable.values()))

@@ -1,4 +1,4 @@
-"""Putting events back into the queue: those without work or receipt, and those that were lost after they were sent."""
+"""Queue events again: orphans, which are neither queued nor published, and events that were lost after publishing."""
 
 from __future__ import annotations
 
@@ -12,68 +12,79 @@ from sqlalchemy import Connection
 
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.transactions import Transactions
-from pillarbox.ops.discrepancies import Discrepancy
+from pillarbox.ops.reconcile.discrepancies import Discrepancy
 from pillarbox.ops.sql import events
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
-from pillarbox.ops.sql.replay import check_name
-from pillarbox.ops.sql.requeue import orphans_in, put_back
-from pillarbox.ops.windows import oldest_first
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, orphans_in
+from pillarbox.ops.sql.repair import check_operator_name, requeue_deliveries
 
-BATCH: Final = 200
-"""Deliveries in one transaction."""
-_EXAMPLES: Final = 10
+_BATCH_SIZE: Final = 200
+_MAX_EXAMPLES: Final = 10
 
 Batches = Iterable[Sequence[DeliveryState]]
-Progress = Callable[[int, int], None]
-"""Hears how much is done, of how much."""
 
 
 @dataclass(frozen=True, slots=True)
-class Requeued:
-    """Deliveries that were found, those of them that were put back, and the first few."""
+class RequeueResult:
+    """The number of deliveries that matched, the number that were requeued, and the first few matches."""
 
     matched: int
     requeued: int
     examples: tuple[DeliveryState, ...]
 
 
-def orphans(tables: Transactions, since: datetime | None = None, told: Progress = lambda done, of: None) -> Batches:
-    """All deliveries without work or receipt, the oldest first, so that those of one key keep their order."""
-    ids = tables.read(lambda c: events.ids_between(c, since))
-    for reached, found in oldest_first(tables, ids, orphans_in):
-        yield sorted(one for one in found if since is None or one.event.recorded_at >= since)
-        told(reached - ids.start, len(ids))
+def find_orphans(
+    tables: Transactions,
+    since: datetime | None = None,
+    on_progress: Callable[[int, int], None] = lambda scanned, total: None,
+) -> Batches:
+    """Yield all orphans, oldest first, so that those with the same key keep their order.
 
-
-def listed(tables: Transactions, lines: Iterable[Discrepancy]) -> Iterator[Sequence[DeliveryState]]:
-    """What these lines name, if it is an orphan or still has the receipt that was judged: a file works once."""
-    batch: list[Discrepancy] = []
-    for line in lines:
-        if len(batch) >= BATCH and line.event_id != batch[-1].event_id:
-            yield tables.read(partial(_unchanged, lines=batch))
-            batch = []
-        batch.append(line)
-    yield tables.read(partial(_unchanged, lines=batch))
-
-
-def requeue(tables: Transactions, found: Batches, *, by: str, reason: str, dry_run: bool = False) -> Requeued:
-    """Put back what :func:`orphans` or :func:`listed` finds, each with a row in ``outbox_replay``.
-
-    It may be ended at any time, run again, and run by two at once. A dry run needs the right to read only.
-    Raises ConfigError (PB-001) when ``by`` is empty or too long, DatabaseUnavailableError (PB-004).
+    `on_progress` receives the number of row IDs scanned so far and the total.
     """
-    check_name(by)
-    done = Requeued(0, 0, ())
-    for part in (part for batch in found for part in chunked(batch, BATCH)):
-        moved = 0 if dry_run else tables.write(partial(put_back, seen=part, by=by, reason=reason))
-        done = Requeued(done.matched + len(part), done.requeued + moved, (*done.examples, *part)[:_EXAMPLES])
-    return done
+    row_ids = tables.read(partial(events.row_ids_between, since=since))
+    for position, orphans in events.scan_oldest_first(tables, row_ids, orphans_in):
+        yield sorted(orphan for orphan in orphans if since is None or orphan.event.recorded_at >= since)
+        on_progress(position - row_ids.start, len(row_ids))
 
 
-def _unchanged(connection: Connection, lines: Sequence[Discrepancy]) -> list[DeliveryState]:
-    judged = {(one.event_id, one.destination_no, one.sent_at) for one in lines}
+def find_listed(tables: Transactions, discrepancies: Iterable[Discrepancy]) -> Iterator[Sequence[DeliveryState]]:
+    """Yield the listed deliveries that are orphans, or still have the receipt that `reconcile` examined.
+
+    Requeuing replaces the receipt, so using the same list twice does not publish the events twice.
+    """
+    batch: list[Discrepancy] = []
+    for discrepancy in discrepancies:
+        if len(batch) >= _BATCH_SIZE and discrepancy.event_id != batch[-1].event_id:
+            yield tables.read(partial(_read_unchanged, discrepancies=batch))
+            batch = []
+        batch.append(discrepancy)
+    yield tables.read(partial(_read_unchanged, discrepancies=batch))
+
+
+def requeue(tables: Transactions, batches: Batches, *, by: str, reason: str, dry_run: bool = False) -> RequeueResult:
+    """Requeue the deliveries from `find_orphans` or `find_listed`, and record each one in `outbox_replay`.
+
+    It is safe to interrupt this, to repeat it, and to run it concurrently. A dry run needs only read privileges.
+
+    Raises:
+        ConfigError: `by` is empty or too long (PB-001).
+        DatabaseUnavailableError: The database is unavailable (PB-004).
+    """
+    check_operator_name(by)
+    matched, requeued, examples = 0, 0, tuple[DeliveryState, ...]()
+    for chunk in (chunk for batch in batches for chunk in chunked(batch, _BATCH_SIZE)):
+        matched, examples = matched + len(chunk), (*examples, *chunk)[:_MAX_EXAMPLES]
+        if not dry_run:
+            requeued += tables.write(partial(requeue_deliveries, deliveries=chunk, by=by, reason=reason))
+    return RequeueResult(matched, requeued, examples)
+
+
+def _read_unchanged(connection: Connection, discrepancies: Sequence[Discrepancy]) -> list[DeliveryState]:
+    receipts = {(listed.event_id, listed.destination_no, listed.sent_at) for listed in discrepancies}
+    rows = events.get_by_event_ids(connection, [*{listed.event_id for listed in discrepancies}])
     return [
-        one
-        for one in deliveries_of(connection, sorted(events.named(connection, [*{one.event_id for one in lines}])))
-        if one.state == "ORPHAN" or (one.state == "SENT" and (one.event.event_id, one.destination_no, one.at) in judged)
+        delivery
+        for delivery in deliveries_of(connection, sorted(rows))
+        if delivery.state == "ORPHAN"
+        or (delivery.state == "SENT" and (delivery.event.event_id, delivery.destination_no, delivery.at) in receipts)
     ]

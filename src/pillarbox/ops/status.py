@@ -1,4 +1,4 @@
-"""What is wrong, and how many events are where: the one look that commands, metrics and the page share."""
+"""Collect an outbox's facts and findings for `pillarbox status`, the metrics and the dashboard."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc import sources as log_facts
-from pillarbox.db import clock
-from pillarbox.db import incidents as notes
+from pillarbox.db import clock, incidents
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.incidents import Incident
@@ -23,45 +22,56 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding
-from pillarbox.ops.sql import facts, history, inspect
+from pillarbox.ops.sql import facts as queries
+from pillarbox.ops.sql import history
 from pillarbox.ops.sql.backlog import backlog
-from pillarbox.ops.sql.locks import LONG, locks
+from pillarbox.ops.sql.inbox import summarize_problems
+from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions
 from pillarbox.ops.sql.orphan_watch import known_orphans
-from pillarbox.ops.sql.other_schemas import find_schemas_without_relay
 
 T = TypeVar("T")
 
-QUICK: Final = Timeouts(connect=4, statement=4, lock=1)
-"""For the engine of a monitor: who asks what is wrong must not wait for what is wrong."""
+MONITOR_TIMEOUTS: Final = Timeouts(connect=4, statement=4, lock=1)
+"""Short timeouts for a monitor's engine, so that it reports a database problem instead of being blocked by it."""
 
-PATIENCE: Final = 2.0
-"""Seconds that a look may lose on parts that fail; then it leaves the rest unread."""
+MAX_FAILED_READ_SECONDS: Final = 2.0
+"""After a monitor has spent this long on reads that failed, it skips the remaining reads."""
 
-COUNTED: Final = 30_000
-"""Receipts are counted up to here."""
+MAX_COUNTED_RECEIPTS: Final = 30_000
 
-STATES: Final = ("PENDING", "PROCESSING", "RETRY", "SENT", "DEAD")
-"""The states that are always shown; others (ORPHAN, …) only when something is in them."""
+ALWAYS_SHOWN_STATES: Final = ("PENDING", "PROCESSING", "RETRY", "SENT", "DEAD")
 
-WHY: Final = {
-    "PENDING": "committed, wait for a relay",
-    "PROCESSING": "may be on their way, under a relay's lease",
-    "RETRY": "failed, tried again by themselves",
-    "SCHEDULED": "not to be sent before their time",
-    "HELD": "wait behind another event of their key or destination: pillarbox holds list",
-    "DEAD": "given up, and wait for you: pillarbox dead-letters list",
-    "MISPLACED": "in a wrong partition: written with another hash, or another number of partitions",
-    "DISCARDED": "given up for good, kept for the record",
+STATE_DESCRIPTIONS: Final = {
+    "PENDING": "committed, waiting for a relay",
+    "PROCESSING": "claimed by a relay, possibly in flight",
+    "RETRY": "failed, will be retried automatically",
+    "SCHEDULED": "waiting for their scheduled time",
+    "HELD": "blocked by another event of their key or destination: pillarbox holds list",
+    "DEAD": "no longer retried, need your action: pillarbox dead-letters list",
+    "MISPLACED": "in the wrong partition: written with a different hash or number of partitions",
+    "DISCARDED": "will never be published, kept for auditing",
 }
-"""What a person may want to know about the events of a state."""
 
-_FINISHED: Final = ("SENT", "DEAD", "DISCARDED")
+_FINAL_STATES: Final = ("SENT", "DEAD", "DISCARDED")
+_REPORTED_INCIDENTS: Final = (
+    incidents.DATABASE_REWOUND,
+    incidents.LOG_INCOMPLETE,
+    incidents.LOG_RECOVERED,
+    incidents.BROKER_CHANGED,
+    incidents.CDC_SKIPPED,
+    incidents.SETTLED,
+    incidents.ACK,
+)
 
 
 class Status(NamedTuple):
-    """Findings, the gravest first; deliveries by state (one per event and destination); and the facts behind both.
+    """The health of an outbox.
 
-    ``estimated``: the states that have too many to count. ``counts`` is empty when the tables did not answer.
+    Attributes:
+        findings: The problems, the most severe first.
+        counts: The number of deliveries by state. Empty if the tables could not be read.
+        estimated: The states whose counts are estimates.
+        facts: The data from which the findings were derived.
     """
 
     findings: list[Finding]
@@ -71,20 +81,20 @@ class Status(NamedTuple):
 
     @property
     def waiting(self) -> int:
-        """How many are neither sent nor given up."""
-        return sum(count for state, count in self.counts.items() if state not in _FINISHED)
+        """The number of deliveries that are not published, dead or discarded."""
+        return sum(count for state, count in self.counts.items() if state not in _FINAL_STATES)
 
     @property
     def oldest_age(self) -> float | None:
-        """Seconds that the oldest unconfirmed delivery has waited; None when none does."""
+        """The age in seconds of the oldest waiting delivery, or None if there is none."""
         return self.facts.backlog.oldest_age if self.facts.backlog else None
 
 
 class Monitor:
-    """Looks at one outbox, and at the inboxes in its database and in others. Needs only the right to read.
+    """Reads the state of one outbox, and of the inboxes in its database and in `inboxes`. Needs only read privileges.
 
-    Each look raises DatabaseUnavailableError (PB-004) or one of its kinds when there is no outbox to look at. A part that
-    does not answer is left out, and is a finding.
+    Its methods raise DatabaseUnavailableError (PB-004) or a subclass if the outbox cannot be read at all. If only some
+    queries fail, the result is partial and includes a finding that says so.
     """
 
     def __init__(self, engine: Engine, inboxes: Sequence[Engine] = ()) -> None:
@@ -92,127 +102,129 @@ class Monitor:
         self._inboxes = inboxes
 
     def status(self) -> Status:
-        """Findings and counts."""
-        look = _Look(self._engine)
-        found = self._facts(look)
-        counts: dict[str, int] = look.part("counts", lambda connection: _counts(connection, found.backlog), {})
-        found = replace(found, unread={**found.unread, **look.unread})
-        estimated = (
-            {"PENDING" if one == "READY" else one for one in found.backlog.estimated} if found.backlog else set()
-        )
-        estimated |= {"SENT"} if counts.get("SENT", 0) > COUNTED else set()
-        return Status(diagnose(found), counts, frozenset(estimated), found)
+        """Return the findings and the number of deliveries in each state."""
+        reader = _PartialReader(self._engine)
+        facts = self._read_facts(reader)
+        counts: dict[str, int] = reader.read("counts", lambda connection: _count_states(connection, facts.backlog), {})
+        facts = replace(facts, read_errors=dict(reader.errors))
+        estimated = {*map(_public_state, facts.backlog.estimated if facts.backlog else ())}
+        if counts.get("SENT", 0) > MAX_COUNTED_RECEIPTS:
+            estimated.add("SENT")
+        return Status(diagnose(facts), counts, frozenset(estimated), facts)
 
     def backlog(self) -> Backlog:
-        """Findings and figures for the metrics; without ``states`` when nothing could be counted."""
-        found = self._facts(_Look(self._engine))
+        """Return the findings and numbers for the metrics. `states` is empty if nothing could be counted."""
+        facts = self._read_facts(_PartialReader(self._engine))
         holds: Counter[str] = Counter()
-        for one in found.holds:
-            holds[one.mode] += one.keys
-        return (found.backlog or Backlog({}, {}, None, 0, 0))._replace(
-            holds=holds, findings=diagnose(found), log=found.log
-        )
+        for group in facts.holds:
+            holds[group.mode] += group.keys
+        sizes = facts.backlog or Backlog({}, {}, None, 0, 0)
+        return sizes._replace(holds=holds, findings=diagnose(facts), log=facts.log)
 
-    def _facts(self, look: _Look) -> Facts:
-        now = Transactions(self._engine, tries=2).read(clock.read)  # twice: the connection may be stale
-        look.part("schema", check_schema, None, bears=DatabaseBusyError)
-        found = Facts(
+    def _read_facts(self, reader: _PartialReader) -> Facts:
+        now = Transactions(self._engine, tries=2).read(clock.read)  # two tries: the pooled connection may be stale
+        reader.read("schema", check_schema, None, tolerate=DatabaseBusyError)
+        facts = Facts(
             now,
-            mode=look.part("mode", facts.mode, "polling"),
-            relays=look.part("relays", facts.relays, []),
-            notes=look.part("notes", _notes, []),
-            minutes=look.part("history", lambda c: history.minutes(c, now - timedelta(hours=1)), []),
-            partitions=look.part("partitions", lambda c: facts.partitions(c, now), []),
-            backlog=look.part("backlog", backlog, None),
-            holds=look.part("holds", facts.holds, []),
-            failures=look.part("dead letters", facts.failures, []),
-            orphans=look.part("orphans", known_orphans, None),
-            schemas_without_relay=look.part("other schemas", find_schemas_without_relay, []),
+            mode=reader.read("mode", queries.read_mode, "polling"),
+            relays=reader.read("relays", queries.read_relays, []),
+            incidents=reader.read("incidents", _read_incidents, []),
+            stats=reader.read("history", partial(history.minutes, since=now - timedelta(hours=1)), []),
+            partitions=reader.read("partitions", partial(queries.read_partitions, now=now), []),
+            backlog=reader.read("backlog", backlog, None),
+            holds=reader.read("holds", queries.read_hold_groups, []),
+            failures=reader.read("dead letters", queries.read_failure_groups, []),
+            orphans=reader.read("orphans", known_orphans, None),
+            schemas_without_relay=reader.read("other schemas", queries.find_schemas_without_relay, []),
         )
-        if (log := look.part("log", log_facts.stored, None)) is not None:
-            found = replace(found, log=look.part("the server's log", partial(log_facts.with_server, found=log), log))
-        late = found.backlog and found.count("READY") and (found.backlog.oldest_age or 0.0) > LONG
-        if late:
-            found = replace(found, written=look.part("rate", lambda c: facts.written(c, now), 0.0))
-        if late or look.unread or any(one.state != "working" and one.alive_until > now for one in found.relays):
-            found = replace(found, locks=_Look(self._engine, look.unread).part("locks", locks, []))
-        return replace(self._with_consumers(found, look), unread=dict(look.unread))
+        if (log := reader.read("log", log_facts.stored, None)) is not None:
+            facts = replace(facts, log=reader.read("the server's log", partial(log_facts.with_server, found=log), log))
+        is_late = facts.backlog and facts.count("READY") and (facts.backlog.oldest_age or 0.0) > MIN_LOCK_SECONDS
+        if is_late:
+            facts = replace(facts, write_rate=reader.read("rate", partial(queries.read_write_rate, now=now), 0.0))
+        if is_late or reader.errors or any(relay.state != "working" for relay in facts.active_relays()):
+            # A new reader has a new time budget: a lock may be the reason why the other reads failed.
+            lock_reader = _PartialReader(self._engine, reader.errors)
+            facts = replace(facts, locks=lock_reader.read("locks", find_blocking_sessions, []))
+        return replace(self._add_consumer_facts(facts, reader), read_errors=dict(reader.errors))
 
-    def _with_consumers(self, found: Facts, look: _Look) -> Facts:
-        settled = (one for one in found.notes if (one.kind, one.subject) == (notes.SETTLED, "consumer-dead-letters"))
-        within = next((found.age(one.reported_at) for one in settled), None)
-        places = {"inbox": look}
-        for engine in (one for one in self._inboxes if one.url != self._engine.url):
-            name, other = f"inbox {mask_database_url(engine.url)}", _Look(engine, look.unread)
-            other.part(name, lambda connection: check_schema(connection, "inbox"), None)
-            places |= {} if name in look.unread else {name: other}
-        for name, place in places.items():
-            aside, doubts = place.part(name, lambda connection: facts.consumers(connection, within), None) or ([], [])
-            found = replace(found, set_aside=[*found.set_aside, *aside], in_doubt=[*found.in_doubt, *doubts])
-        return found
+    def _add_consumer_facts(self, facts: Facts, outbox_reader: _PartialReader) -> Facts:
+        closed_at = facts.closed_at("consumer-dead-letters")
+        summarize = partial(summarize_problems, max_age=None if closed_at is None else facts.age(closed_at))
+        readers = {"inbox": outbox_reader}
+        for engine in self._inboxes:
+            if engine.url != self._engine.url:
+                name, reader = f"inbox {mask_database_url(engine.url)}", _PartialReader(engine, outbox_reader.errors)
+                reader.read(name, lambda connection: check_schema(connection, "inbox"), None)
+                if name not in reader.errors:
+                    readers[name] = reader
+        for name, reader in readers.items():
+            dead_letters, in_doubt = reader.read(name, summarize, None) or ([], [])
+            facts = replace(
+                facts,
+                consumer_dead_letters=[*facts.consumer_dead_letters, *dead_letters],
+                effects_in_doubt=[*facts.effects_in_doubt, *in_doubt],
+            )
+        return facts
 
 
-class _Look:
-    """Reads part by part, each once and in a transaction of its own."""
+class _PartialReader:
+    """Runs each query once in its own transaction, and records a failure in `errors` instead of raising it."""
 
-    def __init__(self, engine: Engine, unread: dict[str, str] | None = None) -> None:
+    def __init__(self, engine: Engine, errors: dict[str, str] | None = None) -> None:
+        self.errors = {} if errors is None else errors
         self._tables = Transactions(engine, tries=1)
-        self._lost = 0.0
-        self._error = ""
-        self.unread = {} if unread is None else unread
+        self._failed_seconds = 0.0
+        self._last_error = ""
 
-    def part(
+    def read(
         self,
         name: str,
-        read: Callable[[Connection], T],
-        otherwise: T,
-        bears: type[DatabaseUnavailableError] = DatabaseUnavailableError,
+        query: Callable[[Connection], T],
+        default: T,
+        tolerate: type[DatabaseUnavailableError] = DatabaseUnavailableError,
     ) -> T:
-        if self._lost < PATIENCE:
-            began = time.monotonic()
+        if self._failed_seconds < MAX_FAILED_READ_SECONDS:
+            started = time.monotonic()
             try:
-                return self._tables.read(read)
-            except bears as error:
-                self._lost += time.monotonic() - began
-                self._error = f"[{error.code}] {error.message}"
-        self.unread[name] = self._error
-        return otherwise
+                return self._tables.read(query)
+            except tolerate as error:
+                self._failed_seconds += time.monotonic() - started
+                self._last_error = f"[{error.code}] {error.message}"
+        self.errors[name] = self._last_error
+        return default
 
 
-def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, settled: bool = False) -> None:
-    """Say that ``by`` is on the findings of this cause; ``settled``: that they are dealt with, and may go.
+def acknowledge(connection: Connection, cause: str, *, by: str, reason: str, resolved: bool = False) -> None:
+    """Record that the operator `by` is working on the findings with this cause, or close them if `resolved` is set.
 
-    ConfigError (PB-001) for an unknown cause, and for settling one that ends only when it is cured.
+    Raises:
+        ConfigError: The cause is unknown, or it cannot be closed manually (PB-001).
     """
     if cause not in CAUSES:
-        raise ConfigError(f"There is no cause {cause!r}.", fix=f"Choose from {', '.join(CAUSES)}.")
-    if settled and cause not in MANUALLY_CLOSED_CAUSES:
-        raise ConfigError(f"{cause} goes by itself once it is cured.", fix=f"See `pillarbox runbook {cause}`.")
-    notes.write(connection, notes.SETTLED if settled else notes.ACK, by=by, subject=cause, body=reason)
-
-
-def _notes(connection: Connection) -> list[Incident]:
-    return [
-        one
-        for kind in (
-            notes.DATABASE_REWOUND,
-            notes.LOG_INCOMPLETE,
-            notes.LOG_RECOVERED,
-            notes.BROKER_CHANGED,
-            notes.CDC_SKIPPED,
-            notes.SETTLED,
-            notes.ACK,
+        raise ConfigError(f"Unknown cause {cause!r}.", fix=f"Choose from {', '.join(CAUSES)}.")
+    if resolved and cause not in MANUALLY_CLOSED_CAUSES:
+        raise ConfigError(
+            f"The finding {cause} cannot be closed manually. It disappears when the problem is fixed.",
+            fix=f"See `pillarbox runbook {cause}`.",
         )
-        for one in notes.newest(connection, kind, 200)
-    ]
+    incidents.write(connection, incidents.SETTLED if resolved else incidents.ACK, by=by, subject=cause, body=reason)
 
 
-def _counts(connection: Connection, waits: Backlog | None) -> dict[str, int]:
-    if waits is None:
+def _read_incidents(connection: Connection) -> list[Incident]:
+    return [incident for kind in _REPORTED_INCIDENTS for incident in incidents.newest(connection, kind, 200)]
+
+
+def _public_state(state: str) -> str:
+    return "PENDING" if state == "READY" else state
+
+
+def _count_states(connection: Connection, sizes: Backlog | None) -> dict[str, int]:
+    if sizes is None:
         return {}
-    if waits.estimated:
-        found = {"PENDING" if state == "READY" else state: n for state, n in waits.states.items()}
-        found["SENT"] = inspect.receipts(connection, COUNTED)
+    if sizes.estimated:  # the backlog is too large to count row by row
+        counts = {_public_state(state): count for state, count in sizes.states.items()}
+        counts["SENT"] = queries.count_published(connection, MAX_COUNTED_RECEIPTS)
     else:
-        found = inspect.overview(connection, COUNTED).counts
-    return dict.fromkeys(STATES, 0) | {state: n for state, n in found.items() if n}
+        counts = queries.count_deliveries(connection, MAX_COUNTED_RECEIPTS).counts
+    return dict.fromkeys(ALWAYS_SHOWN_STATES, 0) | {state: count for state, count in counts.items() if count}

@@ -12,8 +12,8 @@ from pillarbox.cdc.switching import use_log, use_polling
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import SourceMismatchError
 from pillarbox.ops.prune_preview import preview
-from pillarbox.ops.sql.dead import DeadFilter
-from pillarbox.ops.sql.replay import replay
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.repair import replay
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
 from tests.integration.cdc.world import World, world_at
@@ -29,7 +29,7 @@ def refuse(world: World, number: int) -> None:
 def replay_all(world: World) -> None:
     world.broker.answer = None
     with world.engine.begin() as connection:
-        replay(connection, DeadFilter(), by="test", reason="mended")
+        replay(connection, RelayDeadLetterFilter(), by="test", reason="mended")
 
 
 @pytest.mark.parametrize("database_name", DATABASES, indirect=True)

@@ -12,10 +12,16 @@ from tests.integration.dashboard.office import Office
 @pytest.fixture
 def office(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
     """On SQLite, or on the server that is its parameter. The page waits for each answer, and keeps none."""
-    for name in ("readings.PATIENCE", "readings.BRIEF", "screens.BRIEF", "site.BRIEF", "sources.PATIENCE"):
+    for name in (
+        "cache.WAIT_SECONDS",
+        "cache.SHORT_WAIT_SECONDS",
+        "screens.SHORT_WAIT_SECONDS",
+        "site.SHORT_WAIT_SECONDS",
+        "sources.WAIT_SECONDS",
+    ):
         monkeypatch.setattr(f"pillarbox.dashboard.{name}", 60)
-    monkeypatch.setattr("pillarbox.dashboard.actions.FIRST_SECONDS", 60)
-    monkeypatch.setattr("pillarbox.dashboard.readings.FRESH", 0)
+    monkeypatch.setattr("pillarbox.dashboard.actions.CANARY_TIMEOUT", 60)
+    monkeypatch.setattr("pillarbox.dashboard.cache.CACHE_SECONDS", 0)
     database = request.getfixturevalue(f"{getattr(request, 'param', 'sqlite')}_url")
     with ExitStack() as stack:
         yield Office(Shop.made(database, f"embedded:///{tmp_path / 'log.db'}"), stack)

@@ -11,7 +11,7 @@ from tests.waiting import wait_until
 def test_two_operators_at_once_replay_what_was_counted_once(office: Office) -> None:
     office.block("a", "b", "c", behind=2)
     forms = [office.open("dead", name).click("Replay…") for name in ("ann", "bo")]
-    forms[0].says("Replay 3 events?", "6 events of 3 keys, in order", "no No relay is at work")
+    forms[0].says("Replay 3 events?", "6 events of 3 keys, in order", "no No relay is running")
     office.block("later")
 
     with ThreadPoolExecutor() as pool:
@@ -19,7 +19,7 @@ def test_two_operators_at_once_replay_what_was_counted_once(office: Office) -> N
 
     ((first, count),) = office.shop.rows("SELECT replayed_by, COUNT(*) FROM outbox_replay GROUP BY replayed_by")
     assert count == 3
-    assert [f"{first} was first" in one.text for one in answers] == [first == "bo", first == "ann"]
+    assert [f"{first} acted first" in one.text for one in answers] == [first == "bo", first == "ann"]
     assert answers[0].go("log").says("it is mended").text.count("Replayed 3 events") == 1
     office.relay().run(until_empty=True)
     assert office.states() == {"SENT": 9, "DEAD": 1}
@@ -65,10 +65,10 @@ def test_skip_and_release_say_what_overtakes_and_spare_an_event_that_nobody_saw(
 def test_others_see_who_is_on_it_and_orphans_are_requeued(office: Office) -> None:
     office.add("a", "b")
     office.shop.execute("DELETE FROM outbox_ready")
-    now = office.open().says("will never be sent").click("I am on it").send(reason="asking the DBA")
+    now = office.open().says("will never be published").click("Acknowledge").send(reason="asking the DBA")
 
-    office.open(user="viewer").says("ann is on it asking the DBA")
-    now.click("Count, then requeue").send().says("Requeued 2 events")
+    office.open(user="viewer").says("Acknowledged by ann asking the DBA")
+    now.click("Review and requeue").send().says("Requeued 2 events")
     office.relay().run(until_empty=True)
     assert office.states() == {"SENT": 2}
 
@@ -82,11 +82,11 @@ def test_what_consumers_left_is_replayed_closed_and_resolved(office: Office) -> 
         form = office.open("dead").says("no such article").click("Replay…")
         office.mended = True
         form.send(first="1").says("the consumer applied it", "Replay 1 event to stock?")
-    form.go("dead").click("Close what").send().go("dead").says("No dead letters")
+    form.go("dead").click("Close the consumers").send().go("dead").says("No dead letters")
 
     office.doubt(ids[0])
     form = form.go("consumers").says("1 effect is in doubt").click("Resolve…")
     for answer in ("paid", "[" * 1_900):
         form = form.send(verdict="done", answer=answer).says("Nothing was changed", "PB-010")
-    form.send(verdict="perhaps").says("PB-001").send(verdict="done", answer="7").says("Resolved", "replay that")
+    form.send(verdict="perhaps").says("PB-001").send(verdict="done", answer="7").says("Resolved", "replay it")
     assert office.shop.rows("SELECT state, answer FROM inbox_effect WHERE step = 'charge'") == [("done", "7")]

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 WAYS = {
     **{name: (name,) for name in SCREENS},
-    **{name: ("dead", name) for name in ("event", "replay", "discard", "redeliver", "settle")},
+    **{name: ("dead", name) for name in ("event", "replay", "discard", "redeliver", "close")},
     **{name: ("waiting", name) for name in ("release", "skip")},
     **{name: ("now", name) for name in ("ack", "requeue")},
     "resolve": ("consumers", "resolve"),
@@ -124,13 +124,13 @@ def test_each_action_is_done_with_and_without_javascript(
 ) -> None:
     page, office.mended = new_page(java_script_enabled=scripts), True
     said = {
-        "ack": "Took on",
+        "ack": "Acknowledged",
         "requeue": "Requeued 1",
         "skip": "Skipped",
         "release": "Released",
         "replay": "confirmed it",
     }
-    said |= {"discard": "Discarded 1", "redeliver": "applied it", "settle": "Closed", "resolve": "Resolved"}
+    said |= {"discard": "Discarded 1", "redeliver": "applied it", "close": "Closed", "resolve": "Resolved"}
     with office.relay().started(), office.consumer().start(60):
         for name, words in said.items():
             page.goto(troubled + WAYS[name][0])
@@ -152,7 +152,7 @@ def test_it_refreshes_in_place_rests_when_hidden_and_says_when_it_is_old(
     page.wait_for_selector("#orphans-1", state="detached")
     assert page.locator("#held-keys-1 [open] summary:focus").count() == page.locator("#live").count() == 1
     assert page.inner_text("#tabs b >> nth=0") == str(page.locator(".finding:not(.notice)").count())
-    assert "wait behind" in page.text_content("#spoken")
+    assert "held behind" in page.text_content("#announcement")
 
     page.evaluate("Object.defineProperty(document, 'hidden', {value: true, configurable: true})")
     page.on("request", lambda request: asked.append(request))
@@ -197,9 +197,9 @@ def test_an_incident_is_seen_and_cured(
         page.goto(web.out.split()[-1])
         card = f"#{incident.cause}-1"
         shows(card, incident.says.replace("'", ""))
-        page.click(f"{card} >> text=I am on it")
+        page.click(f"{card} >> text=Acknowledge")
         act(page, "looking")
-        shows(card, "ann is on it")
+        shows(card, "Acknowledged by ann")
         keep(page, f"{play.__name__}-{database}")
 
         incident.mend()
@@ -207,7 +207,7 @@ def test_an_incident_is_seen_and_cured(
         scene.add(5)
         until(lambda: not scene.count("outbox_status WHERE status <> 'SENT'"), "all to be sent", 200)
         page.click(".brand")
-        shows("h1", "All is well")
+        shows("h1", "No problems found")
 
 
 def cure(page: Any, scene: Scene, cause: str) -> None:
@@ -220,7 +220,7 @@ def cure(page: Any, scene: Scene, cause: str) -> None:
         assert page.inner_text("h1") == f"{scene.ghosts} ghosts"
         assert not faults(page)
         keep(page, "ghosts")
-        follow(page, "settle")
+        follow(page, "close")
         act(page)
     elif cause == "orphans":
         follow(page, "requeue")

@@ -8,10 +8,9 @@ import pytest
 
 from pillarbox.dashboard import Dashboard, DashboardOptions, User
 from pillarbox.dashboard.actions import ACTIONS
-from pillarbox.dashboard.messages import Refused
-from pillarbox.dashboard.payloads import masked
+from pillarbox.dashboard.http import FORM_TOKEN_SECONDS, HttpError, Ticket, TicketSigner
+from pillarbox.dashboard.redaction import mask_json
 from pillarbox.dashboard.standalone import serving
-from pillarbox.dashboard.tickets import LASTS, Ticket, Tickets
 from pillarbox.errors import AuthenticationRequiredError, ConfigError
 from pillarbox.relay_factory import config_for
 from pillarbox.telemetry.server import ListenAddress
@@ -43,9 +42,9 @@ def test_a_form_counts_only_for_its_user_its_action_and_from_its_page(office: Of
 
 
 def test_a_ticket_expires() -> None:
-    signed = Tickets(SECRET, lambda: time.time() - LASTS - 1).sign(Ticket("turn", "", 1, None))
-    with pytest.raises(Refused, match="half an hour"):
-        Tickets(SECRET).check(signed)
+    signed = TicketSigner(SECRET, lambda: time.time() - FORM_TOKEN_SECONDS - 1).sign(Ticket("turn", "", 1, None))
+    with pytest.raises(HttpError, match="half an hour"):
+        TicketSigner(SECRET).verify(signed)
 
 
 def test_hostile_text_is_shown_and_harmless(office: Office) -> None:
@@ -86,7 +85,7 @@ def test_payloads_are_masked_and_hidden_from_viewers_unless_allowed(office: Offi
     ids=range(8),
 )
 def test_a_secret_does_not_slip_through_the_mask(payload: bytes) -> None:
-    assert "hush" not in (masked(payload) or "")
+    assert "hush" not in (mask_json(payload) or "")
 
 
 @pytest.mark.parametrize(("seconds", "status"), [(3600, 200), (0, 403)])

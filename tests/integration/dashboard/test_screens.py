@@ -12,8 +12,8 @@ from litestar.testing import TestClient
 from sqlalchemy import Engine, event
 
 from pillarbox.dashboard import Dashboard, User, overview
-from pillarbox.dashboard.language import Translator
-from pillarbox.dashboard.readings import Questions
+from pillarbox.dashboard.cache import QueryCache
+from pillarbox.dashboard.translation import Translator
 from pillarbox.ops.facts import Backlog, Facts, Finding, Minute
 from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until
@@ -42,8 +42,8 @@ def test_an_event_is_found_and_followed(office: Office) -> None:
 
 
 def test_ten_pages_cost_what_one_costs(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pillarbox.dashboard.readings.FRESH", 3600)
-    monkeypatch.setattr("pillarbox.dashboard.sources._DOCTOR_EVERY", 3600)
+    monkeypatch.setattr("pillarbox.dashboard.cache.CACHE_SECONDS", 3600)
+    monkeypatch.setattr("pillarbox.dashboard.sources._DOCTOR_CACHE_SECONDS", 3600)
     first, asked = office.open(), []
 
     def count(connection, *_: object) -> None:
@@ -58,25 +58,25 @@ def test_ten_pages_cost_what_one_costs(office: Office, monkeypatch: pytest.Monke
 
 
 def test_a_server_that_hangs_is_asked_once_and_keeps_nobody_waiting() -> None:
-    questions, answered, asked = Questions(at_once=1), threading.Event(), []
+    questions, answered, asked = QueryCache(max_running=1), threading.Event(), []
 
     def read() -> bool:
         asked.append(1)
         return answered.wait(60)
 
-    waiting = [questions.ask(key, read) for key in ("same", "same", "one too many")]
-    assert all(one.reading(0.01).pending for one in waiting)
+    waiting = [questions.get(key, read) for key in ("same", "same", "one too many")]
+    assert all(one.result(0.01).pending for one in waiting)
     answered.set()
-    assert (waiting[1].reading(60).value, asked) == (True, [1])
+    assert (waiting[1].result(60).value, asked) == (True, [1])
 
 
 def test_what_does_not_answer_is_named_and_the_rest_stands(office: Office) -> None:
     office.block("a")
     office.doubt("one")
     dead = office.open("dead", inboxes=[AWAY], metrics=["http://127.0.0.1:1/metrics"])
-    dead.says("At least 1 dead letter", "No answer from", "PB-004").go("consumers").says("PB-083", "billing")
+    dead.says("At least 1 dead letter", "No response from", "PB-004").go("consumers").says("PB-083", "billing")
 
-    now = office.open(database=AWAY, inboxes=[office.engine]).says("The database does not answer", "billing")
+    now = office.open(database=AWAY, inboxes=[office.engine]).says("The database is unavailable", "billing")
     for seen in map(now.go, SCREENS):
         assert seen.says("PB-004").status == 200
         assert "hush" not in seen.response.text
@@ -86,14 +86,14 @@ def test_the_graphs_mark_where_it_began() -> None:
     now = datetime(2026, 3, 1, 3, tzinfo=UTC)
     minutes = [Minute(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
     finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
-    hour = overview.hour(
-        Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, {}, 600.0, 0, 0), minutes=minutes))
+    hour = overview.build_history(
+        Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, {}, 600.0, 0, 0), stats=minutes))
     )
 
     assert (hour.minutes, hour.rate.peak, hour.rate.now) == (60, 10, 0)
     assert (hour.dead.peak, hour.dead.now) == (6, 0)
     assert hour.oldest.peak == hour.oldest.now == 600
-    assert re.search(rf" {hour.mark:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
+    assert re.search(rf" {hour.problem_x:.1f},0\.0( \S+,100\.0)+$", hour.rate.points)
 
 
 def test_findings_are_in_chinese_and_their_evidence_is_not(office: Office) -> None:
@@ -141,11 +141,11 @@ def test_the_demo_tells_its_story_on_the_page_and_leaves_nothing(cli: Cli) -> No
     ):
         demo.until(lambda: "token=" in demo.out, 120)
         now = Seen(client, client.get(re.findall(r"http\S+", demo.out)[0]))
-        for words in ("6 dead letters", "1 effect in doubt", "No relay is at work", "flowing"):
+        for words in ("6 dead letters", "1 effect in doubt", "No relay is running", "publishing"):
             until(lambda words=words: words in now.go("now").text, words)
         until(lambda: "invoice.issued" in now.go("dead").text, "the dead letters")
         now.go("dead").click("Replay…").send()
-        until(lambda: "Given up by relays 0" in (text := now.go("now").text) and "held" not in text, "the cure")
+        until(lambda: "Relay dead letters 0" in (text := now.go("now").text) and "held" not in text, "the cure")
         demo.interrupt()
         assert demo.ended(60).says().code == 130
     assert not [*cli.folder.glob("pillarbox_lab_*")]

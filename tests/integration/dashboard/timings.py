@@ -11,8 +11,8 @@ import time
 from contextlib import closing
 from statistics import median
 
-from pillarbox.dashboard import DashboardOptions, User, readings, screens
-from pillarbox.dashboard.messages import Request
+from pillarbox.dashboard import DashboardOptions, User, cache, screens
+from pillarbox.dashboard.http import Request
 from pillarbox.dashboard.site import Site
 from pillarbox.relay_factory import config_for
 from tests.integration.dashboard.office import SCREENS
@@ -21,21 +21,21 @@ from tests.integration.dashboard.office import SCREENS
 def timed(site: Site, link: str) -> tuple[float, str]:
     path, _, query = link.partition("?")
     began = time.perf_counter()
-    html = site.answer(Request("GET", path, query, {}, User("ann", "operator"))).body.decode()
+    html = site.handle(Request("GET", path, query, {}, User("ann", "operator"))).body.decode()
     took = time.perf_counter() - began
     assert 'class="fresh"' in html or "Searched back" in html, html
-    assert "card silence" not in html, html
-    site.sources.status().reading()  # it must not run on into the next measurement
+    assert "card unavailable" not in html, html
+    site.sources.status().result()  # it must not run on into the next measurement
     return 1000 * took, html
 
 
 def main(database: str) -> None:
-    readings.PATIENCE = screens.BRIEF = 60
+    cache.WAIT_SECONDS = screens.SHORT_WAIT_SECONDS = 60
     with closing(Site(config_for(database), DashboardOptions(), secrets.token_hex())) as site:
         for link in (*SCREENS, "events?q=nowhere", re.findall(r'event\?id=[^"]+', timed(site, "events")[1])[0]):
             timed(site, link)
             began = time.process_time()
-            cold = [site.sources.forget() or timed(site, link)[0] for _ in range(3)]
+            cold = [site.sources.clear_cache() or timed(site, link)[0] for _ in range(3)]
             cpu = 1000 * (time.process_time() - began) / len(cold)
             shared = median(timed(site, link)[0] for _ in range(5))
             print(

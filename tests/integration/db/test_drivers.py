@@ -7,9 +7,9 @@ import pytest
 from sqlalchemy import make_url
 
 from pillarbox.events.destination import Destination
-from pillarbox.ops.sql.dead import DeadFilter
-from pillarbox.ops.sql.inspect import overview
-from pillarbox.ops.sql.replay import replay
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.sql.repair import replay
 from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_world import event, park
 from tests.sql_outbox import SqlOutbox
@@ -60,9 +60,9 @@ def carries_a_relay(outbox: SqlOutbox) -> None:
     )
     assert relay.store.settle(settlement) == relay.store.settle(settlement) == SettleResult(4, 2)
     with outbox.engine.begin() as connection:
-        assert replay(connection, DeadFilter(), by="ann", reason="☃") == 1
+        assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="☃") == 1
     outbox.pass_time(2)
     assert relay.store.move_due(relay.leases, 10)
     with outbox.engine.begin() as connection:
-        assert overview(connection).counts == {"PENDING": 2, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 4}
+        assert count_deliveries(connection).counts == {"PENDING": 2, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 4}
     assert relay.settle(sent=relay.read()) == SettleResult(2, 0)

@@ -8,9 +8,10 @@ from sqlalchemy import event as sqlalchemy_event
 from pillarbox.errors import ConfigError, DeadLetterNotFoundError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
-from pillarbox.ops.sql.dead import DeadFilter
-from pillarbox.ops.sql.inspect import count_dead, dead_letter, dead_letters, overview
-from pillarbox.ops.sql.replay import discard, replay
+from pillarbox.ops.dead_letters import get_dead_letter, list_dead_letters, take_snapshot
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.sql.repair import discard, replay
 from pillarbox.relay.store import Delivery, Settlement
 from pillarbox.retention.policy import RetentionPeriods
 from pillarbox.retention.pruner import Pruner, PruneSettings, run
@@ -37,7 +38,7 @@ def sent_again(outbox: SqlOutbox) -> list[Delivery]:
 
 def test_the_overview_counts_each_state_and_dates_the_oldest_unconfirmed(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
-        assert overview(connection) == ({"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 0}, None)
+        assert count_deliveries(connection) == ({"PENDING": 0, "PROCESSING": 0, "RETRY": 0, "DEAD": 0, "SENT": 0}, None)
     outbox.add([event(key="one") for _ in range(10)])
     outbox.schedule(event(), 60.0)
     relay = outbox.relay()
@@ -46,12 +47,12 @@ def test_the_overview_counts_each_state_and_dates_the_oldest_unconfirmed(outbox:
     relay.store.settle(Settlement(relay.progress([one.key.partition_no], in_flight_max_id=rest[2].key.id)))
     counts = {"PENDING": 4, "PROCESSING": 3, "RETRY": 1, "DEAD": 1, "SENT": 1, "SCHEDULED": 1}
     with outbox.engine.begin() as connection:
-        found = overview(connection)
+        found = count_deliveries(connection)
         shown = connection.exec_driver_sql("SELECT status, COUNT(*) FROM outbox_status GROUP BY status").all()
     assert found.counts == dict(map(tuple, shown)) == counts
     outbox.pass_time(61)
     with outbox.engine.begin() as connection:
-        assert overview(connection).counts == counts | {"PENDING": 7, "PROCESSING": 0}, "its owner is gone"
+        assert count_deliveries(connection).counts == counts | {"PENDING": 7, "PROCESSING": 0}, "its owner is gone"
     assert found.oldest_age is not None
     assert 0 <= found.oldest_age < 60
 
@@ -59,17 +60,17 @@ def test_the_overview_counts_each_state_and_dates_the_oldest_unconfirmed(outbox:
 def test_a_dead_letter_does_not_make_the_backlog_old(outbox: SqlOutbox) -> None:
     give_up(outbox, [event()])
     with outbox.engine.begin() as connection:
-        assert overview(connection).oldest_age is None
+        assert count_deliveries(connection).oldest_age is None
 
 
 def test_dead_letters_are_listed_page_by_page_in_order(outbox: SqlOutbox) -> None:
     messages = [event(key=str(n)) for n in range(7)]
     give_up(outbox, messages)
     with outbox.engine.begin() as connection:
-        first = dead_letters(connection, 3)
-        second = dead_letters(connection, 3, first[-1].event_id)
-        third = dead_letters(connection, 3, second[-1].event_id)
-        assert dead_letters(connection, 3, third[-1].event_id) == []
+        first = list_dead_letters(connection, 3)
+        second = list_dead_letters(connection, 3, first[-1].event_id)
+        third = list_dead_letters(connection, 3, second[-1].event_id)
+        assert list_dead_letters(connection, 3, third[-1].event_id) == []
     listed = [*first, *second, *third]
     assert [one.event_id for one in listed] == [one.event_id for one in messages]
     assert {(one.event_type, one.destination, one.destination_no, one.attempts, one.replays) for one in listed} == {
@@ -83,8 +84,8 @@ def test_a_page_does_not_tear_one_event_apart(outbox: SqlOutbox) -> None:
     messages = [event(key=str(n)) for n in range(2)]
     give_up(outbox, messages, [Destination("audit"), Destination("mail", "k")])
     with outbox.engine.begin() as connection:
-        page = dead_letters(connection, 1)
-        rest = dead_letters(connection, 10, page[-1].event_id)
+        page = list_dead_letters(connection, 1)
+        rest = list_dead_letters(connection, 10, page[-1].event_id)
     assert [(one.event_id, one.destination) for one in page] == [
         (messages[0].event_id, name) for name in ("things", "audit", "mail")
     ]
@@ -98,9 +99,9 @@ def test_work_without_its_event_is_listed_and_never_replayed(outbox: SqlOutbox) 
         number = connection.exec_driver_sql(f"SELECT id FROM outbox_event WHERE event_id = '{lost.event_id}'").scalar()
     outbox.lose_event(number)
     with outbox.engine.begin() as connection:
-        assert [one.event_id for one in dead_letters(connection)] == [f"row:{number}", kept.event_id]
-        assert [one.event_id for one in dead_letters(connection, 5, f"row:{number}")] == [kept.event_id]
-        assert replay(connection, DeadFilter(), by="me", reason="") == 1
+        assert [one.event_id for one in list_dead_letters(connection)] == [f"row:{number}", kept.event_id]
+        assert [one.event_id for one in list_dead_letters(connection, 5, f"row:{number}")] == [kept.event_id]
+        assert replay(connection, RelayDeadLetterFilter(), by="me", reason="") == 1
 
 
 def test_what_is_left_of_a_deleted_event_lets_its_key_go_on_when_buried_and_is_pruned(outbox: SqlOutbox) -> None:
@@ -142,7 +143,7 @@ def test_one_dead_letter_is_shown_with_its_message_and_history(outbox: SqlOutbox
     relay.store.move_due(relay.leases, 10)
     relay.settle(parked=[park(one, "DEAD", error="again") for one in relay.read()])
     with outbox.engine.begin() as connection:
-        found = dead_letter(connection, message.event_id)
+        found = get_dead_letter(connection, message.event_id)
     assert found.message == message
     assert [(one.error, one.replays, one.attempts) for one in found.letters] == [("again", 1, 1)]
     (record,) = found.replays
@@ -157,9 +158,9 @@ def test_what_is_not_dead_is_not_found(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         for unknown in (message.event_id, "nonsense"):
             with pytest.raises(DeadLetterNotFoundError):
-                dead_letter(connection, unknown)
+                get_dead_letter(connection, unknown)
         with pytest.raises(DeadLetterNotFoundError):
-            dead_letters(connection, 10, "nonsense")
+            list_dead_letters(connection, 10, "nonsense")
 
 
 def test_a_replayed_event_is_sent_again_under_its_id_with_attempts_from_zero(outbox: SqlOutbox) -> None:
@@ -175,13 +176,13 @@ def test_a_replayed_event_is_sent_again_under_its_id_with_attempts_from_zero(out
 def test_a_replay_by_type_takes_that_type_alone(outbox: SqlOutbox) -> None:
     """C071: filter, dry-run count, audit entry, attempts reset."""
     give_up(outbox, [event(key=str(n), event_type=f"type-{n % 3}") for n in range(60)])
-    one_type = DeadFilter(event_type="type-1")
+    one_type = RelayDeadLetterFilter(event_type="type-1")
     with outbox.engine.begin() as connection:
-        assert count_dead(connection, one_type) == 20
+        assert len(take_snapshot(connection, one_type)) == 20
         assert replay(connection, one_type, by="ann", reason="", limit=15) == 15
         assert replay(connection, one_type, by="ann", reason="", limit=15) == 5
         assert replay(connection, one_type, by="ann", reason="", limit=15) == 0
-        assert count_dead(connection) == 40
+        assert len(take_snapshot(connection, RelayDeadLetterFilter())) == 40
         audit = connection.exec_driver_sql("SELECT replayed_by, attempts FROM outbox_replay").all()
     assert [tuple(row) for row in audit] == [("ann", 1)] * 20
     assert {one.message.event_type for one in sent_again(outbox)} == {"type-1"}
@@ -193,10 +194,10 @@ def test_a_replay_by_destination_takes_further_destinations_too(outbox: SqlOutbo
     )
     give_up(outbox, [event(destination='au"dit_1')], [Destination("orders2")])
     with outbox.engine.begin() as connection:
-        assert count_dead(connection, DeadFilter(destination='au"dit_1')) == 4
-        assert count_dead(connection, DeadFilter(destination="orders")) == 3
-        assert count_dead(connection, DeadFilter(destination="order_")) == 0
-        assert replay(connection, DeadFilter(destination='au"dit_1'), by="ann", reason="") == 4
+        assert len(take_snapshot(connection, RelayDeadLetterFilter(destination='au"dit_1'))) == 4
+        assert len(take_snapshot(connection, RelayDeadLetterFilter(destination="orders"))) == 3
+        assert len(take_snapshot(connection, RelayDeadLetterFilter(destination="order_"))) == 0
+        assert replay(connection, RelayDeadLetterFilter(destination='au"dit_1'), by="ann", reason="") == 4
     assert {one.message.destination for one in sent_again(outbox)} == {'au"dit_1'}
 
 
@@ -217,7 +218,7 @@ def test_an_event_in_flight_is_passed_over(outbox: SqlOutbox) -> None:
     assert len(outbox.relay().read()) == 1
     with outbox.engine.begin() as connection:
         assert replay(connection, [message.event_id], by="ann", reason="") == 0
-        assert replay(connection, DeadFilter(), by="ann", reason="") == 0
+        assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="") == 0
 
 
 def test_two_replays_at_once_move_each_letter_once(outbox: SqlOutbox) -> None:
@@ -232,7 +233,7 @@ def test_two_replays_at_once_move_each_letter_once(outbox: SqlOutbox) -> None:
 
     def work() -> None:
         with outbox.engine.begin() as connection:
-            moved.append(replay(connection, DeadFilter(), by="me", reason=""))
+            moved.append(replay(connection, RelayDeadLetterFilter(), by="me", reason=""))
 
     if outbox.dialect != "sqlite":  # there, the second cannot even begin
         sqlalchemy_event.listen(outbox.engine, "before_cursor_execute", meet)
@@ -252,4 +253,4 @@ def test_a_replay_says_who_wanted_it(outbox: SqlOutbox) -> None:
     with outbox.engine.begin() as connection:
         for nobody in ("", "  ", "x" * 256):
             with pytest.raises(ConfigError):
-                replay(connection, DeadFilter(), by=nobody, reason="")
+                replay(connection, RelayDeadLetterFilter(), by=nobody, reason="")

@@ -15,7 +15,7 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
 from pillarbox.ops.facts import OTHER, Finding
 from pillarbox.ops.sql import backlog, history, locks, orphan_watch
-from pillarbox.ops.status import QUICK, Monitor, acknowledge
+from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal
 from pillarbox.relay.store import DeliveryKey
@@ -28,7 +28,7 @@ WORKING = RelayState("working")
 
 @pytest.fixture
 def monitor(outbox: SqlOutbox) -> Iterator[Monitor]:
-    engine = relay_engine(outbox.url, timeouts=QUICK)
+    engine = relay_engine(outbox.url, timeouts=MONITOR_TIMEOUTS)
     yield Monitor(engine)
     engine.dispose()
 
@@ -54,7 +54,7 @@ def test_a_relay_says_why_it_waits_and_since_when(outbox: SqlOutbox, monitor: Mo
     writes.state(WORKING)
     assert "broker-unavailable" not in found(monitor)
     with pytest.raises(ConfigError, match="by itself"):
-        Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", settled=True))
+        Transactions(outbox.engine).write(lambda c: acknowledge(c, "orphans", by="ada", reason="", resolved=True))
 
 
 def test_a_scheduled_event_is_late_once_its_time_has_passed(outbox: SqlOutbox, monitor: Monitor) -> None:
@@ -97,7 +97,7 @@ def test_minutes_add_up_and_go_when_they_are_old(outbox: SqlOutbox, monitor: Mon
     assert writes.counts({"things": 4}, {"things": 1})
     outbox.run("INSERT INTO outbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
     tables.write(journal._remove_old)
-    minutes = monitor.status().facts.minutes
+    minutes = monitor.status().facts.stats
     assert [sum(getattr(one, name) for one in minutes) for name in ("waiting", "sent", "dead")] == [1, 7, 1]
     assert set(column(outbox, "SELECT destination FROM outbox_stats")) == {"things"}
 
@@ -143,7 +143,7 @@ def test_lost_commits_are_a_finding_until_they_are_settled(outbox: SqlOutbox, mo
     relay.store.journal.state(WORKING)
     assert f"rows {sent[2].key.id:,} to {sent[4].key.id:,}" in found(monitor)["database-rewound"].title
     Transactions(outbox.engine).write(
-        lambda c: acknowledge(c, "database-rewound", by="ada", reason="redone", settled=True)
+        lambda c: acknowledge(c, "database-rewound", by="ada", reason="redone", resolved=True)
     )
     assert found(monitor) == {}
 
@@ -193,7 +193,7 @@ def test_without_its_table_the_journal_warns_and_status_says_what_it_misses(
 def test_a_lock_is_named_with_its_holder_and_the_printed_statement_ends_it(
     outbox: SqlOutbox, monitor: Monitor, of: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(locks, "LONG", 0)
+    monkeypatch.setattr(locks, "MIN_LOCK_SECONDS", 0)
     outbox.add([event()])
     outbox.run("UPDATE outbox_event SET recorded_at = '2026-01-01 00:00:00'")
     table = "LOCK TABLE outbox_ready" + ("" if outbox.dialect == "postgresql" else " WRITE")

@@ -11,15 +11,16 @@ from pillarbox import install
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.ops import dead_letters, held, replay, requeue, windows
-from pillarbox.ops.dead_letters import DeadFilter
-from pillarbox.ops.find import Query, find
-from pillarbox.ops.places import InboxPlace, OutboxPlace, Places
+from pillarbox.ops import dead_letters, holds, requeue
+from pillarbox.ops.find import find
 from pillarbox.ops.reconcile import Scope, reconcile
-from pillarbox.ops.sql import events, marks
-from pillarbox.ops.sql.dead import dead_rows
+from pillarbox.ops.sql import events
+from pillarbox.ops.sql import inbox as inbox_sql
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter, iter_dead_rows
 from pillarbox.ops.sql.deliveries import deliveries_of
-from pillarbox.ops.sql.replay import replay_rows
+from pillarbox.ops.sql.events import EventFilter
+from pillarbox.ops.sql.repair import replay_rows
+from pillarbox.ops.systems import InboxAccess, OutboxAccess, Systems
 from pillarbox.ops.trace import trace
 from pillarbox_lab.conformance.store_world import event, hold_on, park
 from tests.sql_outbox import SqlOutbox
@@ -40,7 +41,7 @@ def give_up(outbox: SqlOutbox, error: str = "permanent: no") -> None:
 
 
 def found_ids(tables: Transactions, **query: object) -> list[int]:
-    return [one.event.id for one in find(tables, Query(**query), seconds=60).deliveries]
+    return [one.event.id for one in find(tables, EventFilter(**query), timeout=60).deliveries]
 
 
 def test_each_field_finds_its_events_the_newest_first(outbox: SqlOutbox, tables: Transactions) -> None:
@@ -66,12 +67,12 @@ def test_each_field_finds_its_events_the_newest_first(outbox: SqlOutbox, tables:
 def test_a_search_says_how_far_it_came_and_goes_on_there(
     outbox: SqlOutbox, tables: Transactions, monkeypatch: pytest.MonkeyPatch, limit: int
 ) -> None:
-    monkeypatch.setattr(windows, "FIRST", 4)
+    monkeypatch.setattr(events, "FIRST_WINDOW_SIZE", 4)
     ids = outbox.add([event(key=str(n % 2)) for n in range(12)])
-    pages = [find(tables, Query(key="0"), limit=limit, seconds=0)]
+    pages = [find(tables, EventFilter(key="0"), limit=limit, timeout=0)]
     while pages[-1].next is not None:
-        assert pages[-1].back_to is not None
-        pages.append(find(tables, Query(key="0"), limit=limit, seconds=0, before=pages[-1].next))
+        assert pages[-1].searched_back_to is not None
+        pages.append(find(tables, EventFilter(key="0"), limit=limit, timeout=0, before=pages[-1].next))
     assert len(pages) >= 3
     assert [one.event.id for page in pages for one in page.deliveries] == ids[::2][::-1]
 
@@ -81,7 +82,7 @@ def test_two_operators_put_one_lost_destination_back_once(outbox: SqlOutbox, tab
     outbox.run("DELETE FROM outbox_ready WHERE destination_no = 1")
     relay = outbox.relay()
     relay.settle(sent=relay.read())
-    seen = [*requeue.orphans(tables)]
+    seen = [*requeue.find_orphans(tables)]
     with ThreadPoolExecutor(2) as both:
         assert sorted(both.map(lambda _: requeue.requeue(tables, seen, **WHO).requeued, "ab")) == [0, 5]
     assert outbox.states() == {
@@ -91,7 +92,7 @@ def test_two_operators_put_one_lost_destination_back_once(outbox: SqlOutbox, tab
 
 def test_an_event_that_is_pruned_while_it_is_looked_at_is_no_orphan(outbox: SqlOutbox, tables: Transactions) -> None:
     ids = outbox.add([event()])
-    rows = tables.read(lambda c: events.numbered(c, ids))
+    rows = tables.read(lambda c: events.get_by_row_ids(c, ids))
     outbox.run("DELETE FROM outbox_ready", "DELETE FROM outbox_event")
     assert tables.read(lambda c: deliveries_of(c, rows)) == []
 
@@ -101,36 +102,36 @@ def test_a_held_event_shows_its_head_and_goes_on_when_that_is_requeued(outbox: S
     relay = outbox.relay()
     head, behind = relay.read()
     relay.settle(parked=[park(head, "DEAD"), park(behind, "HELD")], holds=[hold_on(head, "dead")])
-    found = trace(Places((OutboxPlace("outbox", tables),)), behind.message.event_id)
+    found = trace(Systems((OutboxAccess("outbox", tables),)), behind.message.event_id)
     assert found.verdict.command == "pillarbox holds list --key 'a b'"
-    assert [one.state for one in found.facts.outbox.neighbours] == ["DEAD", "HELD"]
+    assert [one.state for one in found.facts.outbox.neighbors] == ["DEAD", "HELD"]
     assert found.facts.outbox.content.payload == behind.message.payload
     with outbox.engine.connect() as connection:
-        pages = [held.page(connection, destination=None, limit=9, key=key) for key in ("a b", "other")]
+        pages = [holds.list_holds(connection, destination=None, limit=9, key=key) for key in ("a b", "other")]
     assert [(len(page.keys), page.total) for page in pages] == [(1, 1), (0, 0)]
     outbox.run("DELETE FROM outbox_parked WHERE state = 'DEAD'")
-    assert requeue.requeue(tables, requeue.orphans(tables), **WHO).requeued == 1
+    assert requeue.requeue(tables, requeue.find_orphans(tables), **WHO).requeued == 1
     assert outbox.rows("SELECT mode FROM outbox_hold") == [("drain",)]
 
 
 def test_a_replay_takes_neither_what_died_since_nor_what_died_again(outbox: SqlOutbox, tables: Transactions) -> None:
     ids = outbox.add([event(key=str(n)) for n in range(4)])
     give_up(outbox, "unknown: timed out")
-    letters = tables.read(lambda c: replay.count(c, DeadFilter()))
-    assert sum(replay.replay(tables, letters[:1], by="bert", reason="quicker")) == 1
+    letters = tables.read(lambda c: dead_letters.take_snapshot(c, RelayDeadLetterFilter()))
+    assert sum(dead_letters.replay(tables, letters[:1], by="bert", reason="quicker")) == 1
     (new,) = outbox.add([event()])
     give_up(outbox)
-    assert replay.unsent_first(tables, letters, 60).error == "permanent: no"
-    assert sum(replay.replay(tables, letters, **WHO)) == 3
-    left = tables.read(lambda c: replay.count(c, DeadFilter()))
-    assert ([*left.ids], left.may_have_arrived) == ([ids[0], new], 1)
-    assert tables.read(lambda c: dead_letters.look_up(c, ["订单"])).not_dead == {"订单": "no such event"}
+    assert dead_letters.wait_for_first(tables, letters, 60).error == "permanent: no"
+    assert sum(dead_letters.replay(tables, letters, **WHO)) == 3
+    left = tables.read(lambda c: dead_letters.take_snapshot(c, RelayDeadLetterFilter()))
+    assert ([*left.row_ids], left.possibly_delivered) == ([ids[0], new], 1)
+    assert tables.read(lambda c: dead_letters.look_up_names(c, ["订单"])).not_dead == {"订单": "no such event"}
 
 
 def test_marks_and_effects_are_read_across_their_pages_and_a_query_cannot_write(
     outbox: SqlOutbox, tables: Transactions, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(marks, "STRETCH", 20)
+    monkeypatch.setattr(inbox_sql, "SCAN_SIZE", 20)
     install(outbox.engine, ["inbox"])
     messages = [event(key=str(n)) for n in range(45)]
     ids = outbox.add(messages)
@@ -142,7 +143,7 @@ def test_marks_and_effects_are_read_across_their_pages_and_a_query_cannot_write(
         "INSERT INTO inbox_effect (effect_id, consumer, event_id, step, state, attempts, claim, started_at)"
         f" SELECT event_id, 'stock', event_id, 'pay', 'unknown', 1, '', {now} FROM outbox_event WHERE id <= {ids[4]}",
     )
-    places = Places((OutboxPlace("outbox", tables),), (InboxPlace("own", tables),))
+    places = Systems((OutboxAccess("outbox", tables),), (InboxAccess("own", tables),))
     report = reconcile(places, Scope(business="SELECT event_id FROM outbox_event WHERE recorded_at > :since", grace=0))
     assert (report.read, report.found) == ({"outbox": 45, "business": 45, "inbox": 40, "effect": 5}, {"in_doubt": 5})
     assert [trace(places, messages[n].event_id).verdict.name for n in (0, 9)] == ["in_doubt", "applied"]
@@ -169,7 +170,9 @@ def test_a_page_and_its_replay_do_not_read_all_dead_letters(database_url: str) -
         )
         with outbox.engine.begin() as connection:
             _, before = connection.execute(text(ROWS_READ[outbox.dialect])).one()
-            names = [one.event_id for one in dead_letters.page(connection, DeadFilter(), limit=200).letters]
-            assert replay_rows(connection, [*dead_rows(connection, names)], **WHO) == 200
+            names = [
+                one.event_id for one in dead_letters.read_page(connection, RelayDeadLetterFilter(), limit=200).letters
+            ]
+            assert replay_rows(connection, [*iter_dead_rows(connection, names)], **WHO) == 200
             _, after = connection.execute(text(ROWS_READ[outbox.dialect])).one()
     assert 200 <= int(after) - int(before) < 5_000

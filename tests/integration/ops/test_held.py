@@ -14,12 +14,11 @@ from pillarbox.errors import ConfigError
 from pillarbox.events.destination import Destination
 from pillarbox.events.message import Message
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.ops import held as ops
+from pillarbox.ops import holds as ops
 from pillarbox.ops.sql import holds
-from pillarbox.ops.sql.dead import DeadFilter
-from pillarbox.ops.sql.inspect import overview
-from pillarbox.ops.sql.replay import discard, replay
-from pillarbox.ops.sql.skip import skip
+from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
+from pillarbox.ops.sql.facts import count_deliveries
+from pillarbox.ops.sql.repair import discard, replay, skip_heads
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
 from pillarbox_lab.conformance.store_world import event
 from tests.sql_outbox import SqlOutbox
@@ -126,7 +125,7 @@ def test_a_replay_of_a_key_that_is_not_held_is_due_for_the_mover(outbox: SqlOutb
     queue = dead_key(outbox, "a", behind=0)
     outbox.run("DELETE FROM outbox_hold")
     with outbox.engine.begin() as connection:
-        assert replay(connection, DeadFilter(), by="ann", reason="") == 1
+        assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="") == 1
     assert parked(outbox)[queue.head] == ("RETRY", 0, 0)
     assert moved(outbox) == 1
 
@@ -143,7 +142,7 @@ def test_a_replay_of_thousands_sets_each_hold_to_drain(outbox: SqlOutbox) -> Non
             )
         )
     with outbox.engine.begin() as connection:
-        assert replay(connection, DeadFilter(), by="ann", reason="") == 700
+        assert replay(connection, RelayDeadLetterFilter(), by="ann", reason="") == 700
     assert set(modes(outbox).values()) == {"drain"}
     assert len(modes(outbox)) == 700
 
@@ -156,7 +155,7 @@ def test_a_buried_letter_is_kept_for_the_record_and_its_key_goes_on(outbox: SqlO
         assert discard(connection, [queue.head, queue.messages[1].event_id], by="ann", reason="obsolete") == 1
         assert discard(connection, [queue.head], by="ann", reason="obsolete") == 0
         assert replay(connection, [queue.head], by="ann", reason="") == 0
-        found = overview(connection)
+        found = count_deliveries(connection)
     assert parked(outbox)[queue.head][0] == "DISCARDED"
     assert modes(outbox) == {hash_of("a"): "drain"}
     assert audit(outbox) == [("ann", "discarded: obsolete", 1, "refused")]
@@ -174,10 +173,10 @@ def test_what_is_held_is_listed_with_its_reason(outbox: SqlOutbox) -> None:
     )
     outbox.run(whole)
     with outbox.engine.connect() as connection:
-        found = ops.page(connection, destination=None, limit=10)
-        assert ops.page(connection, destination=None, limit=1).total == 3
-        assert ops.page(connection, destination="others", limit=10) == ([], 0)
-        assert ops.page(connection, destination="things", limit=10) == found
+        found = ops.list_holds(connection, destination=None, limit=10)
+        assert ops.list_holds(connection, destination=None, limit=1).total == 3
+        assert ops.list_holds(connection, destination="others", limit=10) == ([], 0)
+        assert ops.list_holds(connection, destination="things", limit=10) == found
     assert found.total == 3
     by_key = {one.key: one for one in found.keys}
     assert found.keys[-1].key is None, "the oldest first"
@@ -243,8 +242,8 @@ def test_only_the_deliveries_to_the_held_destination_are_touched(outbox: SqlOutb
         )
     ordering_keys = [OrderingKey(partition_of(key_hash), key_hash, hash_of("audit"))]
     with outbox.engine.begin() as connection:
-        assert holds.streams_of_key(connection, "a", "audit") == ordering_keys
-        assert skip(connection, ordering_keys, by="ann", reason="") == 1
+        assert holds.find_by_key(connection, "a", "audit") == ordering_keys
+        assert skip_heads(connection, ordering_keys, by="ann", reason="") == 1
     with outbox.engine.connect() as connection:
         states = connection.execute(
             text("SELECT destination_no, state FROM outbox_parked ORDER BY destination_no")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pillarbox.ops.sql.skip import skip
+from pillarbox.ops.sql.repair import skip_heads
 from pillarbox.relay.store import SettleResult
 from pillarbox_lab.conformance.store_world import event, hold_on, ordering_key_of, park
 from tests.sql_outbox import SqlOutbox
@@ -20,7 +20,7 @@ def test_what_fails_after_it_was_skipped_stays_buried_and_its_key_goes_on(outbox
     )
     (again,) = relay.store.read_parked(ordering_key_of(head), 1, 10**6).deliveries
     with outbox.engine.begin() as connection:
-        assert skip(connection, [ordering_key_of(head)], by="ann", reason="cannot be right") == 1
+        assert skip_heads(connection, [ordering_key_of(head)], by="ann", reason="cannot be right") == 1
     settled = relay.settle(
         parked_again=[park(again, state, 5.0 if state == "RETRY" else None)],  # type: ignore[arg-type]
         holds=[hold_on(again, mode, 5.0)],  # type: ignore[arg-type]
@@ -36,6 +36,6 @@ def test_what_arrives_after_it_was_skipped_has_its_receipt(outbox: SqlOutbox) ->
     (head,) = relay.read()
     relay.settle(parked=[park(head, "RETRY", 0.0)], holds=[hold_on(head, "backoff", 0.0)])
     with outbox.engine.begin() as connection:
-        skip(connection, [ordering_key_of(head)], by="ann", reason="")
+        skip_heads(connection, [ordering_key_of(head)], by="ann", reason="")
     assert relay.settle(sent_parked=[head], freed=[ordering_key_of(head)]) == SettleResult(1, 0)
     assert list(outbox.states().values()) == ["SENT"]

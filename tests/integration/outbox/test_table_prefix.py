@@ -29,7 +29,7 @@ from pillarbox.errors import (
     TablesMissingError,
     TransactionAbortedError,
 )
-from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.retention.lock import create_prune_lock
 from pillarbox.retention.policy import RetentionPeriods
@@ -215,7 +215,7 @@ def test_each_is_claimed_counted_archived_and_pruned_by_itself(engine: Engine) -
         assert connection.scalar(text("SELECT COUNT(*) FROM shop_outbox_archive_delivery")) == 2
         assert connection.scalars(text("SELECT status FROM billing_outbox_status")).all() == ["PENDING"]
     with mine.connect() as connection:
-        assert overview(connection).counts["SENT"] == 1
+        assert count_deliveries(connection).counts["SENT"] == 1
     assert not inspect(engine).has_table("outbox_archive")
     assert not inspect(engine).has_table("billing_outbox_archive")
 

@@ -11,7 +11,7 @@ from sqlalchemy import Engine, text
 from pillarbox.db.engines import relay_engine
 from pillarbox.events.destination import Exchange
 from pillarbox.events.event import Event
-from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Settlement
@@ -88,7 +88,7 @@ def test_what_a_living_owner_has_handed_out_is_processing_and_the_rest_is_pendin
         def shown() -> list[str]:
             with engine.connect() as connection:
                 states = [str(row["status"]) for row in rows(engine, "1 = 1")]
-                counts = overview(connection).counts
+                counts = count_deliveries(connection).counts
             assert (states.count("PROCESSING"), states.count("PENDING")) == (counts["PROCESSING"], counts["PENDING"])
             return states
 

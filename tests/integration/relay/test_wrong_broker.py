@@ -125,7 +125,7 @@ def test_a_recreated_broker_is_used_and_reported_until_the_finding_is_closed(wor
     assert count_messages(path) == 1
     assert str(path) in findings(world)["broker-changed"]
     with world.engine.begin() as connection:
-        acknowledge(connection, "broker-changed", by="ada", reason="checked", settled=True)
+        acknowledge(connection, "broker-changed", by="ada", reason="checked", resolved=True)
     drain(world, f"embedded:{path}")
     assert "broker-changed" not in findings(world)
 

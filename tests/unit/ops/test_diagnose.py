@@ -8,7 +8,7 @@ import pytest
 from pillarbox.db.incidents import Incident
 from pillarbox.masking import printable
 from pillarbox.ops.diagnose import diagnose
-from pillarbox.ops.facts import Backlog, Facts, HoldFacts, Lock, Minute, PartitionFacts, RelayFacts
+from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, Minute, PartitionFacts, RelayFacts
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -49,7 +49,7 @@ CASES = {
     ),
     "locked out, and replaced": (facts(relay("b"), relay("a", 99, "refused", "[PB-008] denied"), waits=None), []),
     "a lock explains a stall": (
-        facts(relay("a", 19, "stalled"), locks=[Lock(7, "ada", 30, "LOCK", "KILL 7;")]),
+        facts(relay("a", 19, "stalled"), locks=[BlockingSession(7, "ada", 30, "LOCK", "KILL 7;")]),
         ["critical lock"],
     ),
     "one crash is an accident": (facts(relay(), waits=1, crashes=1), []),
@@ -58,10 +58,10 @@ CASES = {
         ["critical crash-loop", "critical no-relay"],
     ),
     "two are a loop": (facts(relay(), crashes=2), ["critical crash-loop"]),
-    "catching up": (facts(relay(), minutes=SENT, written=50), ["notice backlog"]),
-    "falling behind": (facts(relay(), minutes=SENT, written=150), ["warning backlog"]),
+    "catching up": (facts(relay(), stats=SENT, write_rate=50), ["notice backlog"]),
+    "falling behind": (facts(relay(), stats=SENT, write_rate=150), ["warning backlog"]),
     "relays that were not read are not missed": (
-        facts(waits=None, unread={"relays": "slow"}),
+        facts(waits=None, read_errors={"relays": "slow"}),
         ["warning partial-view"],
     ),
     "a topic": (refusing("destination-outage: no topic 'orders'"), ["critical destination-missing"]),
@@ -77,14 +77,16 @@ def test_the_cause_is_named_and_not_its_consequences(case: str) -> None:
 
 
 def test_a_relay_that_has_just_begun_is_neither_credited_nor_blamed_for_the_minute_before() -> None:
-    (finding,) = diagnose(facts(relay()._replace(state_since=ago(3)), minutes=SENT, written=150))
+    (finding,) = diagnose(facts(relay()._replace(state_since=ago(3)), stats=SENT, write_rate=150))
     assert finding.severity == "notice"
     assert "and 100 published" in finding.evidence[0]
 
 
 @pytest.mark.parametrize(("age", "shown"), [(10, True), (40, False)])
 def test_an_acknowledgement_from_before_a_finding_began_is_not_its_own(age: int, shown: bool) -> None:
-    (finding,) = diagnose(replace(facts(), notes=[Incident("1", "ack", ago(age), "ada", "no-relay", "on it", 0, 0)]))
+    (finding,) = diagnose(
+        replace(facts(), incidents=[Incident("1", "ack", ago(age), "ada", "no-relay", "on it", 0, 0)])
+    )
     assert (finding.ack is not None) == shown
 
 

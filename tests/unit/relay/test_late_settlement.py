@@ -10,7 +10,7 @@ import pytest
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.migrations.install import install
 from pillarbox.events.message import Message
-from pillarbox.ops.sql.replay import replay
+from pillarbox.ops.sql.repair import replay
 from pillarbox.outbox.sql import insert
 from pillarbox.relay.polling.store import PollingStore
 from pillarbox.relay.store import Store

@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine, func, select
 from sqlalchemy.exc import DBAPIError
 
 from pillarbox.db.engines import BEGIN_OPTION
-from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox_lab.demo import services
 from pillarbox_lab.demo.options import DemoOptions, Strategy
 from pillarbox_lab.demo.servers import DemoBroker, demo_broker, engine_for
@@ -176,7 +176,7 @@ class _Run:
     def count_results(self) -> Tally:
         with _connect_for_reading(self._environment.shop) as connection:
             orders = list(connection.scalars(select(PlacedOrder.event_id)))
-            events = sum(overview(connection).counts.values())
+            events = sum(count_deliveries(connection).counts.values())
         with _connect_for_reading(self._environment.stock) as connection:
             applied = list(connection.scalars(select(Movement.event_id)))
         deliveries = self._count_visits("stock", "consumer.received")
@@ -214,7 +214,7 @@ class _Run:
             with _connect_for_reading(self._environment.shop) as connection:
                 orders = connection.scalar(select(func.count()).select_from(PlacedOrder)) or 0
                 if self._strategy == "outbox":
-                    counts = overview(connection).counts
+                    counts = count_deliveries(connection).counts
                     sent = counts.get("SENT", 0)
                     waiting = sum(counts.values()) - sent - counts.get("DEAD", 0)
             with _connect_for_reading(self._environment.stock) as connection:

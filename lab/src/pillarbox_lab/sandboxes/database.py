@@ -19,7 +19,7 @@ from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.migrations.install import install
 from pillarbox.db.transaction_state import is_autocommit
 from pillarbox.errors import InvalidUrlError
-from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.testing.proxy import Address
 from pillarbox_lab.alarms import consumer_tables, lab_notification, plain_engine, shop_tables, tables_for
 from pillarbox_lab.model import EventId, Facts, NotVisible, Record
@@ -80,7 +80,7 @@ class DatabaseSandbox:
 
     def waiting(self) -> int:
         """Deliveries of the outbox that are neither sent nor given up."""
-        counts = self._read(lambda shop, _: overview(shop).counts)
+        counts = self._read(lambda shop, _: count_deliveries(shop).counts)
         return sum(count for state, count in counts.items() if state not in ("SENT", "DEAD"))
 
     def applied(self, consumer: str, event_ids: Collection[str]) -> int:

@@ -11,8 +11,8 @@ from sqlalchemy import Connection
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.ops.sql.inspect import dead_letters
-from pillarbox.ops.sql.replay import replay
+from pillarbox.ops.dead_letters import list_dead_letters
+from pillarbox.ops.sql.repair import replay
 from pillarbox_lab.soak.members import Members
 from pillarbox_lab.soak.reading import Gauge
 from pillarbox_lab.soak.roles import adding, device_names, engine_for
@@ -95,7 +95,7 @@ def replay_suspects(shop_url: str) -> int:
 
 
 def _replay(connection: Connection) -> int:
-    found = dead_letters(connection, limit=500)
+    found = list_dead_letters(connection, limit=500)
     suspects = [one.event_id for one in found if one.state == "DEAD" and one.error.startswith(CRASH_LOOP)]
     if not suspects:
         return 0

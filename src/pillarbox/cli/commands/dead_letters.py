@@ -43,8 +43,13 @@ if TYPE_CHECKING:
 
     from pillarbox.brokers.dead_letters import DeadLetterFilter, DeadLetterQueue
     from pillarbox.db.transactions import Transactions
-    from pillarbox.ops.dead_letters import DeadLetter, DeadLetterDetails, DeadLetterPage, DeadReasons
-    from pillarbox.ops.replay import Counted
+    from pillarbox.ops.dead_letters import (
+        DeadLetter,
+        DeadLetterDetails,
+        DeadLetterGroups,
+        DeadLetterPage,
+        DeadLetterSnapshot,
+    )
 
 app = group(
     "List, replay or discard events that failed.\n\n"
@@ -83,24 +88,25 @@ def list_dead_letters(
 ) -> Result:
     """List dead letters, oldest first."""
     if consumer is not None:
-        from pillarbox.brokers.dead_letters import DeadLetterFilter
-
         outbox_only = {"--destination": destination, "--key": key, "--group-by": group_by, "--after": after}
         reject_options(outbox_only, "cannot be used with --consumer")
         return _list_for_consumer(
+            from pillarbox.brokers.dead_letters import DeadLetterFilter
+
             context, consumer, source, DeadLetterFilter(event_type=event_type, reason=error, limit=limit)
         )
     reject_options({"--source": source}, "requires --consumer")
     if group_by not in (None, "reason") or (group_by and after):
         raise typer.BadParameter("must be `reason`, and cannot be used with --after", param_hint="--group-by")
-    from pillarbox.ops.dead_letters import DeadFilter, by_reason, page
+    from pillarbox.ops.dead_letters import group_by_reason, read_page
+    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
-    filters = DeadFilter(event_type, destination, error, key)
+    filters = RelayDeadLetterFilter(event_type, destination, error, key)
     with context.open_outbox() as tables:
         if group_by:
-            reasons = tables.read(lambda connection: by_reason(connection, filters, seconds=_COUNT_TIMEOUT))
+            reasons = tables.read(lambda connection: group_by_reason(connection, filters, timeout=_COUNT_TIMEOUT))
             return Result(asdict(reasons), lambda: _render_reasons(reasons, limit))
-        listing = tables.read(lambda connection: page(connection, filters, limit=limit, after=after))
+        listing = tables.read(lambda connection: read_page(connection, filters, limit=limit, after=after))
     data = {"dead_letters": [letter._asdict() for letter in listing.letters], "next": listing.next}
     return Result(data, lambda: _render_page(listing))
 
@@ -113,10 +119,10 @@ def show_dead_letter(
     full: Annotated[bool, option("--full", "Show the whole payload instead of the first 2 KiB.")] = False,
 ) -> Result:
     """Show a dead letter's error, payload and replay history."""
-    from pillarbox.ops.dead_letters import details
+    from pillarbox.ops.dead_letters import get_dead_letter
 
     with context.open_outbox() as tables:
-        event = tables.read(lambda connection: details(connection, event_id))
+        event = tables.read(lambda connection: get_dead_letter(connection, event_id))
     size = len(event.message.payload)
     payload = event.message.payload[: None if full else _PAYLOAD_PREVIEW_BYTES]
     truncated = len(payload) < size
@@ -171,29 +177,34 @@ def replay_dead_letters(
         )
     ask = not (yes or event_ids)
     if consumer is not None:
-        from pillarbox.brokers.dead_letters import DeadLetterFilter
-
         outbox_only = {"--destination": destination, "--key": key, "--file": file, "--failed-before": failed_before}
         reject_options({**outbox_only, "--canary": canary, "--rate": rate}, "cannot be used with --consumer")
+        from pillarbox.brokers.dead_letters import DeadLetterFilter
+
         filters = DeadLetterFilter(frozenset(event_ids or ()), event_type, error, limit)
         return _replay_for_consumer(context, consumer, source, filters, by=by, reason=reason, dry_run=dry_run, ask=ask)
     reject_options({"--source": source, "--limit": limit}, "requires --consumer")
-    from pillarbox.ops import replay, requeue
-    from pillarbox.ops.dead_letters import DeadFilter, look_up
-    from pillarbox.ops.discrepancies import Discrepancy, Kind, read_file
-    from pillarbox.ops.find import moment_of
+    from pillarbox.ops import dead_letters, requeue
+    from pillarbox.ops.dead_letters import look_up_names
+    from pillarbox.ops.find import resolve_time
+    from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind, read_file
+    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
     ids = _normalize_ids(event_ids)
     with context.open_outbox() as tables:
-        lookup = tables.read(lambda connection: look_up(connection, ids))
-        selection: list[str] | DeadFilter = DeadFilter(event_type, destination, error, key)
+        lookup = tables.read(lambda connection: look_up_names(connection, ids))
+        selection: list[str] | RelayDeadLetterFilter = RelayDeadLetterFilter(event_type, destination, error, key)
         if ids:
             selection = [event_id for event_id in ids if event_id not in lookup.without_event]
         elif file is not None:
-            selection = _normalize_ids([entry.event_id for entry in read_file(file) if entry.kind is Kind.DEAD])
-        cutoff = None if failed_before is None else moment_of(tables, parse_time(failed_before, "--failed-before"))
-        letters = tables.read(lambda connection: replay.count(connection, selection, died_by=cutoff))
-        orphans = [*requeue.listed(tables, [Discrepancy(Kind.ORPHAN, event_id) for event_id in lookup.without_work])]
+            selection = _normalize_ids(
+                [entry.event_id for entry in read_file(file) if entry.kind is DiscrepancyKind.DEAD]
+            )
+        cutoff = None if failed_before is None else resolve_time(tables, parse_time(failed_before, "--failed-before"))
+        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, selection, failed_by=cutoff))
+        orphans = [
+            *requeue.find_listed(tables, [Discrepancy(DiscrepancyKind.ORPHAN, event_id) for event_id in lookup.orphans])
+        ]
         matched, replayed, canary_error = len(letters) + sum(map(len, orphans)), 0, None
         if not context.json:
             _print_replay_hints(letters)
@@ -209,8 +220,8 @@ def replay_dead_letters(
         "replayed": replayed,
         "dry_run": dry_run,
         "canary_error": canary_error,
-        "failed_before": letters.died_by,
-        "may_have_arrived": letters.may_have_arrived,
+        "failed_before": letters.last_failed_at,
+        "possibly_delivered": letters.possibly_delivered,
         "not_dead": [*lookup.not_dead],
         "without_event": lookup.without_event,
     }
@@ -236,22 +247,23 @@ def discard_dead_letters(
     """
     if bool(event_ids) + (key is not None) + without_event != 1:
         raise typer.BadParameter("select dead letters in exactly one way: event IDs, --key or --without-event")
-    from pillarbox.ops import replay
-    from pillarbox.ops.dead_letters import DeadFilter, discard, look_up
+    from pillarbox.ops import dead_letters
+    from pillarbox.ops.dead_letters import discard_by_name, look_up_names
+    from pillarbox.ops.sql.dead_letters import RelayDeadLetterFilter
 
     ids = _normalize_ids(event_ids)
-    selection = ids or DeadFilter(key=key, without_event=without_event)
+    selection = ids or RelayDeadLetterFilter(key=key, without_event=without_event)
     with context.open_outbox() as tables:
-        lookup = tables.read(lambda connection: look_up(connection, ids))
-        letters = tables.read(lambda connection: replay.count(connection, selection))
+        lookup = tables.read(lambda connection: look_up_names(connection, ids))
+        letters = tables.read(lambda connection: dead_letters.take_snapshot(connection, selection))
         if dry_run:
-            matched = len(letters) + len(lookup.without_work)
+            matched = len(letters) + len(lookup.orphans)
             data = {"matched": matched, "discarded": 0, "not_dead": [*lookup.not_dead]}
             return _action_result(data, _describe_dry_run(matched), matched, lookup.not_dead)
         if letters and not (yes or ids):
             _confirm_action(context, "discard", len(letters))
-        discarded = replay.discard(tables, letters, by=by, reason=reason)
-        discarded += discard(tables, lookup.without_work, by=by, reason=reason)
+        discarded = dead_letters.discard(tables, letters, by=by, reason=reason)
+        discarded += discard_by_name(tables, lookup.orphans, by=by, reason=reason)
     message = f"Discarded {counted(discarded, 'dead letter')}." if discarded else _NO_MATCH
     return _action_result({"discarded": discarded, "not_dead": [*lookup.not_dead]}, message, discarded, lookup.not_dead)
 
@@ -260,16 +272,16 @@ def discard_dead_letters(
 
 
 def _replay(
-    tables: Transactions, letters: Counted, canary_timeout: float | None, by: str, reason: str, rate: float
+    tables: Transactions, letters: DeadLetterSnapshot, canary_timeout: float | None, by: str, reason: str, rate: float
 ) -> tuple[int, str | None]:
     """Replay dead letters. Return how many were replayed, and an error message if the canary was not published."""
-    from pillarbox.ops.replay import replay, unsent_first
+    from pillarbox.ops.dead_letters import replay, wait_for_first
 
     replayed, remaining = 0, letters
     with progress("replaying") as update_progress:
         if canary_timeout is not None and letters:
             replayed, remaining = sum(replay(tables, letters[:1], by=by, reason=reason, rate=0)), letters[1:]
-            if canary := unsent_first(tables, letters, canary_timeout):
+            if canary := wait_for_first(tables, letters, canary_timeout):
                 pending = f"is still {canary.state} after {canary_timeout:g} s"
                 outcome = "failed again" if canary.state == "DEAD" else pending
                 outcome += f" (last error: {canary.error})" if canary.error else ""
@@ -285,12 +297,12 @@ def _normalize_ids(event_ids: Sequence[str] | None) -> list[str]:
     return list(dict.fromkeys(event_id.strip().lower() for event_id in event_ids or ()))
 
 
-def _print_replay_hints(letters: Counted) -> None:
-    if letters.may_have_arrived:
-        count = counted(letters.may_have_arrived, "dead letter")
+def _print_replay_hints(letters: DeadLetterSnapshot) -> None:
+    if letters.possibly_delivered:
+        count = counted(letters.possibly_delivered, "dead letter")
         print(f"{count} may have arrived before. A consumer without an inbox may process duplicates.", file=sys.stderr)
-    if len(letters) > 1 and letters.died_by:
-        flag = f"--failed-before {letters.died_by:%Y-%m-%dT%H:%M:%S.%f}Z"
+    if len(letters) > 1 and letters.last_failed_at:
+        flag = f"--failed-before {letters.last_failed_at:%Y-%m-%dT%H:%M:%S.%f}Z"
         print(f"To select the same dead letters later, or to resume after an interruption, add {flag}", file=sys.stderr)
 
 
@@ -326,7 +338,7 @@ def _action_result(
     return Result(data, lambda: message, ExitCode.OK if count and not notes else ExitCode.FAILED, notes)
 
 
-def _render_reasons(summary: DeadReasons, limit: int) -> list[Table | str]:
+def _render_reasons(summary: DeadLetterGroups, limit: int) -> list[Table | str]:
     if not summary.reasons:
         return ["No dead letters."]
     columns = ("count", "type", "destination", "first", "last", "example", "error")

@@ -16,7 +16,7 @@ from pillarbox.cli.output import table
 from pillarbox.wording import counted
 
 if TYPE_CHECKING:
-    from pillarbox.ops.held import HeldPage
+    from pillarbox.ops.holds import HeldPage
 
 app = group("List or release events that wait behind a failed event.")
 
@@ -27,10 +27,10 @@ _KEY_HELP = "The ordering key. For an event without a key, use its event ID."
 @command(*OUTBOX_OPTIONS)
 def list_holds(context: CommandContext, destination: Destination = None, key: Key = None, limit: Limit = 50) -> Result:
     """List held keys and destinations, oldest first."""
-    from pillarbox.ops.held import page
+    from pillarbox.ops.holds import list_holds
 
     with context.open_outbox() as tables:
-        holds = tables.read(lambda connection: page(connection, destination=destination, limit=limit, key=key))
+        holds = tables.read(lambda connection: list_holds(connection, destination=destination, limit=limit, key=key))
     data = {"holds": [hold._asdict() for hold in holds.keys], "total": holds.total}
     return Result(data, lambda: _render_holds(holds))
 
@@ -49,7 +49,7 @@ def release_holds(
     """
     if (key is not None) == all_keys or (all_keys and destination is None):
         raise typer.BadParameter("specify either a key, or --all together with --destination")
-    from pillarbox.ops.held import release_destination, release_key
+    from pillarbox.ops.holds import release_destination, release_key
 
     with context.open_outbox() as tables:
         if key is None:
@@ -67,7 +67,7 @@ def skip_hold(
     by: By = "",
 ) -> Result:
     """Discard the event that blocks a key, and publish the rest."""
-    from pillarbox.ops.held import skip
+    from pillarbox.ops.holds import skip
 
     with context.open_outbox() as tables:
         return _action_result(skip(tables, key, destination, by=by, reason=reason), "skipped")

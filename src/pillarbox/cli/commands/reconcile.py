@@ -27,7 +27,7 @@ from pillarbox.wording import counted
 if TYPE_CHECKING:
     from pillarbox.config import Config
     from pillarbox.ops.reconcile import Report
-    from pillarbox.ops.requeue import Requeued
+    from pillarbox.ops.requeue import RequeueResult
 
 # The meaning of each kind of discrepancy, and the suggested next step.
 _DISCREPANCIES: Final = {
@@ -41,7 +41,10 @@ _DISCREPANCIES: Final = {
         "repeat the change in the application, or undo it downstream",
     ),
     "duplicate": ("the event is in the broker more than once", "no action is needed if the consumers use an inbox"),
-    "set_aside": ("a consumer dead-lettered the event", "pillarbox trace {event} prints the command that replays it"),
+    "consumer_dead_letter": (
+        "a consumer dead-lettered the event",
+        "pillarbox trace {event} prints the command that replays it",
+    ),
     "behind": (
         "a consumer has not reached the event yet",
         "start the consumer; if it is idle: pillarbox requeue --unapplied --file {file}",
@@ -60,7 +63,7 @@ _DISCREPANCIES: Final = {
 _BENIGN_REASONS: Final = {
     "in_flight": "in flight",
     "discarded": "discarded",
-    "foreign": "processed by consumers that have no event of this outbox (to check them, add --consumer NAME)",
+    "other_outbox": "processed by consumers that have no event of this outbox (to check them, add --consumer NAME)",
     "expired": "removed by the broker's retention or compaction",
     "maybe_pruned": "older than the outbox's retention period, so not checked",
 }
@@ -100,14 +103,14 @@ def reconcile(
     if resume and out is None:
         raise typer.BadParameter("requires the --out file of the interrupted run", param_hint="--resume")
     from pillarbox.ops import reconcile as ops
-    from pillarbox.ops.open_systems import open_places
+    from pillarbox.ops_factory import open_systems
 
     scope = ops.Scope(parse_time(since, "--since"), business, queries, tuple(topic or ()), grace)
     with (
-        open_places(_outboxes_to_read(context), inbox or (), parse_consumers(consumer), deadline=timeout) as systems,
+        open_systems(_outboxes_to_read(context), inbox or (), parse_consumers(consumer), deadline=timeout) as systems,
         progress("rows read") as update_progress,
     ):
-        report = ops.reconcile(systems, scope, out, resume=resume, told=lambda rows: update_progress(rows, None))
+        report = ops.reconcile(systems, scope, out, resume=resume, on_progress=lambda rows: update_progress(rows, None))
     data = asdict(report) | {"balanced": report.balanced, "complete": report.complete}
     return Result(data, lambda: _render_report(report, out), exit_code_with_gaps(report.gaps, ok=report.balanced))
 
@@ -128,7 +131,7 @@ def _render_report(report: Report, out: Path | None) -> list[str]:
         _summarize(report),
         f"{report.since:%Y-%m-%d %H:%M:%S} to {report.until:%Y-%m-%d %H:%M:%S} UTC; rows: {rows_read}",
     ]
-    lines += [f"{count:,} {_BENIGN_REASONS[reason]}" for reason, count in report.excused.items()]
+    lines += [f"{count:,} {_BENIGN_REASONS[reason]}" for reason, count in report.benign.items()]
     for kind, count in report.found.items():
         meaning, next_step = _DISCREPANCIES[kind]
         examples = [example for example in report.examples if example.kind is kind]
@@ -177,26 +180,32 @@ def requeue(
     if unapplied and file is None:
         raise typer.BadParameter("requires --file", param_hint="--unapplied")
     from pillarbox.ops import requeue as ops
-    from pillarbox.ops.discrepancies import Discrepancy, Kind, checked_file
-    from pillarbox.ops.find import event_id_of, moment_of
+    from pillarbox.ops.find import parse_event_id, resolve_time
+    from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind, read_validated_file
 
-    kinds = {Kind.ORPHAN, Kind.LOST, *([Kind.NOT_APPLIED, Kind.BEHIND] if unapplied else [])}
+    kinds = {
+        DiscrepancyKind.ORPHAN,
+        DiscrepancyKind.LOST,
+        *([DiscrepancyKind.NOT_APPLIED, DiscrepancyKind.BEHIND] if unapplied else []),
+    }
     with context.open_outbox() as tables, progress("searching") as update_progress:
         batches: ops.Batches
         if file is not None:
-            batches = ops.listed(tables, (entry for entry in checked_file(file) if entry.kind in kinds))
+            batches = ops.find_listed(tables, (entry for entry in read_validated_file(file) if entry.kind in kinds))
         elif event_ids:
-            batches = ops.listed(tables, [Discrepancy(Kind.ORPHAN, event_id_of(value)) for value in event_ids])
+            batches = ops.find_listed(
+                tables, [Discrepancy(DiscrepancyKind.ORPHAN, parse_event_id(value)) for value in event_ids]
+            )
         else:
-            start = None if since is None else moment_of(tables, parse_time(since, "--since"))
-            batches = ops.orphans(tables, start, update_progress)
+            start = None if since is None else resolve_time(tables, parse_time(since, "--since"))
+            batches = ops.find_orphans(tables, start, update_progress)
         result = ops.requeue(tables, batches, by=by, reason=reason, dry_run=dry_run)
     examples = [*map(delivery_to_json, result.examples)]
     data = {"matched": result.matched, "requeued": result.requeued, "dry_run": dry_run, "examples": examples}
     return Result(data, lambda: _render_requeued(result, dry_run), ExitCode.OK if result.matched else ExitCode.FAILED)
 
 
-def _render_requeued(result: Requeued, dry_run: bool) -> object:
+def _render_requeued(result: RequeueResult, dry_run: bool) -> object:
     if not result.matched:
         return "Nothing to requeue."
     matched = counted(result.matched, "delivery", "deliveries")

@@ -85,7 +85,7 @@ def ack(
     from pillarbox.ops.status import acknowledge
 
     with context.open_outbox() as tables:
-        tables.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, settled=resolved))
+        tables.write(lambda connection: acknowledge(connection, cause, by=by, reason=reason, resolved=resolved))
     message = f"{cause} is resolved." if resolved else f"{by} has acknowledged {cause}."
     return Result({"cause": cause, "by": by, "resolved": resolved}, lambda: message)
 
@@ -125,7 +125,7 @@ def _to_json(current: Status) -> dict[str, object]:
 
 
 def _render_status(current: Status) -> Iterator[str]:
-    from pillarbox.ops.status import WHY
+    from pillarbox.ops.status import STATE_DESCRIPTIONS
 
     facts = current.facts
     for finding in current.findings:
@@ -137,7 +137,7 @@ def _render_status(current: Status) -> Iterator[str]:
         yield from (_colorize(f"Healthy: {counted(relays, 'relay')}, no delayed events.", "green"), "")
     for state, count in current.counts.items():
         number = f"{'about ' if state in current.estimated else ''}{count:,}"
-        yield f" {state:<10} {number:>16}  {WHY.get(state, '') if count else ''}".rstrip()
+        yield f" {state:<10} {number:>16}  {STATE_DESCRIPTIONS.get(state, '') if count else ''}".rstrip()
     if current.counts:
         yield f" oldest unconfirmed: {age(current.oldest_age)}"
 

@@ -17,8 +17,9 @@ from pillarbox.errors import DatabaseUnavailableError
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from pillarbox.ops.find import DeliveryState, Found
-    from pillarbox.ops.places import Gap
+    from pillarbox.ops.find import SearchResult
+    from pillarbox.ops.sql.deliveries import DeliveryState
+    from pillarbox.ops.systems import Gap
     from pillarbox.ops.trace import Trace
 
 Consumers = Annotated[
@@ -52,6 +53,7 @@ def find(
     The newest events are listed first. The output states how far back the search went.
     """
     from pillarbox.ops import find as ops
+    from pillarbox.ops.sql.events import EventFilter
     from pillarbox.relay_factory import open_tables
 
     times = [
@@ -63,45 +65,47 @@ def find(
     for name, settings in outboxes.items():
         try:
             with open_tables(settings) as tables:
-                timestamps = (None if time is None else ops.moment_of(tables, time) for time in times)
-                query = ops.Query(event_id, aggregate_type, aggregate, key, event_type, error, *timestamps)
-                searches[name] = ops.find(tables, query, limit=limit, before=before, seconds=timeout)
+                timestamps = (None if time is None else ops.resolve_time(tables, time) for time in times)
+                query = EventFilter(event_id, aggregate_type, aggregate, key, event_type, error, *timestamps)
+                searches[name] = ops.find(tables, query, limit=limit, before=before, timeout=timeout)
         except DatabaseUnavailableError as outage:
             if len(outboxes) == 1:
                 raise
-            searches[name] = ops.Found(trouble=outage.message)
+            searches[name] = ops.SearchResult(error=outage.message)
     return _search_result(searches)
 
 
-def _search_result(searches: Mapping[str, Found]) -> Result:
+def _search_result(searches: Mapping[str, SearchResult]) -> Result:
     events = [
         {"outbox": name} | delivery_to_json(delivery)
         for name, search in searches.items()
         for delivery in search.deliveries
     ]
     searched = [
-        {"outbox": name, "back_to": search.back_to, "next": search.next, "error": search.trouble}
+        {"outbox": name, "searched_back_to": search.searched_back_to, "next": search.next, "error": search.error}
         for name, search in searches.items()
     ]
     code = ExitCode.OK if events else ExitCode.FAILED
-    if any(search.trouble for search in searches.values()):
+    if any(search.error for search in searches.values()):
         code = ExitCode.UNAVAILABLE
     return Result({"events": events, "searched": searched}, lambda: _render_searches(searches), code)
 
 
-def _render_searches(searches: Mapping[str, Found]) -> list[Table | str]:
+def _render_searches(searches: Mapping[str, SearchResult]) -> list[Table | str]:
     parts: list[Table | str] = []
     for name, search in searches.items():
         if len(searches) > 1:
             parts.append(f"{name}:")
-        if search.deliveries or not search.trouble:
+        if search.deliveries or not search.error:
             parts.append(delivery_table(search.deliveries) if search.deliveries else "No event found.")
-        if search.trouble:
-            parts.append(f"Unavailable: {search.trouble}")
+        if search.error:
+            parts.append(f"Unavailable: {search.error}")
         if search.next is not None:
-            back_to = f"{search.back_to:%Y-%m-%d %H:%M:%S} UTC" if search.back_to else f"row {search.next}"
-            parts.append(f"Searched back to {back_to}; for older events add --before {search.next}")
-        elif not search.trouble:
+            searched_back_to = (
+                f"{search.searched_back_to:%Y-%m-%d %H:%M:%S} UTC" if search.searched_back_to else f"row {search.next}"
+            )
+            parts.append(f"Searched back to {searched_back_to}; for older events add --before {search.next}")
+        elif not search.error:
             parts.append("The search is complete. It does not include events that were pruned.")
     return parts
 
@@ -118,10 +122,12 @@ def trace(
 
     The output shows where the event is, its timeline, and the command to run next.
     """
-    from pillarbox.ops.open_systems import open_places
     from pillarbox.ops.trace import trace as trace_event
+    from pillarbox.ops_factory import open_systems
 
-    with open_places(context.settings_by_outbox(), inbox or (), parse_consumers(consumer), deadline=timeout) as systems:
+    with open_systems(
+        context.settings_by_outbox(), inbox or (), parse_consumers(consumer), deadline=timeout
+    ) as systems:
         result = trace_event(systems, event_id)
     outbox = result.facts.outbox
     data = {
@@ -130,26 +136,29 @@ def trace(
         "verdict": asdict(result.verdict),
         "timeline": [*map(asdict, result.timeline)],
         "deliveries": [*map(delivery_to_json, outbox.deliveries if outbox else ())],
-        "neighbors": [*map(delivery_to_json, outbox.neighbours if outbox else ())],
+        "neighbors": [*map(delivery_to_json, outbox.neighbors if outbox else ())],
         "gaps": [*map(asdict, result.facts.gaps)],
     }
-    return Result(data, lambda: _render_trace(result), exit_code_with_gaps(result.facts.gaps, ok=result.verdict.fine))
+    return Result(data, lambda: _render_trace(result), exit_code_with_gaps(result.facts.gaps, ok=result.verdict.ok))
 
 
 def _render_trace(result: Trace) -> list[Table | str]:
-    from pillarbox.ops.trace.facts import NEAR
+    from pillarbox.ops.trace.collect import NEIGHBOR_SEARCH_ROWS
 
-    parts: list[Table | str] = [result.verdict.sentence]
+    parts: list[Table | str] = [result.verdict.summary]
     if result.verdict.command:
         parts.append(f"  next: {result.verdict.command}")
     if result.timeline:
         rows = [
-            (f"{step.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if step.at else "now", step.place, step.what, step.words)
+            (f"{step.at:%Y-%m-%d %H:%M:%S.%f}"[:-3] if step.at else "now", step.system, step.description, step.detail)
             for step in result.timeline
         ]
         parts += ["", table(("UTC", "system", "step", "details"), rows)]
-    if (outbox := result.facts.outbox) and outbox.neighbours:
-        parts += ["", delivery_table(outbox.neighbours, f"Events with the same key, within {NEAR:,} rows:")]
+    if (outbox := result.facts.outbox) and outbox.neighbors:
+        parts += [
+            "",
+            delivery_table(outbox.neighbors, f"Events with the same key, within {NEIGHBOR_SEARCH_ROWS:,} rows:"),
+        ]
     return [*parts, *render_gaps(result.facts.gaps)]
 
 
@@ -188,5 +197,5 @@ def exit_code_with_gaps(gaps: Sequence[Gap], *, ok: bool) -> ExitCode:
 
 def render_gaps(gaps: Sequence[Gap]) -> list[str]:
     """Describe each database or broker that could not be checked."""
-    lines = [f"{'UNAVAILABLE' if gap.failed else 'not checked'}: {gap.place}: {gap.reason}" for gap in gaps]
+    lines = [f"{'UNAVAILABLE' if gap.failed else 'not checked'}: {gap.system}: {gap.reason}" for gap in gaps]
     return ["", *lines] if lines else []

@@ -1,41 +1,41 @@
-// Comforts only: refreshing, the reader's time zone, keys, copying. Reading and acting work without them.
+// Optional enhancements: auto-refresh, local times, keyboard shortcuts and copy buttons. The dashboard works without them.
 "use strict";
 
 const root = document.documentElement;
-const one = (selector) => document.querySelector(selector);
-const all = (selector, within = document) => [...within.querySelectorAll(selector)];
+const select = (selector) => document.querySelector(selector);
+const selectAll = (selector, within = document) => [...within.querySelectorAll(selector)];
 
-// Times, and the labels that a table's cells show on a phone -------------------------------------------------------
+// Times, and the labels that a table's cells show on a phone
 
-function localise(time) {
-  const moment = new Date(time.dateTime);
+function localize(time) {
+  const timestamp = new Date(time.dateTime);
   const local = (date) => new Date(date - date.getTimezoneOffset() * 60_000).toISOString();
-  const [day, clock] = local(moment).slice(0, time.dateTime.length - 1).split("T");
+  const [day, clock] = local(timestamp).slice(0, time.dateTime.length - 1).split("T");
   const utc = document.createElement("small");
-  utc.textContent = moment.getTimezoneOffset() ? `${time.dateTime.slice(11, 16)} UTC` : "UTC";
+  utc.textContent = timestamp.getTimezoneOffset() ? `${time.dateTime.slice(11, 16)} UTC` : "UTC";
   time.title = time.dateTime;
   time.replaceChildren(local(new Date()).startsWith(day) ? `${clock} ` : `${day} ${clock} `, utc);
 }
 
-function dress(page) {
-  all("time", page).forEach(localise);
-  for (const cell of all("td:not(.do)", page)) {
+function enhance(page) {
+  selectAll("time", page).forEach(localize);
+  for (const cell of selectAll("td:not(.do)", page)) {
     cell.dataset.label = cell.closest("table").rows[0].cells[cell.cellIndex].textContent;
   }
   return page;
 }
 
 root.classList.add("js");
-dress(document);
+enhance(document);
 
-// Refreshing: in place, so that focus, open sections and a screen reader's position stay ---------------------------
+// Refreshing: in place, to keep the focus, open sections and a screen reader's position
 
 let refreshed = Date.now();
-const findings = () => all(".finding h2").map((title) => title.textContent).join(". ") || one("h1").textContent;
-let spoken = findings();
+const findings = () => selectAll(".finding h2").map((title) => title.textContent).join(". ") || select("h1").textContent;
+let announced = findings();
 
 function refresh() {
-  const due = Date.now() - refreshed >= (one("[data-pending]") ? 900 : 4900);
+  const due = Date.now() - refreshed >= (select("[data-pending]") ? 900 : 4900);
   if (!due || document.hidden || root.classList.contains("paused")) return;
   refreshed = Date.now();
   htmx.trigger("#live", "refresh");
@@ -48,29 +48,29 @@ Idiomorph.defaults.callbacks.beforeNodeMorphed = (node) => node.id !== "filters"
 
 document.addEventListener("htmx:beforeSwap", ({ detail }) => {
   const page = new DOMParser().parseFromString(detail.serverResponse, "text/html");
-  detail.shouldSwap &&= page.getElementById("live") !== null; // else it is the host's login form
-  detail.serverResponse = dress(page).documentElement.outerHTML;
+  detail.shouldSwap &&= page.getElementById("live") !== null; // otherwise this is the host application's login form
+  detail.serverResponse = enhance(page).documentElement.outerHTML;
 });
 
 document.addEventListener("htmx:afterRequest", ({ detail: { xhr } }) => {
-  const fine = xhr.status === 200 && xhr.responseText.includes('id="live"');
-  const expired = !fine && [200, 401, 403].includes(xhr.status);
-  one("#expired").hidden = !expired;
-  one("#offline").hidden = fine || expired;
-  root.classList.toggle("stale", !fine);
-  if (findings().replace(/[\d,.]/g, "") !== spoken.replace(/[\d,.]/g, "")) one("#spoken").textContent = spoken = findings();
+  const ok = xhr.status === 200 && xhr.responseText.includes('id="live"');
+  const expired = !ok && [200, 401, 403].includes(xhr.status);
+  select("#expired").hidden = !expired;
+  select("#offline").hidden = ok || expired;
+  root.classList.toggle("stale", !ok);
+  if (findings().replace(/[\d,.]/g, "") !== announced.replace(/[\d,.]/g, "")) select("#announcement").textContent = announced = findings();
 });
 
-// Buttons and keys -------------------------------------------------------------------------------------------------
+// Buttons and keys
 
 async function copy(button) {
   const text = button.previousElementSibling;
-  if (!navigator.clipboard) { // plain HTTP has none
+  if (!navigator.clipboard) { // there is no clipboard API over plain HTTP
     text.hidden = false;
     return getSelection().selectAllChildren(text);
   }
   await navigator.clipboard.writeText(text.textContent);
-  one("#spoken").textContent = button.textContent = button.dataset.copied;
+  select("#announcement").textContent = button.textContent = button.dataset.copied;
 }
 
 document.addEventListener("click", ({ target }) => {
@@ -82,7 +82,7 @@ document.addEventListener("submit", (event) => {
   if (event.target.ariaBusy) event.preventDefault();
   if (event.target.method === "post") event.target.ariaBusy = "true";
 });
-addEventListener("pageshow", () => all("form").forEach((form) => (form.ariaBusy = null)));
+addEventListener("pageshow", () => selectAll("form").forEach((form) => (form.ariaBusy = null)));
 
 function move(event, stops, step, start) {
   const at = stops.findIndex((stop) => stop.contains(document.activeElement));
@@ -95,10 +95,10 @@ function move(event, stops, step, start) {
 document.addEventListener("keydown", (event) => {
   if (event.key === "Escape") event.target.blur();
   if (event.target.matches("input, pre, .scrolls") || event.altKey || event.ctrlKey || event.metaKey) return;
-  const tabs = all("#tabs a");
-  const rows = all(".finding, tbody tr, .rows li, .checks details").filter((row) => row.querySelector("a, summary"));
+  const tabs = selectAll("#tabs a");
+  const rows = selectAll(".finding, tbody tr, .rows li, .checks details").filter((row) => row.querySelector("a, summary"));
   const step = { ArrowDown: 1, ArrowRight: 1, ArrowUp: -1, ArrowLeft: -1 }[event.key];
-  if (event.key === "/") move(event, all("#find"), 1, -1);
+  if (event.key === "/") move(event, selectAll("#find"), 1, -1);
   else if (step && /Up|Down/.test(event.key)) move(event, rows, step, -1);
   else if (step) move(event, tabs, step, tabs.findIndex((tab) => tab.ariaCurrent));
 });

@@ -80,5 +80,5 @@ def runbook(name: str) -> str:
 def _attach_ack(finding: Finding, facts: Facts) -> Finding:
     """Attach the newest acknowledgment. One that predates the finding belongs to an earlier occurrence."""
     max_age = _ACK_SECONDS if finding.since is None else min(_ACK_SECONDS, facts.age(finding.since))
-    acks = (incident for incident in facts.notes if (incident.kind, incident.subject) == ("ack", finding.cause))
+    acks = (incident for incident in facts.incidents if (incident.kind, incident.subject) == ("ack", finding.cause))
     return replace(finding, ack=next((ack for ack in acks if facts.age(ack.reported_at) <= max_age), None))

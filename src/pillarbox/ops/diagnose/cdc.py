@@ -112,7 +112,7 @@ def check_log_incomplete(facts: Facts) -> Iterator[Finding]:
 
 def check_position_recovered(facts: Facts) -> Iterator[Finding]:
     """Report the latest automatic recovery for one day. Publishing has resumed, so this is only a notice."""
-    for incident in facts.notes:
+    for incident in facts.incidents:
         if incident.kind == "log-recovered" and facts.now - incident.reported_at < timedelta(days=1):
             yield Finding(
                 "log-recovered",
@@ -128,7 +128,7 @@ def check_position_recovered(facts: Facts) -> Iterator[Finding]:
 
 def check_debezium_skipped(facts: Facts) -> Iterator[Finding]:
     """Report skipped events until `cdc settle` finds them in Kafka, or the outbox is switched back to relays."""
-    for incident in facts.notes:
+    for incident in facts.incidents:
         if incident.kind == "cdc-skipped" and facts.mode == "cdc":
             yield Finding(
                 "cdc-skipped",

@@ -35,14 +35,14 @@ def diagnose_database_error(error: str) -> Finding:
 
 def check_read_errors(facts: Facts) -> Iterator[Finding]:
     """Report that some facts could not be read, so the other findings may be incomplete."""
-    if not facts.unread:
+    if not facts.read_errors:
         return
-    errors = [*dict.fromkeys(facts.unread.values())]
+    errors = [*dict.fromkeys(facts.read_errors.values())]
     advice, command = gettext("There may be problems that are not shown here."), "pillarbox doctor"
     if any("PB-006" in error or "PB-007" in error for error in errors):
         advice = gettext("There may be problems that are not shown here. The tables are older than this release.")
         command = "pillarbox init"
-    title = gettext("Could not read: {parts}", parts=", ".join(facts.unread))
+    title = gettext("Could not read: {parts}", parts=", ".join(facts.read_errors))
     yield Finding("partial-view", "warning", title, advice, [command], errors[:3])
 
 
@@ -54,7 +54,7 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
             advice = gettext("This user cannot see which session holds the lock. Look it up in an SQL client.")
             evidence = lock.statement
         else:
-            title = gettext("Session {id} ({user}) holds a lock on the outbox", id=lock.session, user=lock.who)
+            title = gettext("Session {id} ({user}) holds a lock on the outbox", id=lock.session, user=lock.user)
             advice = gettext(
                 "Ask the session's owner to commit or roll back."
                 " Or terminate the session in an SQL client, which rolls back its transaction."
@@ -65,7 +65,7 @@ def check_locks(facts: Facts) -> Iterator[Finding]:
             "critical",
             title,
             advice,
-            commands=[lock.end],
+            commands=[lock.kill_statement],
             evidence=[evidence],
             since=facts.now - timedelta(seconds=lock.seconds),
             events=facts.count("READY") or None,

@@ -192,7 +192,7 @@ def check_orphans(facts: Facts) -> Iterator[Finding]:
 
 def check_consumers(facts: Facts) -> Iterator[Finding]:
     """Report the dead letters and the external effects in doubt that are recorded in the inboxes."""
-    for group in facts.set_aside[:MAX_FINDINGS_PER_CAUSE]:
+    for group in facts.consumer_dead_letters[:MAX_FINDINGS_PER_CAUSE]:
         selection = join(["--consumer", group.consumer, "--source", group.source])
         yield Finding(
             "consumer-dead-letters",
@@ -216,7 +216,7 @@ def check_consumers(facts: Facts) -> Iterator[Finding]:
             events=group.events,
             subject=group.consumer,
         )
-    for consumer, count, since in facts.in_doubt[:MAX_FINDINGS_PER_CAUSE]:
+    for consumer, count, since in facts.effects_in_doubt[:MAX_FINDINGS_PER_CAUSE]:
         yield Finding(
             "effects-in-doubt",
             "warning",

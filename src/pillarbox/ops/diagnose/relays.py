@@ -90,14 +90,14 @@ def check_broker_changed(facts: Facts) -> Iterator[Finding]:
 
 def check_missing_relays(facts: Facts) -> Iterator[Finding]:
     """Report that no relay is registered, that relays are unresponsive, or that partitions have no owner."""
-    if facts.unread.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
+    if facts.read_errors.keys() & {"relays", "partitions"} or facts.locks or facts.mode == "cdc":
         return
     active = facts.active_relays()
     unresponsive = [relay for relay in active if is_unresponsive(relay, facts)]
     late = [partition for partition in facts.partitions if facts.age(partition.oldest) > UNRESPONSIVE_SECONDS]
     since = min((partition.oldest for partition in late if partition.oldest), default=None)
     evidence = [
-        f"relay {relay.relay_id} has been unresponsive for {facts.age(relay.heard_at):.0f} s (killed, frozen, or"
+        f"relay {relay.relay_id} has been unresponsive for {facts.age(relay.last_active_at):.0f} s (killed, frozen, or"
         f" disconnected from the database); its lease on partitions {format_ranges(relay.partitions)} expires in"
         f" {-facts.age(relay.alive_until):.0f} s"
         for relay in unresponsive[:3]
@@ -152,7 +152,7 @@ def check_crash_loop(facts: Facts) -> Iterator[Finding]:
     unresponsive = (relay.relay_id for relay in facts.relays if is_unresponsive(relay, facts))
     crashed_owners = set() if facts.locks else {"", *unresponsive}
     partitions = [
-        partition._replace(crashes=partition.crashes + (partition.under_way and partition.owner in crashed_owners))
+        partition._replace(crashes=partition.crashes + (partition.in_flight and partition.owner in crashed_owners))
         for partition in facts.partitions
     ]
     looping = [
@@ -185,12 +185,12 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
     if facts.age(since) <= LATE_SECONDS:
         return
     relays = facts.active_relays()
-    recent_stats = [stats for stats in facts.minutes if facts.age(stats.at) <= 120]
+    recent_stats = [stats for stats in facts.stats if facts.age(stats.at) <= 120]
     window = max(1.0, facts.age(recent_stats[0].at)) if recent_stats else 1.0
     publish_rate = sum(stats.sent for stats in recent_stats) / window
     # If an outage falls within the window, the rate does not reflect the relays' throughput.
     ran_throughout = max((facts.age(relay.state_since) for relay in relays), default=1.0) >= window
-    if facts.written > publish_rate > 0 and ran_throughout:
+    if facts.write_rate > publish_rate > 0 and ran_throughout:
         advice = gettext("Add relays, unless the database or the broker is at its limit.")
         if facts.log is not None:
             advice = gettext(
@@ -203,7 +203,7 @@ def check_backlog(facts: Facts) -> Iterator[Finding]:
         title, advice = gettext("The relays are behind"), gettext("Check that the backlog is shrinking.")
         finding = Finding("backlog", "notice", title, advice, ["pillarbox status --watch 2"])
     evidence = [
-        f"about {facts.written:,.0f} events per second are added, and {publish_rate:,.0f} published by"
+        f"about {facts.write_rate:,.0f} events per second are added, and {publish_rate:,.0f} published by"
         f" {counted(len(relays), 'relay')}"
     ]
     yield _with_backlog_size(replace(finding, evidence=evidence, since=since), facts)
@@ -215,7 +215,7 @@ def is_unresponsive(relay: RelayFacts, facts: Facts) -> bool:
         partition.owner == relay.relay_id and facts.age(partition.oldest) > UNRESPONSIVE_SECONDS
         for partition in facts.partitions
     )
-    return has_late_events and relay.state == "working" and facts.age(relay.heard_at) > UNRESPONSIVE_SECONDS
+    return has_late_events and relay.state == "working" and facts.age(relay.last_active_at) > UNRESPONSIVE_SECONDS
 
 
 def format_ranges(numbers: Iterable[int]) -> str:

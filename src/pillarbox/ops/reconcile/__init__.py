@@ -1,6 +1,188 @@
-"""All events of a time, compared by event id: :mod:`.collect` reads the places into a ledger, :mod:`.judge` decides."""
+"""Compare the outbox, the business tables, the broker and the inboxes by event ID for a period of time.
 
-from pillarbox.ops.reconcile.collect import Scope
-from pillarbox.ops.reconcile.run import Report, reconcile
+`collect` reads every system into a scratch file, and `classify` checks the observations of each event.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final
+
+from pillarbox.db import clock
+from pillarbox.db.inspection import check_schema
+from pillarbox.errors import ConfigError, InvalidFileError
+from pillarbox.ops.find import resolve_time
+from pillarbox.ops.reconcile.classify import BenignReason, Expectations, Results, classify_event, classify_unknown_event
+from pillarbox.ops.reconcile.collect import Collector, Scope
+from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
+from pillarbox.ops.reconcile.scratch import Observation, ScratchStore, open_scratch_store
+from pillarbox.ops.sql import events
+from pillarbox.ops.systems import Gap, Systems, record_failure
 
 __all__ = ["Report", "Scope", "reconcile"]
+
+_LOOKUP_BATCH_SIZE: Final = 500
+_GHOST_LOOKUP: Final = "the search for ghosts"
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The result of a reconciliation. `since` and `until` are by the clock of the outbox's database.
+
+    Attributes:
+        read: The number of rows read from each system.
+        found: The number of discrepancies of each kind.
+        benign: The number of events that are missing from a system for each legitimate reason.
+        examples: The first few discrepancies of each kind. The output file contains all of them.
+        gaps: The systems that could not be checked.
+    """
+
+    since: datetime
+    until: datetime
+    read: Mapping[str, int]
+    found: Mapping[DiscrepancyKind, int]
+    benign: Mapping[BenignReason, int]
+    examples: tuple[Discrepancy, ...]
+    gaps: tuple[Gap, ...]
+
+    @property
+    def complete(self) -> bool:
+        """True if every system that was queried has responded."""
+        return not any(gap.failed for gap in self.gaps)
+
+    @property
+    def balanced(self) -> bool:
+        """True if the run is complete and found nothing wrong. At-least-once delivery allows duplicates."""
+        return self.complete and self.found.keys() <= {DiscrepancyKind.DUPLICATE}
+
+
+def reconcile(
+    systems: Systems,
+    scope: Scope,
+    out: Path | None = None,
+    *,
+    resume: bool = False,
+    examples: int = 3,
+    on_progress: Callable[[int], None] = lambda rows: None,
+) -> Report:
+    """Check the events of the first outbox against all other systems, without changing any of them.
+
+    The other outboxes are queried only to make sure that an unknown event is a ghost message.
+
+    Args:
+        out: The file that receives one line for each discrepancy. The scratch file `<out>.work` is kept until every
+            system has responded.
+        resume: Continue from that scratch file.
+        examples: The number of examples of each kind to include in the report.
+        on_progress: Receives the number of rows read so far.
+
+    Raises:
+        DatabaseUnavailableError: The first outbox is unavailable (PB-004).
+        ConfigError: The period starts in the future (PB-001).
+        InvalidFileError: A file cannot be written, or the run cannot be resumed (PB-078).
+    """
+    with _output_paths(out) as (output_path, scratch_path, partial_path):
+        if resume and not scratch_path.exists():
+            raise InvalidFileError(f"There is nothing to resume: {scratch_path} does not exist.", fix="Omit --resume.")
+        systems.outboxes[0].tables.read(check_schema)
+        with open_scratch_store(scratch_path) as store:
+            since, until, row_ids = _determine_period(systems, scope, store, resume=resume)
+            collector, rows_read = Collector(systems, scope, store, since, on_progress), Counter[str]()
+            expected = collector.collect(row_ids, until.timestamp())
+            with partial_path.open("wb") as file:
+                results = _classify_all(store, expected, systems, rows_read, collector.gaps)
+                summary = _write_results(results, file, examples)
+            partial_path.replace(output_path)
+        report = Report(since, until, dict(rows_read), *summary, tuple(collector.gaps))
+        if report.complete:
+            scratch_path.unlink()
+        return report
+
+
+@contextmanager
+def _output_paths(out: Path | None) -> Iterator[tuple[Path, Path, Path]]:
+    if out is not None and out.exists() and not out.is_file():
+        raise InvalidFileError(f"{out} is not a regular file.")
+    try:
+        with TemporaryDirectory(prefix="pillarbox-") if out is None else nullcontext("") as directory:
+            path = out or Path(directory, "reconcile")
+            yield path, Path(f"{path}.work"), Path(f"{path}.part")
+    except OSError as error:
+        name = error.filename or out or "The result"
+        raise InvalidFileError(f"{name} cannot be written: {error.strerror}.") from error
+
+
+def _determine_period(
+    systems: Systems, scope: Scope, store: ScratchStore, *, resume: bool
+) -> tuple[datetime, datetime, range]:
+    """Return the period and its row IDs. They are stored, so that a resumed run uses the same period."""
+    outbox = systems.outboxes[0]
+    options = repr((scope, outbox.name, [inbox.name for inbox in systems.inboxes], systems.consumers))
+    if not resume or store.checkpoint("period") is None:
+        since, until = resolve_time(outbox.tables, scope.since), outbox.tables.read(clock.read)
+        if since > until:
+            raise ConfigError(f"{since} is in the future: the database's time is {until}.", fix="Times are in UTC.")
+        row_ids = outbox.tables.read(partial(events.row_ids_between, since=since))
+        store.clear()
+        store.save("period", [options, since.timestamp(), until.timestamp(), row_ids.start, row_ids.stop])
+    stored_options, start_time, end_time, start_id, stop_id = store.checkpoint("period")
+    if stored_options != options:
+        raise InvalidFileError("The interrupted run had other options.", fix="Use the same options, or omit --resume.")
+    return datetime.fromtimestamp(start_time, UTC), datetime.fromtimestamp(end_time, UTC), range(start_id, stop_id)
+
+
+def _classify_all(
+    store: ScratchStore, expected: Expectations, systems: Systems, rows_read: Counter[str], gaps: list[Gap]
+) -> Results:
+    unknown: dict[str, Sequence[Observation]] = {}
+    for observations in store.by_event():
+        outbox_rows_before = rows_read["outbox"]
+        for observation in observations:
+            rows_read[observation.system] += 1
+        if rows_read["outbox"] > outbox_rows_before:
+            yield from classify_event(observations, expected)
+            continue
+        unknown[observations[0].event_id] = observations
+        if len(unknown) == _LOOKUP_BATCH_SIZE:
+            yield from _classify_unknown(unknown, expected, systems, gaps)
+            unknown = {}
+    yield from _classify_unknown(unknown, expected, systems, gaps)
+
+
+def _classify_unknown(
+    unknown: dict[str, Sequence[Observation]], expected: Expectations, systems: Systems, gaps: list[Gap]
+) -> Results:
+    """Look up event IDs that were not read from the outbox, and classify those that no outbox has.
+
+    Most of them exist, but lie outside the period or were committed late.
+    """
+    if not unknown or any(gap.system == _GHOST_LOOKUP for gap in gaps):
+        return
+    with record_failure(_GHOST_LOOKUP, gaps):
+        for outbox in systems.outboxes:
+            for event in outbox.tables.read(partial(events.get_by_event_ids, event_ids=[*unknown])) if unknown else ():
+                unknown.pop(event.event_id, None)
+        for observations in unknown.values():
+            yield from classify_unknown_event(observations, expected)
+
+
+def _write_results(
+    results: Results, file: BinaryIO, max_examples: int
+) -> tuple[dict[DiscrepancyKind, int], dict[BenignReason, int], tuple[Discrepancy, ...]]:
+    counts, benign, examples = Counter[DiscrepancyKind](), Counter[BenignReason](), list[Discrepancy]()
+    for result in results:
+        if isinstance(result, BenignReason):
+            benign[result] += 1
+            continue
+        file.write(result.to_json_line())
+        counts[result.kind] += 1
+        if counts[result.kind] <= max_examples:
+            examples.append(result)
+    return {kind: counts[kind] for kind in DiscrepancyKind if kind in counts}, dict(benign), tuple(examples)

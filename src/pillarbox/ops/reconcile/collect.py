@@ -1,8 +1,13 @@
-"""Reading each place into the ledger, the outbox first. Each goes on from the position that the ledger has for it."""
+"""Read the outbox, the business table, the broker and the inboxes into the scratch store, in that order.
+
+Each source continues from its checkpoint, so an interrupted run can be resumed. A system that could not be read
+completely is left out of the expectations, and no event is reported as missing from it.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -13,31 +18,43 @@ from sqlalchemy import Connection
 from pillarbox.brokers.consuming import TopicReader
 from pillarbox.db import clock
 from pillarbox.db.transactions import Transactions
+from pillarbox.errors import SourceMissingError
 from pillarbox.events.destination import Destination
-from pillarbox.ops.find import When
-from pillarbox.ops.places import InboxPlace
-from pillarbox.ops.reconcile.judge import Topic
-from pillarbox.ops.sql import events, marks
-from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
-from pillarbox.ops.sql.ledger import Ledger, Sighting
-from pillarbox.ops.sql.own_query import stream_ids
-from pillarbox.ops.windows import oldest_first
+from pillarbox.ops.find import TimeOrAge
+from pillarbox.ops.reconcile.classify import ConsumerState, Expectations, TopicState
+from pillarbox.ops.reconcile.scratch import Observation, ScratchStore
+from pillarbox.ops.sql import events, inbox
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, oldest_published
+from pillarbox.ops.sql.events import EventFilter, EventRow
+from pillarbox.ops.sql.user_query import stream_event_ids
+from pillarbox.ops.systems import BROKER, NO_INBOX, Gap, InboxAccess, Systems, record_failure, unreadable_broker
 
-SLACK: Final = timedelta(seconds=60)
-"""The other places are read from so much earlier: a business row is older than its event, and clocks drift."""
-_DONE: Final = True
+_TIME_MARGIN: Final = timedelta(seconds=60)
+"""Other systems are read from this much earlier, because a business row predates its event and clocks drift."""
 
-Batches = Iterator[tuple[Sequence[Sighting], object]]
+_SAMPLE_SIZE: Final = 500
+"""This many of the newest and of the oldest events show which topics and consumers belong to the outbox. The period
+itself may contain no events, for example after a restore."""
+
+_FINISHED: Final = True  # the checkpoint of a source that was read completely
+
+_Batches = Iterator[tuple[Sequence[Observation], object]]
+"""Batches of observations, each with the checkpoint from which to continue after it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What to compare. ``business`` and each of ``applied`` (by consumer) is SQL whose first column is an event id.
+    """The options of a reconciliation.
 
-    ``topics`` are read beside those that the outbox names. ``grace``: seconds that a consumer may take for an event.
+    Attributes:
+        since: The start of the period to compare.
+        business: A query on the business tables whose first column is an event ID.
+        applied: For each consumer, such a query on the tables that its handler writes.
+        topics: Topics to read in addition to those that the outbox has published to.
+        grace: The number of seconds that a consumer may take to apply an event.
     """
 
-    since: When = timedelta(hours=1)
+    since: TimeOrAge = timedelta(hours=1)
     business: str | None = None
     applied: Mapping[str, str] = field(default_factory=dict)
     topics: tuple[str, ...] = ()
@@ -45,124 +62,277 @@ class Scope:
 
 
 class Collector:
-    """Fills one ledger. ``since`` is by the clock of ``outbox``; ``told`` hears how many rows this run has read."""
+    """Reads all systems once. An error from the first outbox is raised; other errors are added to `gaps`.
 
-    def __init__(self, ledger: Ledger, outbox: Transactions, since: datetime, told: Callable[[int], None]) -> None:
-        self._ledger = ledger
-        self._outbox = outbox
+    Args:
+        since: The start of the period, by the clock of the outbox's database.
+        on_progress: Receives the number of rows that this run has read so far.
+    """
+
+    def __init__(
+        self, systems: Systems, scope: Scope, store: ScratchStore, since: datetime, on_progress: Callable[[int], None]
+    ) -> None:
+        self.gaps: list[Gap] = []
+        self._systems = systems
+        self._outbox = systems.outboxes[0]
+        self._scope = scope
+        self._store = store
         self._since = since
-        self._told = told
-        self._rows = 0
+        self._on_progress = on_progress
+        self._rows_read = 0
 
-    def outbox(self, ids: range, topic_of: Callable[[Destination], str]) -> None:
-        """Each delivery of the events with these row ids."""
+    def collect(self, row_ids: range, started_at: float) -> Expectations:
+        """Store the events with these row IDs and the contents of the other systems. `started_at` is a Unix time."""
+        broker = self._outbox.broker
+        sample = self._outbox.tables.read(partial(_read_sample, below=row_ids.stop))
+        with broker.open_reader() if broker and broker.open_reader else nullcontext() as reader:
+            self._read_outbox(row_ids, reader.topic_of if reader else lambda destination: destination.name)
+            business_was_read = self._read_business_rows()
+            topics = self._read_topics(reader, {destination for event in sample for destination in event.destinations})
+        is_related = self._read_inboxes([event.event_id for event in sample])
+        consumers = self._infer_subscriptions(sorted(is_related))
+        routes = {match.route for match in self._store.matching_routes("business")} if business_was_read else set()
+        if business_was_read and not routes:
+            self.gaps.append(Gap("business", "the query returns no event from this period"))
+        return Expectations(
+            in_flight_after=started_at - self._scope.grace,
+            pruned_before=self._outbox.tables.read(self._pruned_before),
+            topics=topics,
+            consumers=consumers,
+            business_routes=routes,
+            unrelated_consumers={name for name, state in consumers.items() if not (is_related[name] or state.routes)},
+        )
 
-        def look(connection: Connection, window: range) -> list[Sighting]:
-            rows = events.matching(connection, events.Query(since=self._since), window, len(window), rising=True)
-            return [_of_delivery(one, topic_of(one.destination)) for one in deliveries_of(connection, rows)]
+    # The outbox and the user's queries
 
-        def batches(start: int | None) -> Batches:
-            left = range(start or ids.start, ids.stop)
-            return ((found, reached) for reached, found in oldest_first(self._outbox, left, look))
+    def _read_outbox(self, row_ids: range, topic_of: Callable[[Destination], str]) -> None:
+        def read_window(connection: Connection, window: range) -> list[Observation]:
+            rows = events.search_window(connection, EventFilter(since=self._since), window, len(window), ascending=True)
+            deliveries = deliveries_of(connection, rows)
+            return [_observe_delivery(delivery, topic_of(delivery.destination)) for delivery in deliveries]
 
-        self._read("outbox", batches)
+        def read_batches(first_id: int | None) -> _Batches:
+            remaining = range(first_id or row_ids.start, row_ids.stop)
+            for next_id, observations in events.scan_oldest_first(self._outbox.tables, remaining, read_window):
+                yield observations, next_id
 
-    def query(self, tables: Transactions, sql: str, place: str, name: str, source: str) -> None:
-        """The rows of a user's query. It has no position: one that broke off begins again."""
-        if self._ledger.note(source) is _DONE:
+        self._read_resumable("outbox", read_batches)
+
+    def _pruned_before(self, connection: Connection) -> float:
+        """Return the start of the retention period, or a later time if the table shows that more was pruned."""
+        oldest = oldest_published(connection)
+        pruned_until = oldest[1].timestamp() if oldest and oldest[0] > 1 else 0.0
+        return max(pruned_until, clock.read(connection).timestamp() - self._outbox.keep)
+
+    def _read_business_rows(self) -> bool:
+        if self._scope.business is None:
+            self.gaps.append(Gap("business", "no query was given (--business SQL)"))
+            return False
+        with record_failure("business", self.gaps):
+            self._run_user_query(self._outbox.tables, self._scope.business, "business", "", "business")
+            return True
+        return False
+
+    def _run_user_query(self, tables: Transactions, sql: str, system: str, name: str, source: str) -> None:
+        """Store the rows of a query. It has no position to resume from, so an interrupted query starts again."""
+        if self._store.checkpoint(source) is _FINISHED:
             return
-        since = self._since + self._ahead(tables) - SLACK
+        since = self._start_time_in(tables)
 
-        def take(ids: list[str]) -> None:
-            self._add(source, "begun", [Sighting(one, place, name, words=source) for one in ids])
+        def save(event_ids: list[str]) -> None:
+            self._save(
+                source, "started", [Observation(event_id, system, name, detail=source) for event_id in event_ids]
+            )
 
-        def read(connection: Connection) -> None:
-            if self._ledger.note(source):
-                self._ledger.forget(place, source)
-            stream_ids(connection, sql, since, take)
+        def run(connection: Connection) -> None:
+            if self._store.checkpoint(source):
+                self._store.delete_observations(system, source)
+            stream_event_ids(connection, sql, since, save)
 
-        tables.read(read)
-        self._ledger.add(source, _DONE)
+        tables.read(run)
+        self._store.save(source, _FINISHED)
 
-    def topic(self, browser: TopicReader, topic: str, receipts: Mapping[int, int | None]) -> Topic:
-        """From the time on, or from the lowest receipt if that is earlier: the times of records are a relay's word."""
+    # The broker
 
-        def first_offsets() -> dict[int, range]:
-            kept, found = browser.offsets(topic), browser.offsets(topic, self._since - SLACK)
-            for number, offsets in found.items():
-                if (lowest := receipts.get(number)) is not None:
-                    found[number] = range(max(kept[number].start, min(offsets.start, lowest)), offsets.stop)
-            return found
+    def _read_topics(self, reader: TopicReader | None, sampled: set[Destination]) -> dict[str, TopicState]:
+        if reader is None:
+            self.gaps.append(unreadable_broker(self._outbox.broker))
+            return {}
+        receipt_offsets, topics = self._store.lowest_offsets(), {}
+        required = {*receipt_offsets, *self._scope.topics}
+        names = {*required, *map(reader.topic_of, sampled)}
+        if not names:
+            self.gaps.append(Gap(BROKER, "the outbox has no topics to read (--topic NAME)"))
+        with record_failure(BROKER, self.gaps):
+            for name in sorted(names):
+                try:
+                    topics[name] = self._read_topic(reader, name, receipt_offsets.get(name, {}))
+                except SourceMissingError as error:
+                    self.gaps.append(Gap(f"topic {name}", error.message, failed=name in required))
+        return topics
 
-        def batches(position: list[list[int]] | None) -> Batches:
-            left = first_offsets() if position is None else {n: range(low, high) for n, low, high in position}
-            for batch in browser.read(topic, dict(left)):
-                left |= {one.partition: range(one.offset + 1, left[one.partition].stop) for one in batch}
-                found = [
-                    Sighting(r.event_id, "broker", topic, r.at, r.partition, r.offset) for r in batch if r.event_id
-                ]
-                yield found, [[number, offsets.start, offsets.stop] for number, offsets in left.items()]
+    def _read_topic(self, reader: TopicReader, topic: str, receipt_offsets: Mapping[int, int | None]) -> TopicState:
+        def offsets_to_read() -> dict[int, range]:
+            # Record timestamps come from a relay's clock, so start at the lowest receipt if that is earlier.
+            retained, wanted = reader.offsets(topic), reader.offsets(topic, self._since - _TIME_MARGIN)
+            for partition, offsets in wanted.items():
+                if (lowest := receipt_offsets.get(partition)) is not None:
+                    wanted[partition] = range(max(retained[partition].start, min(offsets.start, lowest)), offsets.stop)
+            return wanted
 
-        self._read(f"topic {topic}", batches)
-        kept = browser.offsets(topic)  # afterwards: retention may have removed something meanwhile
-        return Topic(kept, browser.is_compacted(topic), _expired_before(browser, topic, kept) if receipts else 0.0)
+        def read_batches(checkpoint: list[list[int]] | None) -> _Batches:
+            remaining = offsets_to_read() if checkpoint is None else {row[0]: range(*row[1:]) for row in checkpoint}
+            for batch in reader.read(topic, dict(remaining)):
+                observations = []
+                for record in batch:
+                    remaining[record.partition] = range(record.offset + 1, remaining[record.partition].stop)
+                    if record.event_id:
+                        observations.append(
+                            Observation(record.event_id, "broker", topic, record.at, record.partition, record.offset)
+                        )
+                yield observations, [[number, offsets.start, offsets.stop] for number, offsets in remaining.items()]
 
-    def marks(self, inbox: InboxPlace, consumer: str) -> None:
-        """What the consumer has applied in that time."""
-        young = partial(marks.marks_since, consumer=consumer, since=self._since + self._ahead(inbox.tables) - SLACK)
+        self._read_resumable(f"topic {topic}", read_batches)
+        retained = reader.offsets(topic)  # after reading, because retention may have removed records in the meantime
+        expired_before = _expired_before(reader, topic, retained) if receipt_offsets else 0.0
+        return TopicState(retained, reader.is_compacted(topic), expired_before)
 
-        def batches(after: str | None) -> Batches:
+    # The inboxes
+
+    def _read_inboxes(self, sample_ids: Sequence[str]) -> dict[str, bool]:
+        """Return the consumers that were read completely, and whether each is known to consume from this outbox."""
+        is_related, databases, has_inbox = dict[str, bool](), dict[str, InboxAccess](), list[bool]()
+        for database in self._systems.inboxes:
+            with record_failure(f"inbox {database.name}", self.gaps):
+                consumers = self._read_inbox(database, sample_ids)
+                has_inbox.append(consumers is not None)
+                for name, related in (consumers or {}).items():
+                    is_related[name], databases[name] = related or is_related.get(name, False), database
+        # A missing inbox record proves something only if every database has responded.
+        if len(has_inbox) == len(self._systems.inboxes):
+            if any(has_inbox):
+                is_related |= dict.fromkeys(self._systems.consumers, True)
+            if not is_related:
+                self.gaps.append(NO_INBOX)
+        for name, sql in self._scope.applied.items():
+            # Run the query in the database that has the consumer's inbox records, or else in the last database.
+            tables = (databases.get(name) or (self._systems.inboxes or [self._outbox])[-1]).tables
+            with record_failure(f"the query of {name}", self.gaps):
+                self._run_user_query(tables, sql, "applied", name, f"applied {name}")
+        return is_related
+
+    def _read_inbox(self, database: InboxAccess, sample_ids: Sequence[str]) -> dict[str, bool] | None:
+        consumers = database.tables.read(partial(inbox.list_consumers, optional=database.optional))
+        if consumers is None:
+            return None
+        is_related = {}
+        for name in filter(self._systems.includes_consumer, consumers):
+            self._read_inbox_records(database, name)
+            applied_sample = partial(inbox.has_applied_any, consumer=name, event_ids=sample_ids)
+            is_related[name] = name in self._systems.consumers or not sample_ids or database.tables.read(applied_sample)
+        for state in (inbox.DEAD_LETTER_STATE, *inbox.IN_DOUBT_STATES):
+            self._read_effects(database, state)
+        return is_related
+
+    def _read_inbox_records(self, database: InboxAccess, consumer: str) -> None:
+        scan = partial(inbox.scan_records, consumer=consumer, since=self._start_time_in(database.tables))
+
+        def read_batches(after: str | None) -> _Batches:
             after = after or ""
             while after is not None:
-                rows, after = inbox.tables.read(partial(young, after=after))
-                yield [Sighting(one, "inbox", consumer, at.timestamp()) for one, at in rows], after or _DONE
+                records, after = database.tables.read(partial(scan, after=after))
+                observations = [Observation(event_id, "inbox", consumer, at.timestamp()) for event_id, at in records]
+                yield observations, after or _FINISHED
 
-        self._read(f"marks of {consumer} in {inbox.name}", batches)
+        self._read_resumable(f"records of {consumer} in {database.name}", read_batches)
 
-    def effects(self, inbox: InboxPlace, state: str, wanted: Callable[[str], bool], grace: float) -> None:
-        """Effects in this state; one that has ``started`` less than ``grace`` seconds ago is simply running."""
-        running_from = inbox.tables.read(clock.read) - timedelta(seconds=grace)
+    def _read_effects(self, database: InboxAccess, state: str) -> None:
+        """Store the effects in this state. Effects that started within the grace period are still running."""
+        running_after = database.tables.read(clock.read) - timedelta(seconds=self._scope.grace)
+        read_page = partial(inbox.read_effects_page, state=state)
 
-        def batches(position: tuple[float, str] | None) -> Batches:
-            at, after = position or ((self._since + self._ahead(inbox.tables) - SLACK).timestamp(), "")
-            page = partial(marks.effects_in, state=state)
-            while rows := inbox.tables.read(partial(page, since=datetime.fromtimestamp(at, UTC), after=after)):
-                at, after = rows[-1].started_at.timestamp(), rows[-1].effect_id
-                ended = (one for one in rows if state != "started" or one.started_at <= running_from)
-                yield [_of_effect(one) for one in ended if wanted(one.consumer)], (at, after)
+        def read_batches(checkpoint: tuple[float, str] | None) -> _Batches:
+            since, after = checkpoint or (self._start_time_in(database.tables).timestamp(), "")
+            while page := database.tables.read(
+                partial(read_page, since=datetime.fromtimestamp(since, UTC), after=after)
+            ):
+                since, after = page[-1].started_at.timestamp(), page[-1].effect_id
+                stopped = (effect for effect in page if state != "started" or effect.started_at <= running_after)
+                wanted = (effect for effect in stopped if self._systems.includes_consumer(effect.consumer))
+                yield [*map(_observe_effect, wanted)], (since, after)
 
-        self._read(f"{state} effects in {inbox.name}", batches)
+        self._read_resumable(f"{state} effects in {database.name}", read_batches)
 
-    def _ahead(self, tables: Transactions) -> timedelta:
-        """How far another database's clock is ahead of the outbox's."""
-        return tables.read(clock.read) - self._outbox.read(clock.read)
+    def _infer_subscriptions(self, names: Sequence[str]) -> dict[str, ConsumerState]:
+        """Work out which events each consumer should apply.
 
-    def _read(self, source: str, batches: Callable[[Any], Batches]) -> None:
-        position = self._ledger.note(source)
-        if position is not _DONE:
-            for sightings, reached in batches(position):
-                self._add(source, reached, sightings)
-            self._ledger.add(source, _DONE)
+        A consumer is expected to apply every route of which it has applied at least one event. If the user named one
+        of its topics and it has applied nothing from that topic, it is expected to apply the whole topic.
+        """
+        all_matches, consumers = self._store.matching_routes("inbox") if names else [], {}
+        for name in names:
+            matches = sorted((row for row in all_matches if row.name == name), key=lambda row: row.last_sent_at or 0.0)
+            routes = {(match.topic, match.route) for match in matches}
+            whole_topics = set(self._systems.consumers.get(name, ())) - {match.topic for match in matches}
+            watermarks = {(match.topic, match.partition): match.last_sent_at or 0.0 for match in matches}
+            consumers[name] = ConsumerState(routes, whole_topics, watermarks)
+            if not routes and whole_topics.isdisjoint(self._store.lowest_offsets()):
+                reason = f"it has applied none of these events; if it should have, pass --consumer {name}=DESTINATION"
+                self.gaps.append(Gap(f"consumer {name}", reason))
+        return consumers
 
-    def _add(self, source: str, position: object, sightings: Sequence[Sighting]) -> None:
-        self._ledger.add(source, position, sightings)
-        self._rows += len(sightings)
-        self._told(self._rows)
+    # Checkpoints
+
+    def _start_time_in(self, tables: Transactions) -> datetime:
+        """Return the time from which to read another database, by that database's clock."""
+        clock_offset = tables.read(clock.read) - self._outbox.tables.read(clock.read)
+        return self._since + clock_offset - _TIME_MARGIN
+
+    def _read_resumable(self, source: str, read_batches: Callable[[Any], _Batches]) -> None:
+        checkpoint = self._store.checkpoint(source)
+        if checkpoint is not _FINISHED:
+            for observations, next_checkpoint in read_batches(checkpoint):
+                self._save(source, next_checkpoint, observations)
+            self._store.save(source, _FINISHED)
+
+    def _save(self, source: str, checkpoint: object, observations: Sequence[Observation]) -> None:
+        self._store.save(source, checkpoint, observations)
+        self._rows_read += len(observations)
+        self._on_progress(self._rows_read)
 
 
-def _expired_before(browser: TopicReader, topic: str, kept: Mapping[int, range]) -> float:
-    """For receipts without a position: up to when retention may have removed records."""
-    cut = {number: offsets[:1] for number, offsets in kept.items() if offsets.start > 1}  # NATS counts from 1
-    oldest = {one.partition: one.at for batch in browser.read(topic, cut) for one in batch}
-    return max((oldest.get(number) or float("inf") for number in cut), default=0.0)
+def _read_sample(connection: Connection, below: int) -> list[EventRow]:
+    search = partial(events.search_window, connection, EventFilter(), range(below), _SAMPLE_SIZE)
+    return [*search(), *search(ascending=True)]
 
 
-def _of_delivery(one: DeliveryState, topic: str) -> Sighting:
-    route = " ".join(filter(None, (one.event.event_type, one.destination.routing_key)))
-    where = (topic, (one.at or one.event.recorded_at).timestamp(), one.partition or 0, one.offset)
-    return Sighting(one.event.event_id, "outbox", *where, one.state, one.destination_no, route, one.error or "")
+def _expired_before(reader: TopicReader, topic: str, retained: Mapping[int, range]) -> float:
+    """Return the Unix time up to which retention may have removed records. Used for receipts without an offset."""
+    # NATS numbers its messages from 1, so only a higher first offset shows that records were removed.
+    truncated = {partition: offsets[:1] for partition, offsets in retained.items() if offsets.start > 1}
+    oldest = {record.partition: record.at for batch in reader.read(topic, truncated) for record in batch}
+    return max((oldest.get(partition) or float("inf") for partition in truncated), default=0.0)
 
 
-def _of_effect(one: marks.EffectRow) -> Sighting:
-    words = f"from {one.answer}: {one.error}" if one.state == marks.DEAD else f"{one.step}, effect {one.effect_id}"
-    return Sighting(one.event_id, "effect", one.consumer, one.started_at.timestamp(), state=one.state, words=words)
+def _observe_delivery(delivery: DeliveryState, topic: str) -> Observation:
+    return Observation(
+        delivery.event.event_id,
+        "outbox",
+        topic,
+        (delivery.at or delivery.event.recorded_at).timestamp(),
+        delivery.partition or 0,
+        delivery.offset,
+        delivery.state,
+        delivery.destination_no,
+        route=" ".join(filter(None, (delivery.event.event_type, delivery.destination.routing_key))),
+        detail=delivery.error or "",
+    )
+
+
+def _observe_effect(effect: inbox.EffectRow) -> Observation:
+    if effect.state == inbox.DEAD_LETTER_STATE:
+        detail = f"from {effect.answer}: {effect.error}"
+    else:
+        detail = f"{effect.step}, effect {effect.effect_id}"
+    started_at = effect.started_at.timestamp()
+    return Observation(effect.event_id, "effect", effect.consumer, started_at, state=effect.state, detail=detail)

@@ -1,1 +1,1 @@
-"""What people look at and decide: status, dead letters, replay, held events, effects in doubt."""
+"""The SQL statements behind the operator commands and the dashboard."""

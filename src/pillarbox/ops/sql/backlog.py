@@ -11,7 +11,7 @@ from sqlalchemy import Connection, text
 from pillarbox.db import clock
 from pillarbox.db.ranges import estimate_log_backlog
 from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER, Backlog, DestinationInfo
-from pillarbox.ops.sql.dead import destination_of
+from pillarbox.ops.sql.events import destination_of
 
 WAITING: Final = ("RETRY", "HELD")
 """Parked states that count as late; SCHEDULED waits by intent, DEAD and DISCARDED do not wait."""

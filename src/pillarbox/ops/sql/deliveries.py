@@ -1,7 +1,8 @@
-"""Where each delivery of some events stands, by index look-ups: older servers would work out all of ``outbox_status``.
+"""Determine the state of each delivery of some events.
 
-Ready rows, parked rows and receipts are read in one statement, which is one snapshot: a delivery that moved between
-two statements would be seen in neither, and taken for an orphan.
+These queries use index lookups instead of the `outbox_status` view, which older servers would evaluate in full.
+Ready rows, parked rows and receipts are read in one statement, and therefore from one snapshot. With separate
+statements, a delivery that moved between the tables could be missed and mistaken for an orphan.
 """
 
 from __future__ import annotations
@@ -10,30 +11,32 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, func, literal_column, null, select, type_coerce, union_all
+from sqlalchemy import ColumnElement, Connection, func, literal_column, null, or_, select, type_coerce, union_all
 
-from pillarbox.db import clock
-from pillarbox.db.inspection import has_table
+from pillarbox.db import clock, ranges
+from pillarbox.db.dialects import with_index
 from pillarbox.db.raw_sql import chunked, fetch
-from pillarbox.db.schema import outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
+from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS, range_column
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.ops.sql.events import PARKED, EventRow, first_from
-from pillarbox.ops.sql.indexes import using
+from pillarbox.ops.sql.events import PARKED_STATES, EventRow, first_event_from, get_by_row_ids, in_range
 
-_LISTED: Final = 200  # 16 partitions times so many ids: below the size at which MySQL scans
-_DENSE: Final = 8
+_IDS_PER_STATEMENT: Final = 200  # times 16 partitions, this stays below the size at which MySQL scans the table
+_MAX_SPAN_PER_ID: Final = 8  # IDs that are at least this dense are read as one range instead of a list
 
-_Fields = tuple[Any, ...]
-"""Those of a DeliveryState from ``state`` on."""
-_ORPHAN: Final[_Fields] = ("ORPHAN",)
+_StateFields = tuple[Any, ...]
+"""The fields of a DeliveryState, starting with `state`."""
+_ORPHAN: Final[_StateFields] = ("ORPHAN",)
 
 
 class DeliveryState(NamedTuple):
-    """One event for one destination. ``state`` is named as in the view; PROCESSING counts as PENDING.
+    """The state of one event for one destination.
 
-    ``at``: when it was sent or parked. ``relay``, ``partition`` and ``offset`` are what its receipt says.
+    Attributes:
+        state: As in the `outbox_status` view, except that PROCESSING is reported as PENDING.
+        at: The time at which the delivery was published or parked.
+        relay: The relay that published it. This, `partition` and `offset` come from the receipt.
     """
 
     event: EventRow
@@ -48,88 +51,126 @@ class DeliveryState(NamedTuple):
 
     @property
     def destination(self) -> Destination:
-        """Where it goes."""
         return self.event.destinations[self.destination_no]
 
 
 def deliveries_of(connection: Connection, events: Sequence[EventRow]) -> list[DeliveryState]:
-    """In the order of ``events``. One that was pruned since it was read is left out."""
-    rows = _with_rows(connection, [one.id for one in events])
-    bare = [
-        one.id
-        for one in events
-        if any((one.id, destination_no) not in rows for destination_no in range(len(one.destinations)))
+    """Return the deliveries in the order of `events`. Events that have been pruned in the meantime are omitted."""
+    by_delivery = _states_from_rows(connection, [event.id for event in events])
+    incomplete_ids = [
+        event.id
+        for event in events
+        if any((event.id, destination_no) not in by_delivery for destination_no in range(len(event.destinations)))
     ]
-    others = _without_rows(connection, bare) if bare else {}
-    # Once more: a range may have become receipts between the two.
-    rows |= _with_rows(connection, [number for number, fields in others.items() if fields == _ORPHAN])
-    others |= {number: _ORPHAN for number, _ in rows if number in others}  # the log speaks for whole events only
+    by_event = _states_without_rows(connection, incomplete_ids)
+    # Check the orphans again: a range may have been expanded into receipts between the two statements.
+    by_delivery |= _states_from_rows(connection, [row_id for row_id, state in by_event.items() if state == _ORPHAN])
+    # A state from the transaction log applies only to whole events. If one delivery has a row, all must have one.
+    by_event |= {row_id: _ORPHAN for row_id, _ in by_delivery if row_id in by_event}
     return [
         DeliveryState(event, destination_no, *fields)
         for event in events
         for destination_no in range(len(event.destinations))
-        if (fields := rows.get((event.id, destination_no)) or others.get(event.id))
+        if (fields := by_delivery.get((event.id, destination_no)) or by_event.get(event.id))
     ]
 
 
-def has_ranges(connection: Connection) -> bool:
-    """False for tables from before the log could be read."""
-    return has_table(connection, outbox_range.name)
+def states_of(connection: Connection, row_ids: Sequence[int]) -> dict[int, list[str]]:
+    """Return the distinct states of each event's deliveries, by row ID."""
+    states: dict[int, set[str]] = {row_id: set() for row_id in row_ids}
+    for delivery in deliveries_of(connection, get_by_row_ids(connection, row_ids)):
+        states[delivery.event.id].add(delivery.state)
+    return {row_id: sorted(names) or ["ORPHAN"] for row_id, names in states.items()}
 
 
-def oldest_sent(connection: Connection) -> tuple[int, datetime] | None:
-    """Row id and time of the oldest event that is sent, or else of the oldest: pruning has come no further."""
-    firsts = [connection.scalar(select(func.min(outbox_receipt.c.id)))]
-    if has_ranges(connection):
-        firsts.append(connection.scalar(select(outbox_range.c.first_id).order_by(outbox_range.c.last_id).limit(1)))
-    return first_from(connection, min(filter(None, firsts), default=0))
-
-
-def _with_rows(connection: Connection, ids: Sequence[int]) -> dict[tuple[int, int], _Fields]:
-    rows: dict[tuple[int, int], _Fields] = {}
-    for number, destination_no, state, at, due_at, *rest in rows_of(connection, ids):
-        if state == "SENT" or (number, destination_no) not in rows:
-            rows[number, destination_no] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
-    return rows
-
-
-def _without_rows(connection: Connection, ids: Sequence[int]) -> dict[int, _Fields]:
-    """Of those that are still there: sent from the log, waiting in it, or orphans; by the view's own words."""
-    said = (
-        (STATUS_WITHOUT_ROWS, range_column("sent_at"), range_column("relay"))
-        if has_ranges(connection)
-        else ("'ORPHAN'", "NULL", "NULL")
+def orphans_in(connection: Connection, window: range) -> list[DeliveryState]:
+    """Return the deliveries in a window of row IDs that are neither queued nor published."""
+    event, receipt = outbox_event.c, outbox_receipt.c
+    # The server filters out the common case: an event with a single destination and a receipt.
+    has_more_destinations = event.more_destinations.is_not(None)
+    query = (
+        select(event.id, has_more_destinations)
+        .outerjoin(outbox_receipt, (receipt.id == event.id) & (receipt.destination_no == 0))
+        .where(in_range(event.id, window), or_(receipt.id.is_(None), has_more_destinations))
     )
-    found: dict[int, _Fields] = {}
-    for part in chunked(ids, 1_000):
-        sql = f"SELECT e.id, {', '.join(said)} FROM outbox_event e WHERE e.id IN ({','.join(map(str, part))})"
-        for number, state, at, relay in fetch(connection, sql):
-            found[number] = (state,) if at is None else (state, clock.aware(at), None, None, relay)
-    return found
+    rows = connection.execute(with_index(query, outbox_event)).all()
+    if rows:
+        published_from_log = ranges.find_covered_ids(connection, window.start, window.stop - 1)
+        rows = [row for row in rows if row[0] not in published_from_log]
+    queued = {row[0] for row in _read_delivery_rows(connection, [row_id for row_id, more in rows if not more])}
+    candidates = get_by_row_ids(connection, [row_id for row_id, more in rows if more or row_id not in queued])
+    return [delivery for delivery in deliveries_of(connection, candidates) if delivery.state == "ORPHAN"]
 
 
-def rows_of(connection: Connection, ids: Sequence[int]) -> Iterator[Sequence[Any]]:
-    """Row id, and the fields of a DeliveryState from ``destination_no`` on, of these events and perhaps some between them."""
-    if not ids:
+def row_ids_due_next(connection: Connection, state: str, limit: int) -> list[int]:
+    """Return the row IDs of the RETRY or SCHEDULED deliveries that are due first."""
+    parked = outbox_parked.c
+    query = with_index(select(parked.id), outbox_parked, "outbox_parked_due").where(parked.state == state)
+    return list(connection.scalars(query.order_by(parked.due_at).limit(limit)))
+
+
+def oldest_published(connection: Connection) -> tuple[int, datetime] | None:
+    """Return the row ID and time of the oldest published event, or of the oldest event if none is published.
+
+    No later event can have been pruned.
+    """
+    first_receipt = connection.scalar(select(func.min(outbox_receipt.c.id)))
+    first_in_range = connection.scalar(select(outbox_range.c.first_id).order_by(outbox_range.c.last_id).limit(1))
+    return first_event_from(connection, min(filter(None, (first_receipt, first_in_range)), default=0))
+
+
+def read_partition_count(connection: Connection) -> int:
+    """Return the number of partitions of the outbox."""
+    return int(connection.execute(select(outbox_meta.c.partitions)).scalar_one())
+
+
+def _states_from_rows(connection: Connection, row_ids: Sequence[int]) -> dict[tuple[int, int], _StateFields]:
+    states: dict[tuple[int, int], _StateFields] = {}
+    for row_id, destination_no, state, at, due_at, *rest in _read_delivery_rows(connection, row_ids):
+        if state == "SENT" or (row_id, destination_no) not in states:
+            states[row_id, destination_no] = (state, at and clock.aware(at), due_at and clock.aware(due_at), *rest)
+    return states
+
+
+def _states_without_rows(connection: Connection, row_ids: Sequence[int]) -> dict[int, _StateFields]:
+    """Classify events that lack a row as published from the log, pending in the log, or orphaned, as the view does."""
+    columns = f"e.id, {STATUS_WITHOUT_ROWS}, {range_column('sent_at')}, {range_column('relay')}"
+    states: dict[int, _StateFields] = {}
+    for chunk in chunked(row_ids, 1_000):
+        sql = f"SELECT {columns} FROM outbox_event e WHERE e.id IN ({','.join(map(str, chunk))})"
+        for row_id, state, sent_at, relay in fetch(connection, sql):
+            states[row_id] = (state,) if sent_at is None else (state, clock.aware(sent_at), None, None, relay)
+    return states
+
+
+def _read_delivery_rows(connection: Connection, row_ids: Sequence[int]) -> Iterator[Sequence[Any]]:
+    """Yield each row's ID, destination number and state fields. Events between the given IDs may be included."""
+    if not row_ids:
         return
-    partitions = max(PARTITIONS, connection.execute(select(outbox_meta.c.partitions)).scalar_one())
-    span = range(min(ids), max(ids) + 1)
-    for part in [span] if len(span) <= _DENSE * len(ids) else chunked(ids, _LISTED):
-        yield from connection.execute(_statement(part, partitions)).all()
+    partitions = max(PARTITIONS, read_partition_count(connection))
+    span = range(min(row_ids), max(row_ids) + 1)
+    for chunk in [span] if len(span) <= _MAX_SPAN_PER_ID * len(row_ids) else chunked(row_ids, _IDS_PER_STATEMENT):
+        yield from connection.execute(_select_delivery_rows(chunk, partitions)).all()
 
 
-def _statement(ids: Sequence[int], partitions: int) -> Any:
-    def among(column: ColumnElement[int]) -> ColumnElement[bool]:
-        return column.between(ids[0], ids[-1]) if isinstance(ids, range) else column.in_(ids)
+def _select_delivery_rows(row_ids: Sequence[int], partitions: int) -> Any:
+    def matches(column: ColumnElement[int]) -> ColumnElement[bool]:
+        return in_range(column, row_ids) if isinstance(row_ids, range) else column.in_(row_ids)
 
-    p, s, r = outbox_parked.c, outbox_receipt.c, outbox_ready.c
-    receipt = (s.relay, s.broker_partition, s.broker_offset)
-    no_receipt = (type_coerce(null(), one.type).label(one.name) for one in receipt)
-    parked = select(p.id, p.destination_no, p.state, p.error_at, p.due_at, p.error, *no_receipt)
-    sent = select(s.id, s.destination_no, literal_column("'SENT'"), s.sent_at, null(), null(), *receipt)
-    ready = select(r.id, r.destination_no, literal_column("'PENDING'"), *[null()] * 6)
+    parked, receipt, ready = outbox_parked.c, outbox_receipt.c, outbox_ready.c
+    receipt_columns = (receipt.relay, receipt.broker_partition, receipt.broker_offset)
+    no_receipt = (type_coerce(null(), column.type).label(column.name) for column in receipt_columns)
+    parked_rows = select(
+        parked.id, parked.destination_no, parked.state, parked.error_at, parked.due_at, parked.error, *no_receipt
+    ).where(parked.state.in_(PARKED_STATES), matches(parked.id))
+    receipt_rows = select(
+        receipt.id, receipt.destination_no, literal_column("'SENT'"), receipt.sent_at, null(), null(), *receipt_columns
+    ).where(matches(receipt.id))
+    ready_rows = select(ready.id, ready.destination_no, literal_column("'PENDING'"), *[null()] * 6).where(
+        ready.partition_no.in_(range(partitions)), matches(ready.id)
+    )
     return union_all(
-        using(parked, outbox_parked, "outbox_parked_state").where(p.state.in_(PARKED), among(p.id)),
-        using(sent, outbox_receipt).where(among(s.id)),
-        using(ready, outbox_ready).where(r.partition_no.in_(range(partitions)), among(r.id)),
+        with_index(parked_rows, outbox_parked, "outbox_parked_state"),
+        with_index(receipt_rows, outbox_receipt),
+        with_index(ready_rows, outbox_ready),
     )

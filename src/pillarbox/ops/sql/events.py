@@ -1,37 +1,51 @@
-"""Events without their payloads: by event id, by row ids, by what they are about. No index but the two that they have.
+"""Look up and search events, and read the history of a single event.
 
-A search looks at one window of row ids, so that its cost does not grow with the table.
+`outbox_event` is indexed only by row ID and by event ID. A search therefore scans one window of row IDs at a time, so
+that the cost of a statement does not grow with the table.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
-from sqlalchemy import Connection, Select, Table, func, or_, select, union_all
+from sqlalchemy import ColumnElement, Connection, Select, Table, func, or_, select, union_all
 
 from pillarbox.db import clock
+from pillarbox.db.dialects import with_index
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked
-from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
+from pillarbox.db.schema import outbox_archive, outbox_attempt, outbox_event, outbox_parked, outbox_replay
+from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
-from pillarbox.ops.sql.dead import destination_of
-from pillarbox.ops.sql.indexes import using, within
 
-PARKED: Final = ("RETRY", "SCHEDULED", "HELD", "DEAD", "DISCARDED")
-"""All states of parked rows: named, they let the index (state, id) find an id."""
+T = TypeVar("T")
 
-_DISORDER: Final = timedelta(seconds=5)
-"""Row ids and times rise together only nearly."""
+PARKED_STATES: Final = ("RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
+"""All states of parked rows. Listing them in a query lets the server use the index (state, id) to find an ID."""
 
-_e: Final = outbox_event.c
+FIRST_WINDOW_SIZE: Final = 5_000
+_MIN_WINDOW_SIZE: Final = 1_000
+_MAX_WINDOW_SIZE: Final = 50_000
+_SECONDS_PER_WINDOW: Final = 0.05
+_TIME_MARGIN: Final = timedelta(seconds=5)  # row IDs are only approximately in time order
+_MAX_HISTORY_ROWS: Final = 100
+
+_event: Final = outbox_event.c
+_SELECT_EVENTS: Final = select(
+    *(_event.id, _event.event_id, _event.event_type, _event.aggregate_type, _event.aggregate_id, _event.event_key),
+    *(_event.destination, _event.routing_key, _event.more_destinations, _event.recorded_at),
+)
 
 
 class EventRow(NamedTuple):
-    """An event in the outbox. ``id`` is its row id; a delivery's ``destination_no`` is an index of ``destinations``."""
+    """An event without its payload. `id` is the row ID. A delivery's `destination_no` indexes `destinations`."""
 
     id: int
     event_id: str
@@ -44,10 +58,15 @@ class EventRow(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Query:
-    """Which events; all that is given must fit. Times have a zone, and are compared with the database's clock at the
-    insert. ``error`` is a part of an error that the event has, or had; ``anything`` its key, its type or its
-    aggregate's id."""
+class EventFilter:
+    """Search criteria. An event must match every criterion that is set.
+
+    Attributes:
+        error: A substring of a current or earlier error of the event.
+        since: The earliest time at which the event was added (timezone-aware, by the database's clock).
+        until: The latest such time.
+        search_term: A value that equals the event's key, type or aggregate ID.
+    """
 
     event_id: str | None = None
     aggregate_type: str | None = None
@@ -57,108 +76,251 @@ class Query:
     error: str | None = None
     since: datetime | None = None
     until: datetime | None = None
-    anything: str | None = field(default=None, kw_only=True)
+    search_term: str | None = field(default=None, kw_only=True)
 
 
-def named(connection: Connection, event_ids: Sequence[str]) -> list[EventRow]:
-    """Those of the events that are there. Uses UNIQUE(event_id)."""
-    # MySQL refuses to compare ids with what is not ASCII, PostgreSQL with NUL.
-    possible = [one for one in event_ids if one.isascii() and one.isprintable()]
-    return [row for part in chunked(possible, 500) for row in _rows(connection, _SELECT.where(_e.event_id.in_(part)))]
+def get_by_event_ids(connection: Connection, event_ids: Sequence[str]) -> list[EventRow]:
+    """Return the events with these event IDs. Unknown IDs are ignored."""
+    # MySQL rejects a comparison with non-ASCII text, and PostgreSQL rejects NUL characters.
+    valid_ids = [event_id for event_id in event_ids if event_id.isascii() and event_id.isprintable()]
+    queries = (_SELECT_EVENTS.where(_event.event_id.in_(chunk)) for chunk in chunked(valid_ids, 500))
+    return [event for query in queries for event in _fetch_events(connection, query)]
 
 
-def numbered(connection: Connection, ids: Sequence[int]) -> list[EventRow]:
-    """The same by row ids."""
-    return [row for part in chunked(ids, 500) for row in _rows(connection, _SELECT.where(_e.id.in_(part)))]
+def get_by_row_ids(connection: Connection, row_ids: Sequence[int]) -> list[EventRow]:
+    """Return the events with these row IDs. Unknown IDs are ignored."""
+    queries = (_SELECT_EVENTS.where(_event.id.in_(chunk)) for chunk in chunked(row_ids, 500))
+    return [event for query in queries for event in _fetch_events(connection, query)]
 
 
-def matching(
-    connection: Connection, query: Query, window: range, limit: int, *, rising: bool = False
+def search_window(
+    connection: Connection, criteria: EventFilter, window: range, limit: int, *, ascending: bool = False
 ) -> list[EventRow]:
-    """At most ``limit`` events of a window, the newest first unless ``rising``. One range of the primary key."""
-    equal = (
-        (_e.aggregate_type, query.aggregate_type),
-        (_e.aggregate_id, query.aggregate_id),
-        (_e.event_key, query.key),
-        (_e.event_type, query.event_type),
+    """Return up to `limit` matching events from a window of row IDs, newest first unless `ascending` is set."""
+    exact_matches = (
+        (_event.aggregate_type, criteria.aggregate_type),
+        (_event.aggregate_id, criteria.aggregate_id),
+        (_event.event_key, criteria.key),
+        (_event.event_type, criteria.event_type),
     )
-    found: Select[Any] = _SELECT.where(*(column == value for column, value in equal if value is not None))
-    if query.anything is not None:
-        found = found.where(or_(*(one == query.anything for one in (_e.event_key, _e.aggregate_id, _e.event_type))))
-    if query.since is not None:
-        found = found.where(_e.recorded_at >= query.since.astimezone(UTC))
-    if query.until is not None:
-        found = found.where(_e.recorded_at <= query.until.astimezone(UTC))
-    found = using(found, outbox_event).order_by(_e.id if rising else _e.id.desc()).limit(limit)
-    if query.error is None:
-        return _rows(connection, found.where(within(_e.id, window)))
-    # No join: to save itself a sort, PostgreSQL would walk down all events.
-    failed = sorted(_failed_with(connection, query.error, window), reverse=not rising)
-    rows = (row for part in chunked(failed, 500) for row in _rows(connection, found.where(_e.id.in_(part))))
-    return [*islice(rows, limit)]
+    query: Select[Any] = _SELECT_EVENTS.where(*(col == value for col, value in exact_matches if value is not None))
+    if criteria.search_term is not None:
+        columns = (_event.event_key, _event.aggregate_id, _event.event_type)
+        query = query.where(or_(*(column == criteria.search_term for column in columns)))
+    if criteria.since is not None:
+        query = query.where(_event.recorded_at >= criteria.since.astimezone(UTC))
+    if criteria.until is not None:
+        query = query.where(_event.recorded_at <= criteria.until.astimezone(UTC))
+    query = with_index(query, outbox_event).order_by(_event.id if ascending else _event.id.desc()).limit(limit)
+    if criteria.error is None:
+        return _fetch_events(connection, query.where(in_range(_event.id, window)))
+    # This is not a join, because PostgreSQL would then scan all events to avoid a sort.
+    failed_ids = sorted(_row_ids_with_error(connection, criteria.error, window), reverse=not ascending)
+    queries = (query.where(_event.id.in_(chunk)) for chunk in chunked(failed_ids, 500))
+    return [*islice((event for chunk_query in queries for event in _fetch_events(connection, chunk_query)), limit)]
 
 
-def newest_below(connection: Connection, number: int) -> int:
-    """The highest row id below this one; 0 where there is none."""
-    return connection.scalar(select(func.max(_e.id)).where(_e.id < number)) or 0
+def _row_ids_with_error(connection: Connection, substring: str, window: range) -> set[int]:
+    def search(table: Table, index: str) -> Select[Any]:
+        conditions = in_range(table.c.id, window), table.c.error.contains(substring, autoescape=True)
+        return with_index(select(table.c.id).where(*conditions), table, index)
+
+    query = union_all(
+        search(outbox_parked, "outbox_parked_state").where(outbox_parked.c.state.in_(PARKED_STATES)),
+        search(outbox_attempt, "PRIMARY"),
+        search(outbox_replay, "outbox_replay_event"),
+    )
+    return set(connection.scalars(query))
 
 
-def first_from(connection: Connection, number: int) -> tuple[int, datetime] | None:
-    """Row id and time of the first event from this row id on."""
-    row = connection.execute(select(_e.id, _e.recorded_at).where(_e.id >= number).order_by(_e.id).limit(1)).first()
-    return None if row is None else (row[0], clock.aware(row[1]))
+def _fetch_events(connection: Connection, query: Select[Any]) -> list[EventRow]:
+    return [
+        EventRow._make((*columns, _parse_destinations(first, routing_key, more), clock.aware(recorded_at)))
+        for *columns, first, routing_key, more, recorded_at in connection.execute(query).all()
+    ]
 
 
-def ids_between(connection: Connection, since: datetime | None, until: datetime | None = None) -> range:
-    """The row ids of what was recorded in this time, and of some seconds around it."""
-    ids = range(connection.scalar(select(func.min(_e.id))) or 1, (connection.scalar(select(func.max(_e.id))) or 0) + 1)
+def _parse_destinations(first: str, routing_key: str | None, more: str | None) -> tuple[Destination, ...]:
+    destinations = [Destination(first, routing_key)]
+    while more and any(destination := destination_of(len(destinations), first, routing_key, more)):
+        destinations.append(destination)
+    return tuple(destinations)
+
+
+def destination_of(destination_no: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
+    """Return one destination from an event's destination columns. Its name is empty if it does not exist."""
+    if destination_no == 0:
+        return Destination(first or "", routing_key)
+    try:
+        return Destination(*json.loads(more or "[]")[destination_no - 1])
+    except (ValueError, IndexError, TypeError):
+        return Destination("")
+
+
+def in_range(column: ColumnElement[int], window: range) -> ColumnElement[bool]:
+    """Return the condition that matches a window of row IDs."""
+    return column.between(window.start, window.stop - 1)
+
+
+def in_list(column: ColumnElement[int], row_ids: Collection[int]) -> ColumnElement[bool]:
+    """Return the condition that matches these row IDs.
+
+    Without the redundant BETWEEN, PostgreSQL may scan a whole index if the column is not the index's first column.
+    """
+    return column.in_(sorted(row_ids)) & column.between(min(row_ids, default=0), max(row_ids, default=0))
+
+
+# Scanning the table in windows
+
+
+def first_event_from(connection: Connection, row_id: int) -> tuple[int, datetime] | None:
+    """Return the row ID and time of the first event at or after `row_id`."""
+    query = select(_event.id, _event.recorded_at).where(_event.id >= row_id).order_by(_event.id).limit(1)
+    row = connection.execute(query).first()
+    return None if row is None else (row.id, clock.aware(row.recorded_at))
+
+
+def row_ids_between(connection: Connection, since: datetime | None, until: datetime | None = None) -> range:
+    """Return the row IDs of the events added in this period, with a margin of a few seconds on each side."""
+    first = connection.scalar(select(func.min(_event.id))) or 1
+    row_ids = range(first, (connection.scalar(select(func.max(_event.id))) or 0) + 1)
     return range(
-        ids.start if since is None else _first_after(connection, since - _DISORDER, ids),
-        ids.stop if until is None else _first_after(connection, until + _DISORDER, ids),
+        row_ids.start if since is None else _bisect_by_time(connection, since - _TIME_MARGIN, row_ids),
+        row_ids.stop if until is None else _bisect_by_time(connection, until + _TIME_MARGIN, row_ids),
     )
 
 
-def _first_after(connection: Connection, moment: datetime, ids: range) -> int:
-    """By bisection: 24 look-ups for ten million events."""
-    low, high = ids.start, ids.stop
+def _bisect_by_time(connection: Connection, timestamp: datetime, row_ids: range) -> int:
+    """Return the first row ID at or after `timestamp`. Ten million events take 24 lookups."""
+    low, high = row_ids.start, row_ids.stop
     while low < high:
         middle = (low + high) // 2
-        found = first_from(connection, middle)
-        if found is not None and found[1] < moment:
-            low = found[0] + 1
+        event = first_event_from(connection, middle)
+        if event is not None and event[1] < timestamp:
+            low = event[0] + 1
         else:
             high = middle
     return low
 
 
-def _failed_with(connection: Connection, words: str, window: range) -> set[int]:
-    def of(table: Table, index: str) -> Select[Any]:
-        found = select(table.c.id).where(within(table.c.id, window), table.c.error.contains(words, autoescape=True))
-        return using(found, table, index)
+def scan_newest_first(
+    tables: Transactions, row_ids: range, read_window: Callable[[Connection, range], T]
+) -> Iterator[tuple[int, T]]:
+    """Call `read_window` on descending windows of `row_ids`, each in its own transaction. Gaps in the IDs are skipped.
 
-    everywhere = union_all(
-        of(outbox_parked, "outbox_parked_state").where(outbox_parked.c.state.in_(PARKED)),
-        *([of(outbox_attempt, "PRIMARY")] if has_table(connection, outbox_attempt.name) else []),
-        of(outbox_replay, "outbox_replay_event"),
+    Yields:
+        The lowest row ID of each window, and the result of `read_window`.
+    """
+
+    def read_next(connection: Connection, position: int, size: int) -> tuple[int, T]:
+        stop = (connection.scalar(select(func.max(_event.id)).where(_event.id < position)) or 0) + 1
+        window = range(max(row_ids.start, stop - size), stop)
+        return window.start, read_window(connection, window)
+
+    return _scan(tables, read_next, row_ids.stop, row_ids.start) if row_ids else iter(())
+
+
+def scan_oldest_first(
+    tables: Transactions, row_ids: range, read_window: Callable[[Connection, range], T]
+) -> Iterator[tuple[int, T]]:
+    """Call `read_window` on ascending windows of `row_ids`, each in its own transaction. Gaps in the IDs are skipped.
+
+    Yields:
+        The first row ID after each window, and the result of `read_window`.
+    """
+
+    def read_next(connection: Connection, position: int, size: int) -> tuple[int, T]:
+        first = first_event_from(connection, position)
+        start = first[0] if first else row_ids.stop
+        window = range(start, min(row_ids.stop, start + size))
+        return window.stop, read_window(connection, window)
+
+    return _scan(tables, read_next, row_ids.start, row_ids.stop) if row_ids else iter(())
+
+
+def _scan(
+    tables: Transactions, read_next: Callable[..., tuple[int, T]], position: int, end: int
+) -> Iterator[tuple[int, T]]:
+    size = FIRST_WINDOW_SIZE
+    while position != end:
+        started = time.monotonic()
+        position, result = tables.read(partial(read_next, position=position, size=size))
+        size = next_window_size(size, time.monotonic() - started)
+        yield position, result
+
+
+def next_window_size(size: int, seconds: float) -> int:
+    """Adapt the window size to the time that the last window took, so that statements stay short under any load.
+
+    >>> next_window_size(10_000, 0.001), next_window_size(10_000, 0.1), next_window_size(10_000, 60)
+    (20000, 5000, 1000)
+    """
+    ideal_size = int(size * _SECONDS_PER_WINDOW / max(seconds, _SECONDS_PER_WINDOW / 2))
+    return max(_MIN_WINDOW_SIZE, min(_MAX_WINDOW_SIZE, ideal_size))
+
+
+# The content and history of one event
+
+
+class EventContent(NamedTuple):
+    """An event's headers (a JSON object) and the start of its payload. `size` is the full payload size in bytes."""
+
+    content_type: str
+    headers: str | None
+    size: int
+    payload: bytes
+
+
+class FailedAttempt(NamedTuple):
+    """A failed attempt to publish. `outcome` is "rejected", or "unknown" if the broker did not respond."""
+
+    destination_no: int
+    attempted_at: datetime
+    relay: str
+    outcome: str
+    error: str
+
+
+class ReplayRecord(NamedTuple):
+    """The audit record of a replay, discard or requeue. `attempts` and `error` describe the preceding failure."""
+
+    destination_no: int
+    replayed_at: datetime
+    replayed_by: str
+    reason: str
+    attempts: int
+    error: str
+
+
+def read_content(connection: Connection, row_id: int, max_bytes: int = 2_048) -> EventContent | None:
+    """Return the event's headers and the first `max_bytes` of its payload. The server truncates the payload."""
+    payload = _event.payload
+    query = select(_event.content_type, _event.headers, func.length(payload), func.substr(payload, 1, max_bytes))
+    row = connection.execute(query.where(_event.id == row_id)).first()
+    return None if row is None else EventContent(row[0], row[1], row[2], bytes(row[3] or b""))
+
+
+def read_attempts(connection: Connection, row_id: int) -> list[FailedAttempt]:
+    """Return the event's last 100 failed attempts, oldest first."""
+    columns = outbox_attempt.c
+    query = select(*columns[FailedAttempt._fields]).where(columns.id == row_id).order_by(columns.attempted_at.desc())
+    rows = reversed(connection.execute(query.limit(_MAX_HISTORY_ROWS)).all())
+    return [FailedAttempt(*row)._replace(attempted_at=clock.aware(row.attempted_at)) for row in rows]
+
+
+def read_replays(connection: Connection, row_id: int, limit: int | None = _MAX_HISTORY_ROWS) -> list[ReplayRecord]:
+    """Return the event's last `limit` replays, discards and requeues, oldest first."""
+    columns = outbox_replay.c
+    query = select(*columns[ReplayRecord._fields]).where(columns.id == row_id)
+    rows = reversed(
+        connection.execute(query.order_by(columns.replayed_at.desc(), columns.seq.desc()).limit(limit)).all()
     )
-    return set(connection.scalars(everywhere))
+    return [ReplayRecord(*row)._replace(replayed_at=clock.aware(row.replayed_at)) for row in rows]
 
 
-_SELECT: Final = select(
-    *(_e.id, _e.event_id, _e.event_type, _e.aggregate_type, _e.aggregate_id, _e.event_key),
-    *(_e.destination, _e.routing_key, _e.more_destinations, _e.recorded_at),
-)
-
-
-def _rows(connection: Connection, query: Select[Any]) -> list[EventRow]:
-    return [
-        EventRow._make((*front, _destinations(first, routing_key, more), clock.aware(at)))
-        for *front, first, routing_key, more, at in connection.execute(query).all()
-    ]
-
-
-def _destinations(first: str, routing_key: str | None, more: str | None) -> tuple[Destination, ...]:
-    found = [Destination(first, routing_key)]
-    while more and any(following := destination_of(len(found), first, routing_key, more)):
-        found.append(following)
-    return tuple(found)
+def read_archived_at(connection: Connection, event_id: str) -> datetime | None:
+    """Return the time at which the event was archived, or None. The archive table is optional."""
+    if not has_table(connection, outbox_archive.name):
+        return None
+    archived_at = connection.scalar(select(outbox_archive.c.archived_at).where(outbox_archive.c.event_id == event_id))
+    return None if archived_at is None else clock.aware(archived_at)

@@ -1,162 +1,230 @@
-"""Facts for a diagnosis: who works, what is held, what failed and why. Each reads a bounded number of rows."""
+"""Read the facts for `pillarbox status`: relays, partitions, holds, failures and counts by state."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
 from datetime import datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, DateTime, func, select, text
 
-from pillarbox.db import clock
+from pillarbox.db import clock, modes
 from pillarbox.db.clock import aware
-from pillarbox.db.inspection import has_table
-from pillarbox.db.ranges import estimate_log_backlog
-from pillarbox.db.schema import inbox_effect, inbox_event, outbox_event, outbox_meta, outbox_partition, outbox_relay
-from pillarbox.ops.facts import Failures, HoldFacts, InDoubt, PartitionFacts, RelayFacts, SetAside
-from pillarbox.ops.sql.backlog import first_ready, ranges, union
-from pillarbox.ops.sql.dead import destination_of
+from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.naming import naming_of
+from pillarbox.db.ranges import estimate_log_backlog, sent_in_ranges
+from pillarbox.db.schema import outbox_event, outbox_meta, outbox_partition, outbox_relay
+from pillarbox.ops.facts import FailureGroup, HoldFacts, PartitionFacts, RelayFacts
+from pillarbox.ops.sql.backlog import first_ready, oldest_age, ranges, union
+from pillarbox.ops.sql.deliveries import read_partition_count
+from pillarbox.ops.sql.events import destination_of
 
-SAMPLE: Final = 1_000
-"""Rows of one kind that are looked at, the newest; of holds, in each partition."""
+SAMPLE_SIZE: Final = 1_000
+"""The number of rows of each kind that a query examines, which bounds its cost on a large outbox."""
+MAX_SCHEMAS: Final = 20
 
 _NUMBERS: Final = re.compile(r"\d[\d,.]*")
-CALL: Final = timedelta(minutes=5)  # an effect that began longer ago is not at work any more
+
+# A database can have thousands of tenant schemas, so file sizes select the candidates without reading any table:
+# an outbox_relay table with a size of zero holds no relay.
+_CANDIDATE_SCHEMAS: Final = text(
+    "SELECT n.nspname FROM pg_class e JOIN pg_namespace n ON n.oid = e.relnamespace"
+    " JOIN pg_class r ON r.relnamespace = n.oid AND r.relname = :relay"
+    " JOIN pg_class m ON m.relnamespace = n.oid AND m.relname = :meta"
+    " JOIN pg_class p ON p.relnamespace = n.oid AND p.relname = :partition"
+    " WHERE e.relname = :event AND NOT pg_table_is_visible(e.oid) AND has_schema_privilege(n.oid, 'USAGE')"
+    " AND has_table_privilege(e.oid, 'SELECT') AND has_table_privilege(m.oid, 'SELECT')"
+    " AND has_table_privilege(p.oid, 'SELECT')"
+    " AND pg_relation_size(r.oid) = 0 AND (e.relkind = 'p' OR pg_relation_size(e.oid) > 0)"
+    f" ORDER BY n.nspname LIMIT {MAX_SCHEMAS}"
+)
 
 
-def mode(connection: Connection) -> str:
-    """How events leave this outbox."""
+class DeliveryCounts(NamedTuple):
+    """The number of deliveries in each state, and the age in seconds of the oldest one waiting to be published."""
+
+    counts: dict[str, int]
+    oldest_age: float | None
+
+
+def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> DeliveryCounts:
+    """Count deliveries by state. Receipts beyond `max_receipts` are estimated, so history does not add to the cost.
+
+    PENDING, PROCESSING, RETRY, DEAD and SENT are always included; other states only if they are not empty. MISPLACED
+    means that a ready row is in the wrong partition for its key, because its writer used another number of partitions.
+    """
+    partitions = read_partition_count(connection)
+    in_flight = f"r.id <= p.in_flight_max_id AND p.leased_until > {clock.now(connection)}"
+    query = text(
+        "SELECT state, COUNT(*) FROM outbox_parked GROUP BY state UNION ALL SELECT s.state, COUNT(*) FROM"
+        f" (SELECT CASE WHEN r.key_hash % {partitions:d} <> r.partition_no THEN 'MISPLACED'"
+        f" WHEN {in_flight} THEN 'PROCESSING' ELSE 'PENDING' END AS state"
+        " FROM outbox_ready r LEFT JOIN outbox_partition p ON p.partition_no = r.partition_no) s GROUP BY s.state"
+    )
+    counts = dict.fromkeys(("PENDING", "PROCESSING", "RETRY", "DEAD"), 0)
+    for state, count in connection.execute(query):
+        counts[state] = count
+    counts["PENDING"] += estimate_log_backlog(connection).events
+    counts["SENT"] = count_published(connection, max_receipts)
+    return DeliveryCounts(counts, oldest_age(connection, partitions))
+
+
+def count_published(connection: Connection, max_receipts: int) -> int:
+    """Count published deliveries, including those in ranges. Beyond `max_receipts`, use the server's estimate."""
+    query = text(f"SELECT COUNT(*) FROM (SELECT id FROM outbox_receipt LIMIT {max_receipts + 1}) r")
+    receipts = int(connection.execute(query).scalar_one())
+    if receipts > max_receipts:
+        estimate = connection.scalar(text(dialect_of(connection).estimate_row_count("outbox_receipt")))
+        receipts = max(int(estimate or 0), receipts)
+    return receipts + sent_in_ranges(connection)
+
+
+def read_mode(connection: Connection) -> str:
+    """Return how this outbox is published, as one of the values in `pillarbox.db.modes`."""
     return str(connection.scalar(select(outbox_meta.c.mode)))
 
 
-def relays(connection: Connection) -> list[RelayFacts]:
-    """Those that live, and after them those that ended without leaving."""
-    owned: dict[str, dict[int, datetime]] = defaultdict(dict)
+def read_relays(connection: Connection) -> list[RelayFacts]:
+    """Return the active relays, followed by those that stopped without deregistering."""
+    renewals: dict[str, dict[int, datetime]] = defaultdict(dict)
     for row in connection.execute(select(outbox_partition)):
-        owned[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
+        renewals[row.owner][row.partition_no] = aware(row.leased_until) - timedelta(milliseconds=row.lease_ms)
     return [
         RelayFacts(
-            row.relay_id, row.host, row.version, aware(row.started_at), aware(row.alive_until), row.state or "working",
-            aware(row.state_since or row.started_at), row.reason or "", sorted(owned[row.relay_id]),
-            max(owned[row.relay_id].values(), default=None),
+            row.relay_id,
+            row.host,
+            row.version,
+            aware(row.started_at),
+            aware(row.alive_until),
+            state=row.state or "working",
+            state_since=aware(row.state_since or row.started_at),
+            reason=row.reason or "",
+            partitions=sorted(renewals[row.relay_id]),
+            last_active_at=max(renewals[row.relay_id].values(), default=None),
         )
         for row in connection.execute(select(outbox_relay).order_by(outbox_relay.c.alive_until.desc()).limit(200))
-    ]  # fmt: skip
-
-
-def partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
-    """Each with the first row of its range in ``outbox_ready``, or in the log, and since when it has work."""
-    heads = first_ready(connection)
-    if (waits := estimate_log_backlog(connection)).ids:
-        both = f"{heads} UNION ALL SELECT partition_no, id FROM {waits.first(SAMPLE)}"
-        heads = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
-    sql = text(f"SELECT w.partition_no, w.id, e.recorded_at FROM ({heads}) w LEFT JOIN outbox_event e ON e.id = w.id")
-    first = {n: (row, at and aware(at)) for n, row, at in connection.execute(sql.columns(recorded_at=DateTime))}
-    for number, due in _overdue(connection).items():
-        head, recorded = first.get(number, (None, None))
-        first[number] = head, min(due, recorded or due)
-    return [
-        PartitionFacts(
-            row.partition_no, row.owner if aware(row.leased_until) > now else "", aware(row.leased_until), row.crashes,
-            row.recovery_max_id, *first.get(row.partition_no, (None, None)), row.in_flight_max_id > 0,
-        )
-        for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
-    ]  # fmt: skip
-
-
-def _overdue(connection: Connection) -> dict[int, datetime]:
-    """Scheduled events whose time has come. Only a relay makes them ready, so without one they would never be late."""
-    sql = text(
-        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT partition_no, key_hash, destination_hash, due_at FROM outbox_parked"
-        f" WHERE state = 'SCHEDULED' ORDER BY due_at LIMIT {SAMPLE}) p WHERE due_at <= {clock.now(connection)}"
-        " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = p.partition_no"
-        " AND h.key_hash IN (p.key_hash, -1) AND h.destination_hash = p.destination_hash) GROUP BY partition_no"
-    )
-    return {number: aware(due) for number, due in connection.execute(sql.columns(due_at=DateTime))}
-
-
-def holds(connection: Connection) -> list[HoldFacts]:
-    """By mode and destination, the oldest first. Those of whole destinations come first in the key."""
-    some = union(
-        "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
-        f" WHERE partition_no = {n} ORDER BY key_hash LIMIT {SAMPLE // 2}"
-        for n in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
-    )
-    sql = text(
-        "SELECT g.mode, g.destination, g.n, g.since, g.reason, e.event_key FROM (SELECT mode,"
-        " destination, COUNT(*) AS n,"
-        f" MIN(since) AS since, MIN(reason) AS reason, MIN(head_id) AS id FROM ({some}) h GROUP BY mode, destination) g"
-        " LEFT JOIN outbox_event e ON e.id = g.id ORDER BY g.since LIMIT 200"
-    )
-    return [HoldFacts(*row)._replace(since=aware(row.since)) for row in connection.execute(sql.columns(since=DateTime))]
-
-
-def failures(connection: Connection) -> list[Failures]:
-    """Dead letters and retries, the largest group first. Errors that differ in numbers only are one reason."""
-    some = union(
-        f"SELECT state, id, destination_no, key_hash, attempts, SUBSTR(error, 1, 500) AS error, error_at FROM {one.rows}"
-        f" ORDER BY id DESC LIMIT {SAMPLE}"
-        for one in ranges(connection)
-        if one.state in ("DEAD", "RETRY")
-    )
-    sql = text(
-        "SELECT w.*, e.event_id, e.event_type, e.destination, e.more_destinations, e.recorded_at"
-        f" FROM ({some}) w LEFT JOIN outbox_event e ON e.id = w.id"
-    )
-    groups: dict[tuple[str, ...], list[Any]] = defaultdict(list)
-    for row in connection.execute(sql.columns(error_at=DateTime, recorded_at=DateTime)):
-        to = destination_of(row.destination_no, row.destination, None, row.more_destinations).name
-        outage = row.state == "RETRY" and row.error.startswith(("destination-outage", "every event is refused"))
-        if outage or row.attempts or row.state == "DEAD":
-            groups["OUTAGE" if outage else row.state, to, row.event_type or "", _NUMBERS.sub("", row.error)].append(row)
-    found = []
-    for (state, to, event_type, _), rows in groups.items():
-        since = min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows)
-        one, keys = rows[0], len({row.key_hash for row in rows})
-        found.append(Failures(state, to, event_type, one.error, len(rows), keys, aware(since), one.event_id))
-    return sorted(found, key=lambda one: -one.events)
-
-
-def written(connection: Connection, now: datetime) -> float:
-    """Events a second in the last ten seconds, or in as much of them as the newest 10,000 took."""
-    newest = select(outbox_event.c.recorded_at).order_by(outbox_event.c.id.desc()).limit(10 * SAMPLE).subquery()
-    recent = select(func.count(), func.min(newest.c.recorded_at)).where(
-        newest.c.recorded_at > now - timedelta(seconds=10)
-    )
-    count, first = connection.execute(recent).one()
-    return float(count / (10.0 if count < 10 * SAMPLE else max(0.1, (now - aware(first)).total_seconds())))
-
-
-def consumers(connection: Connection, within: float | None) -> tuple[list[SetAside], list[InDoubt]]:
-    """What the consumers of this database gave up (``within`` so many seconds), and their effects in doubt."""
-    if not has_table(connection, inbox_effect.name):
-        return [], []
-    c, now = inbox_effect.c, clock.read(connection)
-    aside: dict[tuple[str, str], list[Any]] = defaultdict(list)
-    for row in set_aside(connection, now, within):
-        aside[row.consumer, row.answer].append(row)
-    doubts: dict[str, list[datetime]] = defaultdict(list)
-    for query in (_newest("unknown"), _newest("started", c.started_at < now - CALL)):
-        for row in connection.execute(query):
-            doubts[row.consumer].append(aware(row.started_at))
-    return (
-        [SetAside(*place, len(rows), aware(rows[0].started_at), rows[-1].error) for place, rows in aside.items()],
-        [InDoubt(name, len(begun), min(begun)) for name, begun in doubts.items()],
-    )
-
-
-def set_aside(connection: Connection, now: datetime, within: float | None) -> list[Any]:
-    """Rows of what was given up and not applied since, the oldest first; ``answer`` is the source."""
-    young = [] if within is None else [inbox_effect.c.started_at > now - timedelta(seconds=within)]
-    dead, mark = _newest("dead", *young).subquery(), inbox_event.c
-    marks = dead.outerjoin(inbox_event, (mark.consumer == dead.c.consumer) & (mark.event_id == dead.c.event_id))
-    return [
-        *connection.execute(select(dead).select_from(marks).where(mark.event_id.is_(None)).order_by(dead.c.started_at))
     ]
 
 
-def _newest(state: str, *conditions: Any) -> Any:
-    c = inbox_effect.c
-    columns = c.consumer, c.event_id, c.answer, c.started_at, func.substr(c.error, 1, 500).label("error")
-    return select(*columns).where(c.state == state, *conditions).order_by(c.started_at.desc()).limit(SAMPLE)
+def read_partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
+    """Return each partition with its first pending event, whether that is a ready row or in the transaction log."""
+    first_ids = first_ready(connection)
+    if (pending_in_log := estimate_log_backlog(connection)).ids:
+        both = f"{first_ids} UNION ALL SELECT partition_no, id FROM {pending_in_log.first(SAMPLE_SIZE)}"
+        first_ids = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
+    query = text(
+        f"SELECT f.partition_no, f.id, e.recorded_at FROM ({first_ids}) f LEFT JOIN outbox_event e ON e.id = f.id"
+    )
+    first_events = {
+        partition_no: (row_id, recorded_at and aware(recorded_at))
+        for partition_no, row_id, recorded_at in connection.execute(query.columns(recorded_at=DateTime))
+    }
+    for partition_no, due_at in _read_overdue(connection).items():
+        row_id, recorded_at = first_events.get(partition_no, (None, None))
+        first_events[partition_no] = row_id, min(due_at, recorded_at or due_at)
+    return [
+        PartitionFacts(
+            row.partition_no,
+            row.owner if aware(row.leased_until) > now else "",
+            aware(row.leased_until),
+            row.crashes,
+            row.recovery_max_id,
+            *first_events.get(row.partition_no, (None, None)),
+            row.in_flight_max_id > 0,
+        )
+        for row in connection.execute(select(outbox_partition).order_by(outbox_partition.c.partition_no))
+    ]
+
+
+def _read_overdue(connection: Connection) -> dict[int, datetime]:
+    """Return the due time of each partition's oldest overdue scheduled event.
+
+    Only a relay makes scheduled events ready. Without this query, they would never appear late when no relay runs.
+    """
+    query = text(
+        "SELECT partition_no, MIN(due_at) AS due_at FROM (SELECT partition_no, key_hash, destination_hash, due_at"
+        f" FROM outbox_parked WHERE state = 'SCHEDULED' ORDER BY due_at LIMIT {SAMPLE_SIZE}) p"
+        f" WHERE due_at <= {clock.now(connection)}"
+        " AND NOT EXISTS (SELECT 1 FROM outbox_hold h WHERE h.partition_no = p.partition_no"
+        " AND h.key_hash IN (p.key_hash, -1) AND h.destination_hash = p.destination_hash) GROUP BY partition_no"
+    )
+    return {number: aware(due_at) for number, due_at in connection.execute(query.columns(due_at=DateTime))}
+
+
+def read_hold_groups(connection: Connection) -> list[HoldFacts]:
+    """Return a sample of the holds, grouped by mode and destination, oldest first."""
+    # Holds on whole destinations have the lowest key hash, so they are always in the sample.
+    sample = union(
+        "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
+        f" WHERE partition_no = {partition_no} ORDER BY key_hash LIMIT {SAMPLE_SIZE // 2}"
+        for partition_no in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
+    )
+    query = text(
+        "SELECT g.mode, g.destination, g.holds, g.since, g.reason, e.event_key"
+        " FROM (SELECT mode, destination, COUNT(*) AS holds, MIN(since) AS since, MIN(reason) AS reason,"
+        f" MIN(head_id) AS id FROM ({sample}) h GROUP BY mode, destination) g"
+        " LEFT JOIN outbox_event e ON e.id = g.id ORDER BY g.since LIMIT 200"
+    )
+    rows = connection.execute(query.columns(since=DateTime))
+    return [HoldFacts(*row)._replace(since=aware(row.since)) for row in rows]
+
+
+def read_failure_groups(connection: Connection) -> list[FailureGroup]:
+    """Group the newest dead letters and retries by error, ignoring numbers. The largest group comes first."""
+    sample = union(
+        "SELECT state, id, destination_no, key_hash, attempts, SUBSTR(error, 1, 500) AS error, error_at"
+        f" FROM {index_range.rows} ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
+        for index_range in ranges(connection)
+        if index_range.state in ("DEAD", "RETRY")
+    )
+    query = text(
+        "SELECT p.*, e.event_id, e.event_type, e.destination, e.more_destinations, e.recorded_at"
+        f" FROM ({sample}) p LEFT JOIN outbox_event e ON e.id = p.id"
+    )
+    rows_by_group: dict[tuple[str, ...], list[Any]] = defaultdict(list)
+    for row in connection.execute(query.columns(error_at=DateTime, recorded_at=DateTime)):
+        destination = destination_of(row.destination_no, row.destination, None, row.more_destinations).name
+        is_outage = row.state == "RETRY" and row.error.startswith(("destination-outage", "every event is refused"))
+        if is_outage or row.attempts or row.state == "DEAD":
+            state = "OUTAGE" if is_outage else row.state
+            rows_by_group[state, destination, row.event_type or "", _NUMBERS.sub("", row.error)].append(row)
+    groups = []
+    for (state, destination, event_type, _), rows in rows_by_group.items():
+        since = aware(min(row.error_at if state == "DEAD" else row.recorded_at or row.error_at for row in rows))
+        first, keys = rows[0], len({row.key_hash for row in rows})
+        groups.append(FailureGroup(state, destination, event_type, first.error, len(rows), keys, since, first.event_id))
+    return sorted(groups, key=lambda group: -group.events)
+
+
+def read_write_rate(connection: Connection, now: datetime) -> float:
+    """Return the events added per second over the last 10 s, or over the newest 10,000 events if that is shorter."""
+    limit = 10 * SAMPLE_SIZE
+    newest = select(outbox_event.c.recorded_at).order_by(outbox_event.c.id.desc()).limit(limit).subquery().c.recorded_at
+    query = select(func.count(), func.min(newest)).where(newest > now - timedelta(seconds=10))
+    count, first = connection.execute(query).one()
+    return float(count / (10.0 if count < limit else max(0.1, (now - aware(first)).total_seconds())))
+
+
+def find_schemas_without_relay(connection: Connection) -> list[str]:
+    """Return other readable PostgreSQL schemas whose outbox has events but has never been read by a relay.
+
+    A writer follows its session's `search_path`, so it can store events in an unmonitored copy of the tables.
+    """
+    if dialect_of(connection) is not POSTGRES:
+        return []
+    naming = naming_of(connection)
+    tables = {table: naming.name(f"outbox_{table}") for table in ("event", "relay", "meta", "partition")}
+    candidates = connection.scalars(_CANDIDATE_SCHEMAS, tables).all()
+    return [schema for schema in candidates if _needs_relay(connection, schema)]
+
+
+def _needs_relay(connection: Connection, schema: str) -> bool:
+    quoted = connection.dialect.identifier_preparer.quote_identifier(schema)
+    # A partition's fencing token is incremented whenever a relay claims it.
+    sql = (
+        f"SELECT EXISTS (SELECT 1 FROM {quoted}.outbox_event)"
+        f" AND NOT EXISTS (SELECT 1 FROM {quoted}.outbox_partition WHERE token > 0)"
+        f" AND NOT EXISTS (SELECT 1 FROM {quoted}.outbox_meta WHERE mode = '{modes.CDC}')"
+    )
+    return bool(connection.exec_driver_sql(sql).scalar())

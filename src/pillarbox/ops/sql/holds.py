@@ -1,7 +1,8 @@
-"""Holds as an operator changes them: look, lock, and tell the owner of the partition to go on.
+"""List, lock and release holds.
 
-Nothing is rewritten per event that waits: the hold's mode becomes ``drain`` and is due now, and the relay that owns the
-partition does the rest. Lock order: holds by primary key, and only then parked rows.
+Releasing a hold does not update the events behind it. It only sets the hold's mode to `drain` and makes it due now; the
+relay that owns the partition does the rest. To avoid deadlocks, lock holds first, in primary key order, and then parked
+rows.
 """
 
 from __future__ import annotations
@@ -9,24 +10,30 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select, text, update
 
 from pillarbox.db import clock
-from pillarbox.db.schema import outbox_event, outbox_hold, outbox_meta, outbox_parked
+from pillarbox.db.dialects import with_index
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import outbox_event, outbox_hold, outbox_parked
 from pillarbox.events.partitions import UNORDERED, hash_of, is_ordered, partition_of
+from pillarbox.ops.sql.deliveries import read_partition_count
 from pillarbox.relay.store import EVERY_KEY, OrderingKey
 
 Heads = Mapping[OrderingKey, int]
-"""Holds, and the row id of the event at the head of each."""
+"""For each hold, the row ID of its head: the failed event that blocks the others."""
 
-_KEY: Final = (outbox_hold.c.partition_no, outbox_hold.c.key_hash, outbox_hold.c.destination_hash)
-_PAGE: Final = 500
+_hold: Final = outbox_hold.c
+_parked: Final = outbox_parked.c
+_PRIMARY_KEY: Final = (_hold.partition_no, _hold.key_hash, _hold.destination_hash)
+_KEYS_PER_STATEMENT: Final = 500
 
 
 class HeldKey(NamedTuple):
-    """A hold as a person sees it. ``key`` is None for a whole destination; ``waiting`` counts the events behind it."""
+    """A hold as shown to operators. `key` is None if a whole destination is held. `waiting` excludes the head."""
 
     partition_no: int
     key: str | None
@@ -39,37 +46,60 @@ class HeldKey(NamedTuple):
     reason: str
 
 
-def held_keys(connection: Connection, destination: str | None, limit: int, key: str | None = None) -> list[HeldKey]:
-    """The holds, the oldest first, perhaps of one destination only, or those that one key waits for."""
-    event = outbox_event.c
-    found = (
-        select(*outbox_hold.c, event.event_id, event.event_key)
-        .select_from(outbox_hold.outerjoin(outbox_event, event.id == outbox_hold.c.head_id))
-        .order_by(outbox_hold.c.since, *_KEY)
+def read_holds(connection: Connection, destination: str | None, limit: int, key: str | None = None) -> list[HeldKey]:
+    """Return the oldest holds, optionally only those of a destination or those that block a key."""
+    query = (
+        select(*_hold, outbox_event.c.event_id, outbox_event.c.event_key)
+        .select_from(outbox_hold.outerjoin(outbox_event, outbox_event.c.id == _hold.head_id))
+        .where(*_filter_conditions(connection, destination, key))
+        .order_by(_hold.since, *_PRIMARY_KEY)
         .limit(limit)
     )
-    if destination is not None:
-        found = found.where(outbox_hold.c.destination == destination)
-    if key is not None:
-        found = found.where(_over_key(connection, key, EVERY_KEY))
-    return [_shown(row, _waiting(connection, row)) for row in connection.execute(found).all()]
+    return [_to_held_key(row, _count_waiting(connection, row)) for row in connection.execute(query).all()]
 
 
-def _waiting(connection: Connection, row: Any) -> int:
-    """One range of the parked rows' primary key: of the key, or of the partition for a whole destination."""
-    parked = outbox_parked.c
-    behind = select(func.count()).where(
-        parked.partition_no == row.partition_no,
-        parked.destination_hash == row.destination_hash,
-        parked.state.in_(("HELD", "RETRY")),
-        parked.id != row.head_id,
+def read_hold_of_key(connection: Connection, key: str, destination: str | None) -> list[HeldKey]:
+    """Return the holds on this very key, without the holds on whole destinations."""
+    return [hold for hold in read_holds(connection, destination, 4, key) if hold.key == key]
+
+
+def count_holds(connection: Connection, destination: str | None, key: str | None = None) -> int:
+    """Count the holds that `read_holds` would return without a limit."""
+    query = select(func.count()).select_from(outbox_hold).where(*_filter_conditions(connection, destination, key))
+    return int(connection.execute(query).scalar_one())
+
+
+def _filter_conditions(connection: Connection, destination: str | None, key: str | None) -> list[ColumnElement[bool]]:
+    conditions = [] if destination is None else [_hold.destination == destination]
+    return conditions if key is None else [*conditions, _matches_key(connection, key, EVERY_KEY)]
+
+
+def _matches_key(connection: Connection, key: str, *other_hashes: int) -> ColumnElement[bool]:
+    partitions = read_partition_count(connection)
+    return or_(
+        *(
+            and_(
+                _hold.partition_no == partition_of(key_hash, partitions), _hold.key_hash.in_((key_hash, *other_hashes))
+            )
+            for key_hash in (hash_of(key), hash_of(key) | UNORDERED)
+        )
     )
-    if row.key_hash != EVERY_KEY:
-        behind = behind.where(parked.key_hash == row.key_hash)
-    return int(connection.execute(behind).scalar_one())
 
 
-def _shown(row: Any, waiting: int) -> HeldKey:
+def _count_waiting(connection: Connection, hold: Any) -> int:
+    # This reads one range of the primary key: that of the key, or that of the partition for a whole destination.
+    query = select(func.count()).where(
+        _parked.partition_no == hold.partition_no,
+        _parked.destination_hash == hold.destination_hash,
+        _parked.state.in_(("HELD", "RETRY")),
+        _parked.id != hold.head_id,
+    )
+    if hold.key_hash != EVERY_KEY:
+        query = query.where(_parked.key_hash == hold.key_hash)
+    return int(connection.execute(query).scalar_one())
+
+
+def _to_held_key(row: Any, waiting: int) -> HeldKey:
     key = row.event_key if is_ordered(row.event_key, row.key_hash) else row.event_id
     return HeldKey(
         row.partition_no,
@@ -84,87 +114,74 @@ def _shown(row: Any, waiting: int) -> HeldKey:
     )
 
 
-def count_held(connection: Connection, destination: str | None, key: str | None = None) -> int:
-    """How many holds there are."""
-    found = select(func.count()).select_from(outbox_hold)
+def find_by_key(connection: Connection, key: str, destination: str | None) -> list[OrderingKey]:
+    """Return the holds on a key, optionally for one destination only. An unordered event's key is its event ID."""
+    query = select(*_PRIMARY_KEY).where(_matches_key(connection, key))
     if destination is not None:
-        found = found.where(outbox_hold.c.destination == destination)
-    if key is not None:
-        found = found.where(_over_key(connection, key, EVERY_KEY))
-    return int(connection.execute(found).scalar_one())
+        query = query.where(_hold.destination_hash == hash_of(destination))
+    return [OrderingKey._make(row) for row in connection.execute(query.order_by(*_PRIMARY_KEY))]
 
 
-def streams_of_key(connection: Connection, key: str, destination: str | None) -> list[OrderingKey]:
-    """The holds of a key (of an event without order, its id), perhaps for one destination only."""
-    found = select(*_KEY).where(_over_key(connection, key))
-    if destination is not None:
-        found = found.where(outbox_hold.c.destination_hash == hash_of(destination))
-    return [OrderingKey._make(row) for row in connection.execute(found.order_by(*_KEY))]
+def find_by_destination(connection: Connection, destination: str) -> list[OrderingKey]:
+    """Return the holds on a destination and on its individual keys."""
+    query = select(*_PRIMARY_KEY).where(_hold.destination_hash == hash_of(destination)).order_by(*_PRIMARY_KEY)
+    return [OrderingKey._make(row) for row in connection.execute(query)]
 
 
-def _over_key(connection: Connection, key: str, *also: int) -> ColumnElement[bool]:
-    partitions = connection.execute(select(outbox_meta.c.partitions).where(outbox_meta.c.singleton == 1)).scalar_one()
-    column, hashes = outbox_hold.c, (hash_of(key), hash_of(key) | UNORDERED)
-    return or_(
-        *(and_(column.partition_no == partition_of(h, partitions), column.key_hash.in_((h, *also))) for h in hashes)
-    )
+def read_held_rows(connection: Connection, keys: Iterable[OrderingKey], limit: int) -> list[tuple[OrderingKey, int]]:
+    """Return the key and row ID of up to `limit` held deliveries of these keys, in order."""
+    wanted, held = set(keys), list[tuple[OrderingKey, int]]()
+    for partition_no, group in groupby(sorted(wanted), attrgetter("partition_no")):
+        query = (
+            with_index(select(_parked.key_hash, _parked.destination_hash, _parked.id), outbox_parked)
+            .where(_parked.partition_no == partition_no, _parked.key_hash.in_([key.key_hash for key in group]))
+            .where(_parked.state == "HELD")
+            .order_by(_parked.key_hash, _parked.id)
+            .limit(limit - len(held))
+        )
+        for key_hash, destination_hash, row_id in connection.execute(query):
+            if (key := OrderingKey(partition_no, key_hash, destination_hash)) in wanted:
+                held.append((key, row_id))
+    return held
 
 
-def streams_of_destination(connection: Connection, destination: str) -> list[OrderingKey]:
-    """The holds of a destination: of its keys, and on all of it."""
-    found = select(*_KEY).where(outbox_hold.c.destination_hash == hash_of(destination)).order_by(*_KEY)
-    return [OrderingKey._make(row) for row in connection.execute(found)]
-
-
-def lock(connection: Connection, ordering_keys: Iterable[OrderingKey]) -> Heads:
-    """Lock what is held of these keys, or of their destinations as a whole."""
+def lock(connection: Connection, keys: Iterable[OrderingKey]) -> Heads:
+    """Lock the holds on these keys and on their whole destinations, and return the holds that exist."""
     heads: dict[OrderingKey, int] = {}
-    wanted = {
-        one for ordering_key in ordering_keys for one in (ordering_key, ordering_key._replace(key_hash=EVERY_KEY))
-    }
-    for partition_no, group in groupby(sorted(wanted), key=lambda ordering_key: ordering_key.partition_no):
-        key_hashes = sorted({ordering_key.key_hash for ordering_key in group})
-        for start in range(0, len(key_hashes), _PAGE):
-            # A range of the primary key (partition_no, key_hash, destination_hash) for each key.
+    wanted = {hold for key in keys for hold in _possible_holds(key)}
+    for partition_no, group in groupby(sorted(wanted), attrgetter("partition_no")):
+        for key_hashes in chunked(sorted({key.key_hash for key in group}), _KEYS_PER_STATEMENT):
+            # This reads one range of the primary key (partition_no, key_hash, destination_hash) for each key.
             rows = connection.execute(
-                select(*_KEY, outbox_hold.c.head_id)
-                .where(
-                    outbox_hold.c.partition_no == partition_no,
-                    outbox_hold.c.key_hash.in_(key_hashes[start : start + _PAGE]),
-                )
-                .order_by(*_KEY)
+                select(*_PRIMARY_KEY, _hold.head_id)
+                .where(_hold.partition_no == partition_no, _hold.key_hash.in_(key_hashes))
+                .order_by(*_PRIMARY_KEY)
                 .with_for_update()
             )
             heads |= {OrderingKey(*row[:3]): row.head_id for row in rows}
-    return {ordering_key: head for ordering_key, head in heads.items() if ordering_key in wanted}
+    return {key: head_id for key, head_id in heads.items() if key in wanted}
 
 
-def drain(connection: Connection, ordering_keys: Iterable[OrderingKey]) -> int:
-    """Let what waits behind these holds go, now; returns how many holds there were. They must be locked."""
-    wanted = sorted(set(ordering_keys), key=_place)
-    for (partition_no, destination_hash), group in groupby(wanted, key=_place):
-        key_hashes = [ordering_key.key_hash for ordering_key in group]
-        for start in range(0, len(key_hashes), _PAGE):
-            # Primary keys (partition_no, key_hash, destination_hash), one for each key.
+def release(connection: Connection, keys: Iterable[OrderingKey]) -> int:
+    """Release these holds, which the caller must have locked, and return their number."""
+    partition_and_destination = attrgetter("partition_no", "destination_hash")
+    unique_keys = sorted(set(keys), key=partition_and_destination)
+    for (partition_no, destination_hash), group in groupby(unique_keys, partition_and_destination):
+        for key_hashes in chunked([key.key_hash for key in group], _KEYS_PER_STATEMENT):
             connection.execute(
                 update(outbox_hold)
-                .where(outbox_hold.c.partition_no == partition_no, outbox_hold.c.destination_hash == destination_hash)
-                .where(outbox_hold.c.key_hash.in_(key_hashes[start : start + _PAGE]))
+                .where(_hold.partition_no == partition_no, _hold.destination_hash == destination_hash)
+                .where(_hold.key_hash.in_(key_hashes))
                 .values(mode="drain", due_at=text(clock.now(connection)))
             )
-    return len(wanted)
+    return len(unique_keys)
 
 
-def _place(ordering_key: OrderingKey) -> tuple[int, int]:
-    return ordering_key.partition_no, ordering_key.destination_hash
+def release_blocked_by(connection: Connection, heads: Heads, deliveries: Iterable[tuple[OrderingKey, int]]) -> int:
+    """Release the locked holds whose head is one of `deliveries`, given as pairs of key and row ID."""
+    blocked = [hold for key, row_id in deliveries for hold in _possible_holds(key) if heads.get(hold) == row_id]
+    return release(connection, blocked)
 
 
-def drain_behind(connection: Connection, heads: Heads, rows: Iterable[tuple[OrderingKey, int]]) -> int:
-    """Let those of the locked holds go on whose head is one of ``rows`` (key and event row id)."""
-    ours = [
-        one
-        for ordering_key, number in rows
-        for one in (ordering_key, ordering_key._replace(key_hash=EVERY_KEY))
-        if heads.get(one) == number
-    ]
-    return drain(connection, ours)
+def _possible_holds(key: OrderingKey) -> tuple[OrderingKey, OrderingKey]:
+    return key, key._replace(key_hash=EVERY_KEY)

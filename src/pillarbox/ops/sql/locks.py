@@ -1,4 +1,7 @@
-"""Who keeps the relays waiting. Asks the server's own views, and touches none of the tables that may be locked."""
+"""Find the database sessions that block the relays.
+
+The queries read only the server's system views, because the outbox tables themselves may be locked.
+"""
 
 from __future__ import annotations
 
@@ -7,106 +10,109 @@ from typing import Any, Final
 
 from sqlalchemy import Connection, exc, text
 
+from pillarbox.db.dialects import MYSQL, POSTGRES, dialect_of
 from pillarbox.logs import get_logger
-from pillarbox.ops.facts import Lock
+from pillarbox.ops.facts import BlockingSession
 
 log = get_logger("pillarbox.db")
 
-LONG: Final = 2
-"""Seconds from which a lock counts."""
+MIN_LOCK_SECONDS: Final = 2
+"""Locks that have been held for a shorter time are not reported."""
 
 _TABLES: Final = ", ".join(
-    f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "key_hash", "relay", "receipt", "meta")
+    f"'outbox_{name}'" for name in ("event", "ready", "parked", "partition", "hold", "relay", "receipt", "meta")
 )
 
-# Who shuts writers out of a table, and whom a session waits for that works on one. Of other users' sessions the server
-# shows statement and times only to members of pg_read_all_stats.
-_POSTGRES: Final = (
-    "WITH ours AS (SELECT l.pid, l.mode, l.granted FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
+# Selects sessions that lock writers out of an outbox table, or that block a session which works on one. PostgreSQL
+# shows the statements and times of other users' sessions only to members of pg_read_all_stats.
+_POSTGRES_BLOCKERS: Final = (
+    "WITH table_locks AS (SELECT l.pid, l.mode, l.granted FROM pg_locks l JOIN pg_class c ON c.oid = l.relation"
     f" WHERE c.relname IN ({_TABLES}) AND pg_table_is_visible(c.oid)"
     " AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()))"
     " SELECT pid, usename || COALESCE(' from ' || host(client_addr), '') || COALESCE(', ' || state, ''),"
-    f" COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - xact_start), {LONG}), LEFT(query, 500) FROM pg_stat_activity"
-    " WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity WHERE pid IN (SELECT pid FROM ours)"
-    " AND (application_name = 'pillarbox' OR strpos(query, 'outbox_') > 0) UNION SELECT pid FROM ours"
+    f" COALESCE(EXTRACT(EPOCH FROM clock_timestamp() - xact_start), {MIN_LOCK_SECONDS}), LEFT(query, 500)"
+    " FROM pg_stat_activity WHERE pid IN (SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_activity"
+    " WHERE pid IN (SELECT pid FROM table_locks)"
+    " AND (application_name = 'pillarbox' OR strpos(query, 'outbox_') > 0) UNION SELECT pid FROM table_locks"
     " WHERE granted AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))"
     " AND cardinality(pg_blocking_pids(pid)) = 0"
 )
 
-_SESSIONS: Final = (
+_MYSQL_SESSIONS: Final = (
     "SELECT id, CONCAT(user, ' from ', host), time, info, state, db = DATABASE() FROM information_schema.processlist"
 )
-_OURS: Final = f"object_schema = DATABASE() AND object_name IN ({_TABLES})"
-_HOLDERS: Final = (
-    # Each gives a session that blocks, and one that waits for its rows. InnoDB counts those ahead in a queue, too.
-    # Tables: MySQL 8, and others where the instrument is on.
+_IS_OUTBOX_TABLE: Final = f"object_schema = DATABASE() AND object_name IN ({_TABLES})"
+# Each query returns pairs of a blocking and a waiting session. InnoDB also reports a session as blocking if it is only
+# ahead in the queue for a lock.
+_MYSQL_LOCK_WAITS: Final = (
+    # Table locks: MySQL 8, and other versions if the metadata lock instrument is enabled.
     "SELECT t.processlist_id, NULL FROM performance_schema.metadata_locks l"
     " JOIN performance_schema.threads t ON t.thread_id = l.owner_thread_id WHERE lock_status = 'GRANTED' AND"
-    f" ((object_type = 'GLOBAL' AND lock_type = 'SHARED') OR {_OURS} AND (lock_type NOT IN"
-    f" ('SHARED_READ', 'SHARED_WRITE', 'SHARED_UPGRADABLE')"
+    f" ((object_type = 'GLOBAL' AND lock_type = 'SHARED') OR {_IS_OUTBOX_TABLE} AND (lock_type NOT IN"
+    " ('SHARED_READ', 'SHARED_WRITE', 'SHARED_UPGRADABLE')"
     " OR object_name IN (SELECT object_name FROM performance_schema.metadata_locks"
-    f" WHERE {_OURS} AND lock_status = 'PENDING' AND lock_type IN ('EXCLUSIVE', 'SHARED_NO_READ_WRITE'))))",
-    # Rows: MySQL 8.
+    f" WHERE {_IS_OUTBOX_TABLE} AND lock_status = 'PENDING' AND lock_type IN ('EXCLUSIVE', 'SHARED_NO_READ_WRITE'))))",
+    # Row locks: MySQL 8.
     "SELECT b.processlist_id, r.processlist_id FROM performance_schema.data_lock_waits w"
     " JOIN performance_schema.threads b ON b.thread_id = w.blocking_thread_id"
     " JOIN performance_schema.threads r ON r.thread_id = w.requesting_thread_id"
     " WHERE r.processlist_db = DATABASE() AND LOCATE('outbox_', r.processlist_info)",
-    # Rows: MySQL 5.7 and MariaDB.
+    # Row locks: MySQL 5.7 and MariaDB.
     "SELECT b.trx_mysql_thread_id, r.trx_mysql_thread_id FROM information_schema.innodb_lock_waits w"
     " JOIN information_schema.innodb_trx r ON r.trx_id = w.requesting_trx_id"
     " JOIN information_schema.innodb_trx b ON b.trx_id = w.blocking_trx_id"
     " JOIN information_schema.innodb_locks l ON l.lock_id = w.requested_lock_id"
     " WHERE LOCATE(CONCAT('`', DATABASE(), '`.'), l.lock_table) = 1 AND LOCATE('outbox_', l.lock_table)",
 )
-_LAST_STATEMENTS: Final = (
+_MYSQL_LAST_STATEMENTS: Final = (
     "SELECT t.processlist_id, LEFT(s.sql_text, 500) FROM performance_schema.events_statements_current s"
     " JOIN performance_schema.threads t ON t.thread_id = s.thread_id"
 )
 
 
-def locks(connection: Connection) -> list[Lock]:
-    """The sessions at the head of the queues, the oldest first; five at most. SQLite does not tell."""
-    if connection.dialect.name == "sqlite":
-        return []
-    found = _of_postgres(connection) if connection.dialect.name == "postgresql" else _of_mysql(connection)
-    return sorted((one for one in found if one.seconds >= LONG or one.session is None), key=lambda one: -one.seconds)[
-        :5
-    ]
+def find_blocking_sessions(connection: Connection) -> list[BlockingSession]:
+    """Return up to five sessions that block others without being blocked, oldest first. SQLite reports none."""
+    find = {POSTGRES: _find_on_postgres, MYSQL: _find_on_mysql}.get(dialect_of(connection))
+    blockers = find(connection) if find else []
+    blockers = [blocker for blocker in blockers if blocker.seconds >= MIN_LOCK_SECONDS or blocker.session is None]
+    return sorted(blockers, key=lambda blocker: -blocker.seconds)[:5]
 
 
-def _of_postgres(connection: Connection) -> list[Lock]:
+def _find_on_postgres(connection: Connection) -> list[BlockingSession]:
     return [
-        Lock(pid, who or "the server", float(seconds), statement or "", f"SELECT pg_terminate_backend({pid:d});")
-        for pid, who, seconds, statement in connection.execute(text(_POSTGRES))
+        BlockingSession(pid, user or "the server", float(seconds), sql or "", f"SELECT pg_terminate_backend({pid:d});")
+        for pid, user, seconds, sql in connection.execute(text(_POSTGRES_BLOCKERS))
     ]
 
 
-def _of_mysql(connection: Connection) -> list[Lock]:
-    sessions = _if_shown(connection, _SESSIONS)
-    waiting = [
-        row
-        for row in sessions
-        if row[5] and "outbox_" in (row[3] or "") and (row[4] or "").endswith(" lock") and row[4].startswith("Waiting")
-    ]
-    pairs = [row for sql in _HOLDERS for row in _if_shown(connection, sql)]
-    holders = {blocks for blocks, _ in pairs} - {waits for _, waits in pairs} - {row[0] for row in waiting}
-    last = dict(_if_shown(connection, _LAST_STATEMENTS)) if holders else {}
-    found = [
-        Lock(number, who, float(seconds or 0), (running or last.get(number) or "")[:500], f"KILL {number:d};")
-        for number, who, seconds, running, _, _ in sessions
-        if number in holders
-    ]
-    return found or [
-        Lock(None, "", float(row[2]), f"{row[4]}: {row[3][:200]}", "SHOW FULL PROCESSLIST;") for row in waiting[:1]
-    ]
+def _find_on_mysql(connection: Connection) -> list[BlockingSession]:
+    sessions = _fetch_if_available(connection, _MYSQL_SESSIONS)
+    table_waiters = {
+        session_id: BlockingSession(None, "", float(seconds), f"{state}: {sql[:200]}", "SHOW FULL PROCESSLIST;")
+        for session_id, _, seconds, sql, state, same_database in sessions
+        if same_database
+        and "outbox_" in (sql or "")
+        and (state or "").startswith("Waiting")
+        and state.endswith(" lock")
+    }
+    waits = [row for query in _MYSQL_LOCK_WAITS for row in _fetch_if_available(connection, query)]
+    blocker_ids = {blocker for blocker, _ in waits} - {waiter for _, waiter in waits} - table_waiters.keys()
+    last_statements = dict(_fetch_if_available(connection, _MYSQL_LAST_STATEMENTS)) if blocker_ids else {}
+    blockers = []
+    for session_id, user, seconds, sql, _, _ in sessions:
+        if session_id in blocker_ids:
+            statement = (sql or last_statements.get(session_id) or "")[:500]
+            blockers.append(BlockingSession(session_id, user, float(seconds or 0), statement, f"KILL {session_id:d};"))
+    # If the server does not reveal the blocking session, describe a waiting one instead.
+    return blockers or [*table_waiters.values()][:1]
 
 
-def _if_shown(connection: Connection, sql: str) -> Sequence[Any]:
-    """Each version has other views, and each takes a right of its own."""
+def _fetch_if_available(connection: Connection, sql: str) -> Sequence[Any]:
+    """Return no rows if the view does not exist in this server version, or the user lacks the privilege to read it."""
     try:
         return connection.execute(text(sql)).all()
     except exc.DBAPIError as error:
         if error.connection_invalidated:
             raise
-        log.debug("a view of locks is not shown: %s", error.orig)
+        log.debug("cannot read a system view of locks: %s", error.orig)
         return []

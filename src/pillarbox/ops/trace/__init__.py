@@ -1,27 +1,34 @@
-"""One event from its commit to each consumer: :mod:`.facts` asks the places, :mod:`.story` says what that means."""
+"""Follow one event from its commit, through the broker, to each consumer."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from pillarbox.ops.find import event_id_of
-from pillarbox.ops.places import Places
-from pillarbox.ops.trace.facts import Facts, gather
-from pillarbox.ops.trace.story import Step, Verdict, build_timeline, build_verdict
+from pillarbox.ops.find import parse_event_id
+from pillarbox.ops.systems import Systems
+from pillarbox.ops.trace.collect import TraceFacts, collect_facts
+from pillarbox.ops.trace.timeline import Step, Verdict, build_timeline, build_verdict
 
-__all__ = ["Facts", "Step", "Trace", "Verdict", "trace"]
+__all__ = ["Step", "Trace", "TraceFacts", "Verdict", "trace"]
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """``facts`` has the event, its content, its neighbours, and the ``gaps``: places that did not answer."""
+    """An event's verdict and timeline, and the facts from which they were derived."""
 
     verdict: Verdict
     timeline: tuple[Step, ...]
-    facts: Facts
+    facts: TraceFacts
+
+    @classmethod
+    def from_facts(cls, facts: TraceFacts) -> Trace:
+        return cls(build_verdict(facts), build_timeline(facts), facts)
 
 
-def trace(places: Places, event_id: str) -> Trace:
-    """Follow one event. Only reads; raises nothing for a server, and InvalidEventIdError (PB-077) for what is no UUID."""
-    facts = gather(places, event_id_of(event_id))
-    return Trace(build_verdict(facts), build_timeline(facts), facts)
+def trace(systems: Systems, event_id: str) -> Trace:
+    """Trace an event without changing anything. Server errors are reported in `facts.gaps` instead of being raised.
+
+    Raises:
+        InvalidEventIdError: The event ID is not a UUID (PB-077).
+    """
+    return Trace.from_facts(collect_facts(systems, parse_event_id(event_id)))

@@ -14,7 +14,6 @@ from pillarbox.db import incidents as notes
 from pillarbox.db.schema import NEVER, outbox_incident, outbox_partition
 from pillarbox.errors import BrokerMismatchError
 from pillarbox.logs import get_logger
-from pillarbox.ops.sql import audit
 from pillarbox.relay.polling.broker_record import BrokerRecord, check_broker
 from pillarbox.relay.polling.connection import Database
 from pillarbox.relay.polling.leases import Registration
@@ -71,7 +70,7 @@ def switch_broker(connection: Connection, broker: BrokerIdentity, *, by: str, re
     old = _lock_record(connection, by)
     _write_record(connection, BrokerRecord(broker), by)
     entry = {"action": "switch-broker", "reason": reason, "count": 1, "detail": f"was {old.broker}" if old else ""}
-    notes.write(connection, audit.ACTION, by=by, subject=str(broker), body=json.dumps(entry))
+    notes.write(connection, notes.ACTION, by=by, subject=str(broker), body=json.dumps(entry))
     return old.broker if old else None
 
 

@@ -21,7 +21,7 @@ from pillarbox.db.schema import SCHEMA_VERSION, outbox_metadata
 from pillarbox.errors import MigrationLockedError, SchemaMismatchError
 from pillarbox.events.event import Event
 from pillarbox.events.partitions import hash_of, partition_of
-from pillarbox.ops.sql.inspect import overview
+from pillarbox.ops.sql.facts import count_deliveries
 from pillarbox.outbox import Outbox
 from pillarbox.relay.loop import RelayLoop
 from pillarbox.relay.polling.store import PollingStore
@@ -340,7 +340,7 @@ def test_where_the_server_cannot_refuse_them_misplaced_rows_are_counted(engine: 
     put(engine, "right")
     run(engine, WRONG.format(partition_no=23, key_hash=23))
     with engine.connect() as connection:
-        counts = overview(connection).counts
+        counts = count_deliveries(connection).counts
     assert (counts["PENDING"], counts["MISPLACED"]) == (1, 1)
 
 

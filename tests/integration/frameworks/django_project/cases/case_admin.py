@@ -54,7 +54,7 @@ class Admin(TransactionTestCase):
         assert column("SELECT status FROM outbox_status") == ["SENT", "SENT"]
         assert column("SELECT replayed_by FROM outbox_replay") == ["ada"]
 
-    @patch("pillarbox.dashboard.readings.PATIENCE", 60)
+    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_payloads_and_headers_are_shown_only_through_the_dashboard(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current(), "default").close)
@@ -81,7 +81,7 @@ class Admin(TransactionTestCase):
         user.user_permissions.add(Permission.objects.get(codename="operate_outbox"))
         assert visible(link) == ["teapot", "north"]
 
-    @patch("pillarbox.dashboard.readings.PATIENCE", 60)
+    @patch("pillarbox.dashboard.cache.WAIT_SECONDS", 60)
     def test_the_page_is_behind_the_admins_login_and_permissions(self):
         self.addCleanup(clear_tables)
         self.addCleanup(get_site(conf.current(), "default").close)

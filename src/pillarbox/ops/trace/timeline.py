@@ -10,11 +10,11 @@ from typing import Final, Literal
 
 from pillarbox.i18n import gettext
 from pillarbox.ops.sql.deliveries import DeliveryState
-from pillarbox.ops.sql.marks import DEAD, IN_DOUBT
-from pillarbox.ops.sql.replay import DISCARDED, REQUEUED
-from pillarbox.ops.trace.facts import AtConsumer, Facts, InOutbox, Presence
+from pillarbox.ops.sql.inbox import DEAD_LETTER_STATE, IN_DOUBT_STATES
+from pillarbox.ops.sql.repair import DISCARDED_PREFIX, REQUEUED_PREFIX
+from pillarbox.ops.trace.collect import ConsumerRecord, OutboxRecord, Presence, TraceFacts
 
-StepOutcome = Literal["good", "bad", "open", "person"]
+StepOutcome = Literal["good", "bad", "open", "operator"]
 """A step succeeded, failed, is unfinished, or was an operator's action."""
 
 _STATE_LABELS: Final = {
@@ -34,16 +34,15 @@ class Step:
 
     Attributes:
         at: The time, by the clock of the system where it happened. None if the step describes the current state.
-        place: The name of the outbox, broker or consumer.
-        what: A description of the step.
-        words: The server's error message or the operator's reason, verbatim.
+        system: The name of the outbox, broker or consumer.
+        detail: The server's error message or the operator's reason, verbatim.
     """
 
     at: datetime | None
-    place: str
-    what: str
-    words: str = ""
-    mood: StepOutcome = "good"
+    system: str
+    description: str
+    detail: str = ""
+    outcome: StepOutcome = "good"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,110 +51,110 @@ class Verdict:
 
     Attributes:
         name: A stable identifier for scripts, such as "applied" or "dead".
-        sentence: The conclusion in words.
+        summary: The conclusion in words.
         command: The command to run next, if any.
-        fine: True if no action is needed.
+        ok: True if no action is needed.
     """
 
     name: str
-    sentence: str
+    summary: str
     command: str | None = None
-    fine: bool = False
+    ok: bool = False
 
 
-def build_verdict(facts: Facts) -> Verdict:
+def build_verdict(facts: TraceFacts) -> Verdict:
     """Return the verdict. Problems take priority, and nothing is concluded from a system that did not respond."""
     if problem := next(_find_problems(facts), None):
         return problem
-    if unavailable := ", ".join(dict.fromkeys(gap.place for gap in facts.gaps if gap.failed)):
+    if unavailable := ", ".join(dict.fromkeys(gap.system for gap in facts.gaps if gap.failed)):
         return Verdict("unknown", gettext("Unknown: no response from {systems}.", systems=unavailable))
     applied = ", ".join(consumer.name for consumer in facts.consumers if consumer.applied_at)
     if facts.outbox is None:
         return _verdict_without_event(facts, applied)
     for delivery in facts.outbox.deliveries:
         if delivery.state == "SCHEDULED":
-            sentence = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
-            return Verdict("scheduled", sentence, fine=True)
-    if late := ", ".join(consumer.name for consumer in facts.consumers if consumer.named and not consumer.applied_at):
-        sentence = gettext("Published, but not yet applied by {consumers}.", consumers=late)
-        return Verdict("not_applied", sentence, _reconcile_command(facts.outbox))
+            summary = gettext("Scheduled for {time:%F %T} UTC.", time=delivery.due_at)
+            return Verdict("scheduled", summary, ok=True)
+    if late := ", ".join(
+        consumer.name for consumer in facts.consumers if consumer.expected and not consumer.applied_at
+    ):
+        summary = gettext("Published, but not yet applied by {consumers}.", consumers=late)
+        return Verdict("not_applied", summary, _reconcile_command(facts.outbox))
     if applied:
-        return Verdict("applied", gettext("Published, and applied by {consumers}.", consumers=applied), fine=True)
-    return Verdict("sent", gettext("The broker confirmed it. No consumer is known to have applied it."), fine=True)
+        return Verdict("applied", gettext("Published, and applied by {consumers}.", consumers=applied), ok=True)
+    return Verdict("sent", gettext("The broker confirmed it. No consumer is known to have applied it."), ok=True)
 
 
-def _verdict_without_event(facts: Facts, applied: str) -> Verdict:
+def _verdict_without_event(facts: TraceFacts, applied: str) -> Verdict:
     if facts.archived_at and applied:
-        sentence = gettext("Pruned and archived; applied by {consumers}.", consumers=applied)
-        return Verdict("archived", sentence, fine=True)
+        summary = gettext("Pruned and archived; applied by {consumers}.", consumers=applied)
+        return Verdict("archived", summary, ok=True)
     if facts.archived_at:
-        return Verdict("archived", gettext("Pruned and archived."), fine=True)
+        return Verdict("archived", gettext("Pruned and archived."), ok=True)
     if applied:
-        sentence = gettext(
+        summary = gettext(
             "Applied by {consumers}, but not in the outbox."
             " It was pruned, belongs to another outbox, or was lost in a restore.",
             consumers=applied,
         )
-        return Verdict("not_in_outbox", sentence, "pillarbox reconcile --since 1h")
+        return Verdict("not_in_outbox", summary, "pillarbox reconcile --since 1h")
     return Verdict("not_found", gettext("Not found. It was never committed, was pruned, or belongs to another outbox."))
 
 
-def _find_problems(facts: Facts) -> Iterator[Verdict]:
+def _find_problems(facts: TraceFacts) -> Iterator[Verdict]:
     deliveries = facts.outbox.deliveries if facts.outbox else ()
     if facts.outbox and facts.outbox.by_debezium and deliveries[0].state == "PENDING":
-        sentence = gettext("Committed. Debezium may have published it already; receipts are written later.")
-        yield Verdict("pending", sentence, "pillarbox cdc settle")
+        summary = gettext("Committed. Debezium may have published it already; receipts are written later.")
+        yield Verdict("pending", summary, "pillarbox cdc settle")
     for state in ("ORPHAN", "DEAD", "HELD", "RETRY", "PENDING", "DISCARDED"):
         yield from (_unpublished_verdict(delivery) for delivery in deliveries if delivery.state == state)
     for delivery, presence in facts.at_broker:
         if presence == "missing" and facts.outbox:
-            sentence = gettext(
+            summary = gettext(
                 "The receipt points to {position}, but the broker does not have the event there.",
                 position=_format_position(delivery),
             )
-            yield Verdict("lost", sentence, _reconcile_command(facts.outbox))
+            yield Verdict("lost", summary, _reconcile_command(facts.outbox))
     for consumer in facts.consumers:
         for effect in consumer.effects:
-            if effect.state in IN_DOUBT:
-                sentence = gettext(
+            if effect.state in IN_DOUBT_STATES:
+                summary = gettext(
                     "{consumer} started {step!r}, and the outcome is unknown.", consumer=consumer.name, step=effect.step
                 )
-                yield Verdict("in_doubt", sentence, f"pillarbox effects show {effect.effect_id}")
-        for source, error in consumer.set_aside.items():
+                yield Verdict("in_doubt", summary, f"pillarbox effects show {effect.effect_id}")
+        for source, error in consumer.dead_letter_errors.items():
             selection = shlex.join([facts.event_id, "--consumer", consumer.name, "--source", source])
-            sentence = gettext("{consumer} dead-lettered it: {error}", consumer=consumer.name, error=error)
-            yield Verdict("set_aside", sentence, f"pillarbox dead-letters replay {selection}")
+            summary = gettext("{consumer} dead-lettered it: {error}", consumer=consumer.name, error=error)
+            yield Verdict("consumer_dead_letter", summary, f"pillarbox dead-letters replay {selection}")
 
 
 def _unpublished_verdict(delivery: DeliveryState) -> Verdict:
     to, event_id, error = delivery.destination.name, delivery.event.event_id, delivery.error
     match delivery.state:
         case "ORPHAN":
-            sentence = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=to)
-            return Verdict("orphan", sentence, f"pillarbox requeue {event_id}")
+            summary = gettext("Not queued for {to} and has no receipt, so no relay will publish it.", to=to)
+            return Verdict("orphan", summary, f"pillarbox requeue {event_id}")
         case "DEAD":
-            sentence = gettext("Dead letter for {to}: {error}", to=to, error=error)
-            return Verdict("dead", sentence, f"pillarbox dead-letters replay {event_id}")
+            summary = gettext("Dead letter for {to}: {error}", to=to, error=error)
+            return Verdict("dead", summary, f"pillarbox dead-letters replay {event_id}")
         case "HELD":
-            sentence = gettext("Held for {to}: {error}", to=to, error=error)
-            return Verdict(
-                "held", sentence, f"pillarbox holds list --key {shlex.quote(delivery.event.key or event_id)}"
-            )
+            summary = gettext("Held for {to}: {error}", to=to, error=error)
+            return Verdict("held", summary, f"pillarbox holds list --key {shlex.quote(delivery.event.key or event_id)}")
         case "RETRY":
-            sentence = gettext("Publishing to {to} will be retried. Last error: {error}", to=to, error=error)
-            return Verdict("retry", sentence, "pillarbox status")
+            summary = gettext("Publishing to {to} will be retried. Last error: {error}", to=to, error=error)
+            return Verdict("retry", summary, "pillarbox status")
         case "DISCARDED":
             return Verdict("discarded", gettext("Discarded by an operator. It will not be published to {to}.", to=to))
         case _:
-            sentence = gettext("Committed, and waiting for a relay to publish it to {to}.", to=to)
-            return Verdict("pending", sentence, "pillarbox status")
+            summary = gettext("Committed, and waiting for a relay to publish it to {to}.", to=to)
+            return Verdict("pending", summary, "pillarbox status")
 
 
-def _reconcile_command(outbox: InOutbox) -> str:
+def _reconcile_command(outbox: OutboxRecord) -> str:
     return f"pillarbox reconcile --since {outbox.event.recorded_at:%Y-%m-%dT%H:%M:%S}Z"
 
 
-def build_timeline(facts: Facts) -> tuple[Step, ...]:
+def build_timeline(facts: TraceFacts) -> tuple[Step, ...]:
     """Return the steps grouped by system, and in time order within each system.
 
     A single time order would mislead: clocks differ, and a receipt is often written after the inbox record.
@@ -167,11 +166,11 @@ def build_timeline(facts: Facts) -> tuple[Step, ...]:
     return (*steps, *(step for consumer in facts.consumers for step in _sort_by_time(_consumer_steps(consumer))))
 
 
-def _outbox_steps(outbox: InOutbox) -> list[Step]:
+def _outbox_steps(outbox: OutboxRecord) -> list[Step]:
     event = outbox.event
     destinations = {number: destination.name for number, destination in enumerate(event.destinations)}
     history = []
-    for attempt in outbox.attempts or ():
+    for attempt in outbox.attempts:
         to = destinations.get(attempt.destination_no)
         if attempt.outcome == "unknown":
             description = gettext("no response from {to} (relay {relay})", to=to, relay=attempt.relay)
@@ -180,14 +179,14 @@ def _outbox_steps(outbox: InOutbox) -> list[Step]:
         history.append(Step(attempt.attempted_at, outbox.name, description, attempt.error, "bad"))
     for action in outbox.replays:
         to, user = destinations.get(action.destination_no), action.replayed_by
-        if action.reason.startswith(DISCARDED):
-            prefix, description = DISCARDED, gettext("discarded for {to} by {user}", to=to, user=user)
-        elif action.reason.startswith(REQUEUED):
-            prefix, description = REQUEUED, gettext("requeued for {to} by {user}", to=to, user=user)
+        if action.reason.startswith(DISCARDED_PREFIX):
+            prefix, description = DISCARDED_PREFIX, gettext("discarded for {to} by {user}", to=to, user=user)
+        elif action.reason.startswith(REQUEUED_PREFIX):
+            prefix, description = REQUEUED_PREFIX, gettext("requeued for {to} by {user}", to=to, user=user)
         else:
             prefix, description = "", gettext("replayed for {to} by {user}", to=to, user=user)
         detail = f"{action.reason.removeprefix(prefix)} (was: {action.error})"
-        history.append(Step(action.replayed_at, outbox.name, description, detail, "person"))
+        history.append(Step(action.replayed_at, outbox.name, description, detail, "operator"))
     added = gettext("{type} added and committed, row {row}", type=event.event_type, row=event.id)
     current = [_delivery_step(delivery, outbox.name) for delivery in outbox.deliveries]
     return [Step(event.recorded_at, outbox.name, added), *_sort_by_time(history), *current]
@@ -211,7 +210,7 @@ def _delivery_step(delivery: DeliveryState, outbox_name: str) -> Step:
 def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
     position = _format_position(delivery)
     if presence == "missing":
-        return Step(None, gettext("broker"), gettext("not found at {position}", position=position), mood="bad")
+        return Step(None, gettext("broker"), gettext("not found at {position}", position=position), outcome="bad")
     if presence == "expired":
         description = gettext("removed by retention or compaction from {position}", position=position)
     else:
@@ -219,10 +218,10 @@ def _broker_step(delivery: DeliveryState, presence: Presence) -> Step:
     return Step(None, gettext("broker"), description)
 
 
-def _consumer_steps(consumer: AtConsumer) -> Iterator[Step]:
+def _consumer_steps(consumer: ConsumerRecord) -> Iterator[Step]:
     for effect in consumer.effects:
         # Consumers also keep their dead letters, crash counts and attempt counts in the table of effects.
-        if effect.state == DEAD:
+        if effect.state == DEAD_LETTER_STATE:
             description = gettext("dead-lettered")
         elif effect.step.startswith(":deaths"):
             description = gettext("started but not finished by {count} of its processes", count=effect.attempts)
@@ -238,12 +237,14 @@ def _consumer_steps(consumer: AtConsumer) -> Iterator[Step]:
         outcome: StepOutcome = "bad" if effect.error else "good" if effect.state == "done" else "open"
         yield Step(effect.started_at, consumer.name, description, effect.error or "", outcome)
     for source, letter in consumer.dead_letters:
-        description = gettext("in its dead letters from {source}, at {position}", source=source, position=letter.place)
+        description = gettext(
+            "in its dead letters from {source}, at {position}", source=source, position=letter.position
+        )
         yield Step(letter.at, consumer.name, description, letter.reason, "bad")
     if consumer.applied_at:
         yield Step(consumer.applied_at, consumer.name, gettext("applied"))
     else:
-        yield Step(None, consumer.name, gettext("no inbox record"), mood="open")
+        yield Step(None, consumer.name, gettext("no inbox record"), outcome="open")
 
 
 def _format_position(delivery: DeliveryState) -> str:

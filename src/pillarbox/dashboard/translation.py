@@ -12,7 +12,7 @@ from babel.messages.mofile import write_mo
 from babel.messages.pofile import read_po
 from markupsafe import Markup, escape
 
-from pillarbox.dashboard.payloads import harmless
+from pillarbox.dashboard.redaction import make_printable
 from pillarbox.i18n import TranslatableText, translate
 
 _ACCEPTED_LANGUAGE: Final = re.compile(r"(?:^|,)\s*(en|zh)\b[\w-]*\s*(?:;\s*q=([01](?:\.[0-9]*)?))?", re.I)
@@ -84,11 +84,11 @@ def _format_html(template: str, arguments: dict[str, object]) -> Markup:
         value = arguments[placeholder[1]]
         if isinstance(value, int):
             return f"{value:,}"
-        return value if isinstance(value, Markup) else Markup("<bdi>{}</bdi>").format(harmless(str(value)))
+        return value if isinstance(value, Markup) else Markup("<bdi>{}</bdi>").format(make_printable(str(value)))
 
     return Markup(_PLACEHOLDER.sub(format_argument, _escape_with_code_spans(template)))
 
 
 def _escape_with_code_spans(text: str) -> str:
     """Escape the text, and wrap `commands` and 'quoted names' in <code> elements."""
-    return _CODE_SPAN.sub(lambda match: f"<code>{match[1] or match[2]}</code>", str(escape(harmless(text))))
+    return _CODE_SPAN.sub(lambda match: f"<code>{match[1] or match[2]}</code>", str(escape(make_printable(text))))

@@ -1,4 +1,4 @@
-"""What does not add up about one event, and the file of such lines that ``reconcile`` writes and the repairs read."""
+"""Discrepancies, and the JSON Lines file in which `reconcile` passes them to the repair commands."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import msgspec
 from pillarbox.errors import InvalidFileError
 
 
-class Kind(StrEnum):
-    """In the order of an event's way. ``docs/repair.md`` says what each means."""
+class DiscrepancyKind(StrEnum):
+    """The kinds of discrepancy, in the order of an event's path. `docs/repair.md` explains each one."""
 
     NO_EVENT = "no_event"
     NO_BUSINESS_ROW = "no_business_row"
@@ -24,7 +24,7 @@ class Kind(StrEnum):
     LOST = "lost"
     GHOST = "ghost"
     DUPLICATE = "duplicate"
-    SET_ASIDE = "set_aside"
+    CONSUMER_DEAD_LETTER = "consumer_dead_letter"
     BEHIND = "behind"
     NOT_APPLIED = "not_applied"
     APPLIED_TWICE = "applied_twice"
@@ -33,38 +33,43 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Discrepancy:
-    """``where`` names topic or consumer. ``destination_no`` and ``sent_at`` say which delivery and which receipt were judged."""
+    """An inconsistency concerning one event.
 
-    kind: Kind
+    Attributes:
+        where: The topic or consumer.
+        destination_no: Identifies the delivery, if the discrepancy concerns one.
+        sent_at: Identifies the receipt that was examined, if any.
+    """
+
+    kind: DiscrepancyKind
     event_id: str
     where: str = ""
     evidence: str = ""
     destination_no: int | None = None
     sent_at: datetime | None = None
 
-    def line(self) -> bytes:
-        """As it stands in the file."""
+    def to_json_line(self) -> bytes:
         return msgspec.json.encode(self) + b"\n"
 
 
 def read_file(path: Path) -> Iterator[Discrepancy]:
-    """Line by line. InvalidFileError (PB-078) names the first line that is none of ours."""
-    decoder, number = msgspec.json.Decoder(Discrepancy), 0
+    """Yield the discrepancies in a file. Raises InvalidFileError (PB-078) at the first invalid line."""
+    decoder, line_number = msgspec.json.Decoder(Discrepancy), 0
     try:
         with path.open("rb") as lines:
             for line in lines:
-                number += 1
+                line_number += 1
                 if line.strip():
                     yield decoder.decode(line)
     except OSError as error:
         raise InvalidFileError(f"{path} cannot be read: {error.strerror}.") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise InvalidFileError(f"Line {number} of {path} is not one that `reconcile` writes: {error}.") from error
+        raise InvalidFileError(f"Line {line_number} of {path} was not written by `reconcile`: {error}.") from error
 
 
-def checked_file(path: Path) -> Iterator[Discrepancy]:
-    """The same after a first reading to its end, so that nothing is done by a file that is damaged further down."""
+def read_validated_file(path: Path) -> Iterator[Discrepancy]:
+    """Validate the whole file before yielding anything, so that a damaged file cannot cause a partial repair."""
     if path.exists() and not path.is_file():
-        raise InvalidFileError(f"{path} is not a regular file, and it has to be read twice.")
+        raise InvalidFileError(f"{path} is not a regular file, so it cannot be read twice.")
     deque(read_file(path), maxlen=0)
     return read_file(path)

@@ -1,0 +1,108 @@
+"""Run queries in background threads and cache their results.
+
+All viewers share one query for each panel, so more viewers add no load, and a slow server does not block a page.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+from pillarbox.errors import PillarboxError
+from pillarbox.logs import get_logger
+
+log = get_logger("pillarbox.dashboard")
+T = TypeVar("T")
+
+CACHE_SECONDS: Final = 4.5
+"""How long a result is reused. This is slightly less than the refresh interval of a page."""
+WAIT_SECONDS: Final = 2.0
+"""How long a page waits for a query before it is rendered without the result."""
+SHORT_WAIT_SECONDS: Final = 0.2
+"""The wait that applies if a stale result can be shown instead, or if the result is optional."""
+_STALE_SECONDS: Final = 10.0  # how long an expired result may be shown while it is refreshed
+_MAX_ENTRIES: Final = 128
+
+
+@dataclass(frozen=True, slots=True)
+class QueryResult(Generic[T]):
+    """A value or an error. It has neither while the query is still running."""
+
+    value: T | None = None
+    error: str = ""
+
+    @property
+    def pending(self) -> bool:
+        return self.value is None and not self.error
+
+
+class CachedQuery(Generic[T]):
+    """One query and its latest result."""
+
+    def __init__(self) -> None:
+        self.idle = threading.Event()
+        self.idle.set()
+        self.fresh_until = self._started_at = self._usable_until = float("-inf")
+        self._result: QueryResult[T] = QueryResult()
+
+    def start(self, read: Callable[[], T], cache_seconds: float) -> None:
+        self.idle.clear()
+        self._started_at = time.monotonic()
+        threading.Thread(target=self._run, args=(read, cache_seconds), name="pillarbox-dashboard", daemon=True).start()
+
+    def result(self, timeout: float | None = None) -> QueryResult[T]:
+        """Wait for the result. The timeout runs from the query's start, so a hung server delays only the first page."""
+        has_usable_result = time.monotonic() < self._usable_until
+        timeout = WAIT_SECONDS if timeout is None else timeout
+        if has_usable_result:
+            timeout = min(timeout, SHORT_WAIT_SECONDS)
+        self.idle.wait(self._started_at + timeout - time.monotonic())
+        return self._result if has_usable_result or time.monotonic() < self._usable_until else QueryResult()
+
+    def _run(self, read: Callable[[], T], cache_seconds: float) -> None:
+        try:
+            self._result = QueryResult(read())
+        except PillarboxError as error:
+            self._result = QueryResult(error=str(error))
+        except Exception as error:
+            log.exception("a dashboard query failed")
+            self._result = QueryResult(error=f"{type(error).__name__}: see the log of this process.")
+        self.fresh_until = time.monotonic() + cache_seconds
+        self._usable_until = self.fresh_until + _STALE_SECONDS
+        self.idle.set()
+
+
+class QueryCache:
+    """An LRU cache of queries. Beyond `max_running`, a query stays pending until it is requested again."""
+
+    def __init__(self, max_running: int) -> None:
+        self._max_running = max_running
+        self._lock = threading.Lock()
+        self._queries: dict[Hashable, CachedQuery[Any]] = {}
+        self._running: list[CachedQuery[Any]] = []
+
+    def get(self, key: Hashable, read: Callable[[], T], cache_seconds: float | None = None) -> CachedQuery[T]:
+        """Return the query for `key`, and start `read` in the background unless the cached result is fresh."""
+        with self._lock:
+            query = self._queries[key] = self._queries.pop(key, CachedQuery())
+            if len(self._queries) > _MAX_ENTRIES:
+                del self._queries[next(iter(self._queries))]
+            self._running = [running for running in self._running if not running.idle.is_set()]
+            needs_refresh = query.idle.is_set() and time.monotonic() > query.fresh_until
+            if needs_refresh and len(self._running) < self._max_running:
+                self._running.append(query)
+                query.start(read, CACHE_SECONDS if cache_seconds is None else cache_seconds)
+            return query
+
+    def clear(self) -> None:
+        with self._lock:
+            self._queries.clear()
+
+    def wait(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the running queries to finish."""
+        deadline = time.monotonic() + timeout
+        for query in self._running:
+            query.idle.wait(deadline - time.monotonic())

@@ -1,0 +1,224 @@
+"""Decide whether the observations of one event are consistent. These functions do no I/O.
+
+The outbox is read before the broker. An event with a receipt was therefore already on the broker when the broker was
+read; if it is missing there, it is lost and not merely in flight. A consumer's watermark is the publish time of the
+latest event that it has applied.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from enum import StrEnum
+from uuid import UUID
+
+from pillarbox.ops.reconcile.discrepancies import Discrepancy, DiscrepancyKind
+from pillarbox.ops.reconcile.scratch import Observation
+from pillarbox.ops.sql.inbox import DEAD_LETTER_STATE
+
+
+class BenignReason(StrEnum):
+    """A legitimate reason for an event to be missing from a system."""
+
+    IN_FLIGHT = "in_flight"
+    DISCARDED = "discarded"
+    OTHER_OUTBOX = "other_outbox"
+    EXPIRED = "expired"
+    MAYBE_PRUNED = "maybe_pruned"
+
+
+@dataclass(frozen=True, slots=True)
+class TopicState:
+    """A topic that was read to its end.
+
+    Attributes:
+        retained: The offsets that each partition still had after it was read.
+        compacted: True if the broker compacts the topic.
+        expired_before: The Unix time before which retention may have removed records.
+    """
+
+    retained: Mapping[int, range]
+    compacted: bool = False
+    expired_before: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerState:
+    """A consumer whose inbox was read to its end.
+
+    Attributes:
+        routes: The pairs of topic and route whose events it is expected to apply.
+        topics: Topics whose events it is expected to apply regardless of their route.
+        watermarks: Its watermark for each topic and partition, as a Unix time.
+    """
+
+    routes: Set[tuple[str, str]] = frozenset()
+    topics: Set[str] = frozenset()
+    watermarks: Mapping[tuple[str, int], float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Expectations:
+    """The systems that were read completely, and which events each of them should have.
+
+    Attributes:
+        in_flight_after: Consumers may still be processing events that were published after this Unix time.
+        pruned_before: Events from before this Unix time may have been pruned from the outbox.
+        business_routes: The routes that the business query covers.
+        unrelated_consumers: Consumers that read only from other outboxes.
+    """
+
+    in_flight_after: float
+    pruned_before: float = 0.0
+    topics: Mapping[str, TopicState] = field(default_factory=dict)
+    consumers: Mapping[str, ConsumerState] = field(default_factory=dict)
+    business_routes: Set[str] = frozenset()
+    unrelated_consumers: Set[str] = frozenset()
+
+
+Results = Iterator[Discrepancy | BenignReason]
+
+
+def classify_event(observations: Sequence[Observation], expected: Expectations) -> Results:
+    """Check an event that is in the outbox. A missing event is reported only for the first system that lacks it."""
+    deliveries = _in_system(observations, "outbox")
+    if deliveries[0].route in expected.business_routes and not _in_system(observations, "business"):
+        yield Discrepancy(DiscrepancyKind.NO_BUSINESS_ROW, deliveries[0].event_id, "business", deliveries[0].route)
+    reached_broker = []
+    for delivery in deliveries:
+        if delivery.state == "SENT":
+            result = _check_broker(delivery, observations, expected.topics.get(delivery.name))
+        else:
+            result = _classify_unpublished(delivery)
+        if result is not None:
+            yield result
+        if result is None or result is BenignReason.EXPIRED:
+            reached_broker.append(delivery)
+    yield from _check_consumers(reached_broker, observations, expected)
+    if len({(observation.system, observation.name) for observation in observations}) < len(observations):
+        yield from _find_duplicates(observations)
+
+
+def classify_unknown_event(observations: Sequence[Observation], expected: Expectations) -> Results:
+    """Check an event ID that is in no outbox, even though the outboxes were queried again after all other systems."""
+    event_id, added_by = observations[0].event_id, _latest_creation_time(observations)
+    if _parse_uuid(event_id) is None and not _in_system(observations, "business"):
+        return  # an inbox record with a custom key, or a message from another producer: outboxes use only UUIDs
+    if all(seen.system in ("inbox", "effect") and seen.name in expected.unrelated_consumers for seen in observations):
+        yield BenignReason.OTHER_OUTBOX
+    elif added_by is not None and added_by < expected.pruned_before:
+        yield BenignReason.MAYBE_PRUNED
+    elif downstream := [observation for observation in observations if observation.system != "business"]:
+        where = ", ".join(dict.fromkeys(observation.name for observation in downstream))
+        yield Discrepancy(DiscrepancyKind.GHOST, event_id, where, "; ".join(map(_describe, observations[:10])))
+    else:
+        yield Discrepancy(DiscrepancyKind.NO_EVENT, event_id, "business", f"rows: {len(observations)}")
+
+
+def _in_system(observations: Sequence[Observation], system: str) -> list[Observation]:
+    return [observation for observation in observations if observation.system == system]
+
+
+def _classify_unpublished(delivery: Observation) -> Discrepancy | BenignReason:
+    if delivery.state in ("ORPHAN", "DEAD"):
+        kind = DiscrepancyKind(delivery.state.lower())
+        return Discrepancy(kind, delivery.event_id, delivery.name, delivery.detail, delivery.destination_no)
+    return BenignReason.DISCARDED if delivery.state == "DISCARDED" else BenignReason.IN_FLIGHT
+
+
+def _check_broker(
+    receipt: Observation, observations: Sequence[Observation], topic: TopicState | None
+) -> Discrepancy | BenignReason | None:
+    if topic is None or any(record.name == receipt.name for record in _in_system(observations, "broker")):
+        return None
+    if receipt.offset is None:
+        if topic.compacted or (_latest_creation_time([receipt]) or 0.0) < topic.expired_before:
+            return BenignReason.EXPIRED
+        return _receipt_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, "it has a receipt")
+    retained = topic.retained.get(receipt.partition, range(0))
+    if receipt.offset < retained.start or (topic.compacted and receipt.offset in retained):
+        return BenignReason.EXPIRED
+    evidence = (
+        f"the receipt points to {receipt.partition}/{receipt.offset};"
+        f" the watermarks are {retained.start} and {retained.stop}"
+    )
+    return _receipt_discrepancy(DiscrepancyKind.LOST, receipt, receipt.name, evidence)
+
+
+def _check_consumers(
+    receipts: Sequence[Observation], observations: Sequence[Observation], expected: Expectations
+) -> Results:
+    applied_by = {record.name for record in _in_system(observations, "inbox")}
+    accounted_for = set(applied_by)
+    for effect in _in_system(observations, "effect"):
+        is_dead_letter = effect.state == DEAD_LETTER_STATE
+        if not (is_dead_letter and effect.name in applied_by):
+            accounted_for.add(effect.name)
+            kind = DiscrepancyKind.CONSUMER_DEAD_LETTER if is_dead_letter else DiscrepancyKind.IN_DOUBT
+            yield Discrepancy(kind, effect.event_id, effect.name, effect.detail)
+    for name, consumer in expected.consumers.items():
+        for receipt in receipts if name not in accounted_for else ():
+            if receipt.name in consumer.topics or (receipt.name, receipt.route) in consumer.routes:
+                yield _classify_unapplied(receipt, name, consumer, expected.in_flight_after)
+
+
+def _classify_unapplied(
+    receipt: Observation, name: str, consumer: ConsumerState, in_flight_after: float
+) -> Discrepancy | BenignReason:
+    sent_at = receipt.at or 0.0
+    if sent_at > in_flight_after:
+        return BenignReason.IN_FLIGHT
+    if sent_at < consumer.watermarks.get((receipt.name, receipt.partition), 0.0):
+        return _receipt_discrepancy(
+            DiscrepancyKind.NOT_APPLIED, receipt, name, f"it has applied later events of {receipt.name}"
+        )
+    return _receipt_discrepancy(
+        DiscrepancyKind.BEHIND, receipt, name, f"it has applied no later events of {receipt.name}"
+    )
+
+
+def _find_duplicates(observations: Sequence[Observation]) -> Iterator[Discrepancy]:
+    event_id = observations[0].event_id
+    counts = Counter((observation.system, observation.name) for observation in observations)
+    for (system, name), count in counts.items():
+        copies = [observation for observation in _in_system(observations, system) if observation.name == name]
+        if system == "broker" and count > max(1, counts["outbox", name]):
+            yield Discrepancy(DiscrepancyKind.DUPLICATE, event_id, name, "; ".join(map(_describe, copies[:10])))
+        elif system == "applied" and count > 1:
+            yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"its query returns {count} rows")
+        elif system == "inbox" and len({copy.at for copy in copies}) > 1:  # equal times: two URLs of one database
+            yield Discrepancy(DiscrepancyKind.APPLIED_TWICE, event_id, name, f"it has records in {count} inboxes")
+
+
+def _receipt_discrepancy(kind: DiscrepancyKind, receipt: Observation, where: str, evidence: str) -> Discrepancy:
+    sent_at = datetime.fromtimestamp(receipt.at or 0.0, UTC)
+    return Discrepancy(kind, receipt.event_id, where, evidence, receipt.destination_no, sent_at)
+
+
+def _describe(observation: Observation) -> str:
+    match observation.system:
+        case "broker":
+            return f"{observation.name} {observation.partition}/{observation.offset}"
+        case "business":
+            return "a business row"
+        case "inbox":
+            return f"applied by {observation.name}"
+        case _:
+            return f"an effect of {observation.name}"
+
+
+def _latest_creation_time(observations: Sequence[Observation]) -> float | None:
+    """Return the latest Unix time at which the event can have been added: from its UUIDv7, or its first observation."""
+    event_id = _parse_uuid(observations[0].event_id)
+    if event_id is not None and event_id.version == 7:
+        return (event_id.int >> 80) / 1_000
+    return min((observation.at for observation in observations if observation.at is not None), default=None)
+
+
+def _parse_uuid(text: str) -> UUID | None:
+    try:
+        return UUID(text)
+    except ValueError:
+        return None

@@ -1,0 +1,132 @@
+"""The SQLite scratch file of a reconciliation. It sorts more data than fits in memory, and allows resuming.
+
+Each batch of observations is committed together with its checkpoint, so a resumed run stores nothing twice.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from pillarbox.errors import InvalidFileError
+
+_SETUP: Final = """
+PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA cache_size = -16000;
+BEGIN EXCLUSIVE;
+CREATE TABLE IF NOT EXISTS observation (
+    event_id, system, name, at, partition_no, position, state, destination_no, route, detail
+);
+CREATE TABLE IF NOT EXISTS checkpoint (name PRIMARY KEY, value);
+COMMIT;
+"""
+
+
+class Observation(NamedTuple):
+    """One occurrence of an event ID in one system.
+
+    Attributes:
+        system: "outbox", "business", "broker", "inbox", "effect", or "applied" for a consumer's own query.
+        name: The topic or the consumer.
+        at: A Unix timestamp.
+        route: The event type and routing key, by which consumers select their events.
+    """
+
+    event_id: str
+    system: str
+    name: str = ""
+    at: float | None = None
+    partition: int = 0
+    offset: int | None = None
+    state: str = ""
+    destination_no: int = 0
+    route: str = ""
+    detail: str = ""
+
+
+class RouteMatch(NamedTuple):
+    """Deliveries on one route and partition that another system has too. `name` is their name in that system."""
+
+    name: str
+    topic: str
+    route: str
+    partition: int
+    last_sent_at: float | None
+
+
+class ScratchStore:
+    """Stores observations, and named checkpoints as JSON."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+
+    def checkpoint(self, name: str) -> Any:
+        """Return the value of a checkpoint, or None if it does not exist."""
+        row = self._database.execute("SELECT value FROM checkpoint WHERE name = ?", (name,)).fetchone()
+        return None if row is None else json.loads(row[0])
+
+    def save(self, name: str, checkpoint: object, observations: Iterable[Observation] = ()) -> None:
+        """Store a checkpoint and observations in one transaction."""
+        with self._database:
+            self._database.executemany("INSERT INTO observation VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", observations)
+            self._database.execute("REPLACE INTO checkpoint VALUES (?, ?)", (name, json.dumps(checkpoint)))
+
+    def delete_observations(self, system: str, detail: str) -> None:
+        """Delete the partial results of a source that cannot be resumed."""
+        with self._database:
+            self._database.execute("DELETE FROM observation WHERE system = ? AND detail = ?", (system, detail))
+
+    def clear(self) -> None:
+        self._database.executescript(
+            "BEGIN; DROP INDEX IF EXISTS by_event; DELETE FROM observation; DELETE FROM checkpoint; COMMIT"
+        )
+
+    def lowest_offsets(self) -> dict[str, dict[int, int | None]]:
+        """Return the lowest offset in any receipt, by topic and partition."""
+        offsets: dict[str, dict[int, int | None]] = {}
+        for topic, partition, offset in self._database.execute(
+            "SELECT name, partition_no, MIN(position) FROM observation WHERE system = 'outbox' AND state = 'SENT'"
+            " GROUP BY name, partition_no"
+        ):
+            offsets.setdefault(topic, {})[partition] = offset
+        return offsets
+
+    def matching_routes(self, system: str) -> list[RouteMatch]:
+        """Summarize the outbox's deliveries whose events were also observed in `system`."""
+        self._create_index()
+        rows = self._database.execute(
+            "SELECT s.name, o.name, o.route, o.partition_no, MAX(CASE WHEN o.state = 'SENT' THEN o.at END)"
+            " FROM observation s CROSS JOIN observation o ON o.event_id = s.event_id AND o.system = 'outbox'"
+            " WHERE s.system = ? GROUP BY 1, 2, 3, 4",
+            (system,),
+        )
+        return [*map(RouteMatch._make, rows)]
+
+    def by_event(self) -> Iterator[list[Observation]]:
+        """Yield all observations of one event at a time, in the order of the event IDs."""
+        self._create_index()
+        for _, rows in groupby(self._database.execute("SELECT * FROM observation ORDER BY event_id"), itemgetter(0)):
+            yield [*map(Observation._make, rows)]
+
+    def _create_index(self) -> None:
+        self._database.execute("CREATE INDEX IF NOT EXISTS by_event ON observation (event_id)")
+
+
+@contextmanager
+def open_scratch_store(path: Path) -> Iterator[ScratchStore]:
+    """Open a scratch file for exclusive use.
+
+    Raises:
+        InvalidFileError: Another process is using it, the disk is full, or it is not a scratch file (PB-078).
+    """
+    try:
+        with closing(sqlite3.connect(path, timeout=0)) as database:
+            database.executescript(_SETUP)
+            yield ScratchStore(database)
+    except sqlite3.Error as error:
+        raise InvalidFileError(f"The scratch file {path} cannot be used: {error}.") from error

@@ -1,0 +1,179 @@
+"""Read dead letters by name or by filter, in the order of their row IDs. Nothing here takes a lock."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
+
+from pillarbox.db.dialects import with_index
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
+from pillarbox.events.destination import Destination
+from pillarbox.events.partitions import UNORDERED, hash_of
+from pillarbox.ops.sql.events import destination_of, in_list
+
+PAGE_SIZE: Final = 500
+_MAX_ROWS_SCANNED: Final = 8_000  # per statement, when a filter matches few dead letters
+_ROW_PREFIX: Final = "row:"
+_UNCONFIRMED_ERRORS: Final = ("unknown", "crash-loop", "orphan", "lost")
+"""The prefixes of errors after which the broker may have received the event."""
+
+_parked: Final = outbox_parked.c
+_event: Final = outbox_event.c
+_IS_DEAD: Final = _parked.state == "DEAD"
+_INDEX: Final = "outbox_parked_state"
+_REPLAY_COUNT: Final = (
+    select(func.count())
+    .where(outbox_replay.c.id == _parked.id, outbox_replay.c.destination_no == _parked.destination_no)
+    .scalar_subquery()
+)
+_SELECT_ROWS: Final = select(
+    *_parked["partition_no", "key_hash", "id", "destination_no", "attempts", "error", "error_at"],
+    _REPLAY_COUNT,
+    *_event["event_id", "event_type", "destination", "routing_key", "more_destinations"],
+    *_parked["state", "destination_hash"],
+).select_from(outbox_parked.outerjoin(outbox_event, _event.id == _parked.id))
+
+
+@dataclass(frozen=True, slots=True)
+class RelayDeadLetterFilter:
+    """Selects dead letters. An empty filter matches every dead letter whose event still exists.
+
+    Attributes:
+        error: A substring of the error.
+        without_event: Match only dead letters whose event was deleted.
+    """
+
+    event_type: str | None = None
+    destination: str | None = None
+    error: str | None = None
+    key: str | None = None
+    without_event: bool = False
+
+
+class DeadLetterRow(NamedTuple):
+    """A parked row joined with its event. The event's columns are None if the event was deleted."""
+
+    partition_no: int
+    key_hash: int
+    id: int
+    destination_no: int
+    attempts: int
+    error: str
+    error_at: datetime
+    replays: int
+    event_id: str | None
+    event_type: str | None
+    first_destination: str | None
+    routing_key: str | None
+    more_destinations: str | None
+    state: str
+    destination_hash: int
+
+    @property
+    def name(self) -> str:
+        """The name used in commands: the event ID, or `row:<row ID>` if the event was deleted."""
+        return self.event_id or f"{_ROW_PREFIX}{self.id}"
+
+    @property
+    def destination(self) -> Destination:
+        return destination_of(self.destination_no, self.first_destination, self.routing_key, self.more_destinations)
+
+
+def parse_row_name(name: str) -> int | None:
+    """Return the row ID in a name of the form `row:<row ID>`, or None for any other name."""
+    digits = name.removeprefix(_ROW_PREFIX)
+    return int(digits) if name.startswith(_ROW_PREFIX) and digits.isdecimal() else None
+
+
+def iter_dead_rows(
+    connection: Connection,
+    selection: RelayDeadLetterFilter | Sequence[str],
+    *,
+    after: int = 0,
+    include_deleted: bool = False,
+) -> Iterator[DeadLetterRow]:
+    """Yield dead letters, reading them in pages.
+
+    Args:
+        selection: A filter, or a list of names.
+        after: Yield only rows with a greater row ID.
+        include_deleted: With a filter, also yield dead letters whose event was deleted.
+    """
+    if isinstance(selection, RelayDeadLetterFilter):
+        yield from _iter_filtered(connection, selection, after, include_deleted)
+        return
+    for names in chunked(selection, PAGE_SIZE):
+        yield from _read_by_names(connection, names, and_(_IS_DEAD, _parked.id > after))
+
+
+def read_dead_or_discarded(connection: Connection, name: str) -> list[DeadLetterRow]:
+    """Return the dead and discarded deliveries of one event."""
+    return _read_by_names(connection, [name], _parked.state.in_(("DEAD", "DISCARDED")))
+
+
+def read_dead_by_row_ids(connection: Connection, row_ids: Iterable[int]) -> list[DeadLetterRow]:
+    """Return the dead deliveries of the events with these row IDs."""
+    return _read_rows(connection, _IS_DEAD, in_list(_parked.id, set(row_ids)))
+
+
+def count_possibly_delivered(connection: Connection, rows: Sequence[DeadLetterRow]) -> int:
+    """Count the dead letters for which the broker did not respond to at least one attempt."""
+    row_ids, replay, attempt = sorted({row.id for row in rows}), outbox_replay.c, outbox_attempt.c
+    replays = select(replay.id, replay.destination_no).where(
+        replay.id.in_(row_ids), or_(*map(replay.error.startswith, _UNCONFIRMED_ERRORS))
+    )
+    attempts = select(attempt.id, attempt.destination_no).where(attempt.id.in_(row_ids), attempt.outcome == "unknown")
+    earlier = {tuple(key) for query in (replays, attempts.distinct()) for key in connection.execute(query)}
+    return sum(row.error.startswith(_UNCONFIRMED_ERRORS) or (row.id, row.destination_no) in earlier for row in rows)
+
+
+def _read_by_names(connection: Connection, names: Sequence[str], condition: ColumnElement[bool]) -> list[DeadLetterRow]:
+    names = [name for name in names if name.isascii()]  # MySQL rejects a comparison with non-ASCII text
+    row_ids = {*connection.scalars(select(_event.id).where(_event.event_id.in_(names)))}
+    row_ids |= {row_id for row_id in map(parse_row_name, names) if row_id is not None}
+    return _read_rows(connection, condition, in_list(_parked.id, row_ids))
+
+
+def _read_rows(connection: Connection, *conditions: ColumnElement[bool]) -> list[DeadLetterRow]:
+    # The index (state, id) lacks destination_no, so ORDER BY would make the server sort all dead letters.
+    rows = connection.execute(with_index(_SELECT_ROWS, outbox_parked, _INDEX).where(*conditions)).all()
+    return sorted(map(DeadLetterRow._make, rows), key=lambda row: (row.id, row.destination_no))
+
+
+def _iter_filtered(
+    connection: Connection, criteria: RelayDeadLetterFilter, after: int, include_deleted: bool
+) -> Iterator[DeadLetterRow]:
+    conditions: list[ColumnElement[bool]] = [] if include_deleted else [_event.event_id.is_not(None)]
+    if criteria.without_event:
+        conditions = [_event.event_id.is_(None)]
+    if criteria.key is not None:
+        # Comparing the hash first avoids reading most of the events.
+        conditions.append(or_(_parked.key_hash == hash_of(criteria.key), _parked.key_hash >= UNORDERED))
+        conditions.append(_event.event_key == criteria.key)
+    if criteria.event_type is not None:
+        conditions.append(_event.event_type == criteria.event_type)
+    if criteria.destination is not None:
+        conditions.append(_may_match_destination(criteria.destination))
+    if criteria.error is not None:
+        conditions.append(_parked.error.contains(criteria.error, autoescape=True))
+    scan_size = PAGE_SIZE
+    while True:
+        next_ids = with_index(select(_parked.id), outbox_parked, _INDEX).where(_IS_DEAD, _parked.id > after)
+        last_id = connection.scalar(select(func.max(next_ids.order_by(_parked.id).limit(scan_size).subquery().c.id)))
+        if last_id is None:
+            return
+        rows = _read_rows(connection, _IS_DEAD, _parked.id > after, _parked.id <= last_id, *conditions)
+        yield from (row for row in rows if criteria.destination in (None, row.destination.name))
+        after, scan_size = last_id, PAGE_SIZE if len(rows) >= PAGE_SIZE else min(2 * scan_size, _MAX_ROWS_SCANNED)
+
+
+def _may_match_destination(name: str) -> ColumnElement[bool]:
+    """Return an approximate condition: additional destinations are stored as JSON, so the caller checks each row."""
+    in_json = _event.more_destinations.contains(json.dumps(name, ensure_ascii=False), autoescape=True)
+    return or_(and_(_parked.destination_no == 0, _event.destination == name), and_(_parked.destination_no > 0, in_json))

@@ -1,0 +1,193 @@
+"""Read inbox records and external effects for the operator tools.
+
+Inbox records have no index on time, and effects have no index on the event ID. Queries on those columns therefore scan
+at most `SCAN_SIZE` rows per statement.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+from sqlalchemy import Connection, func, or_, select
+
+from pillarbox.db import clock
+from pillarbox.db.clock import aware
+from pillarbox.db.dialects import SQLITE, dialect_of, with_index
+from pillarbox.db.inspection import check_schema, has_table
+from pillarbox.db.schema import inbox_effect, inbox_event
+from pillarbox.ops.facts import ConsumerDeadLetters, EffectsInDoubt
+from pillarbox.retention.inbox_pruner import next_consumer
+
+SCAN_SIZE: Final = 10_000
+IN_DOUBT_STATES: Final = ("started", "unknown")
+DEAD_LETTER_STATE: Final = "dead"
+"""A consumer records a dead letter as an effect row in this state. The row's `answer` is the topic or queue."""
+MAX_CALL_DURATION: Final = timedelta(minutes=5)
+"""An effect that started longer ago is assumed to be no longer running."""
+
+_SAMPLE_SIZE: Final = 1_000
+_record: Final = inbox_event.c
+_effect: Final = inbox_effect.c
+
+
+class EffectRow(NamedTuple):
+    """A row of `inbox_effect`: one external call that a consumer made for an event."""
+
+    effect_id: str
+    consumer: str
+    event_id: str
+    step: str
+    state: str
+    attempts: int
+    answer: str | None
+    error: str | None
+    started_at: datetime
+
+
+def list_consumers(connection: Connection, *, optional: bool) -> list[str] | None:
+    """Return the consumers that have inbox records, or None if the database has no inbox and `optional` is set.
+
+    Raises:
+        TablesMissingError: The database has no inbox and `optional` is not set (PB-006).
+    """
+    if optional and not has_table(connection, inbox_event.name):
+        return None
+    check_schema(connection, "inbox")
+    names, name = [], next_consumer(connection, "")
+    while name is not None:
+        names.append(name)
+        name = next_consumer(connection, name)
+    return names
+
+
+def read_applied_times(connection: Connection, event_id: str, consumers: Sequence[str]) -> dict[str, datetime]:
+    """Return the time at which each of these consumers applied the event. Consumers that have not are omitted."""
+    query = select(_record.consumer, _record.applied_at).where(
+        _record.consumer.in_(consumers), _record.event_id == event_id
+    )
+    return {consumer: aware(applied_at) for consumer, applied_at in connection.execute(query)}
+
+
+def has_applied_any(connection: Connection, consumer: str, event_ids: Sequence[str]) -> bool:
+    """Return True if the consumer has applied at least one of these events."""
+    query = select(_record.event_id).where(_record.consumer == consumer, _record.event_id.in_(event_ids))
+    return connection.scalar(query.limit(1)) is not None
+
+
+def read_latest_applied(connection: Connection, consumer: str, now: datetime) -> tuple[datetime, float] | None:
+    """Return when the consumer applied its newest event, and the event's age in seconds at that time.
+
+    This relies on UUIDv7 event IDs, which start with a timestamp. For other IDs the result is None.
+    """
+    id_an_hour_from_now = f"{int(now.timestamp() + 3_600) * 1000:012x}"[:8]
+    query = with_index(select(_record.event_id, _record.applied_at), inbox_event).where(
+        _record.consumer == consumer, _record.event_id < id_an_hour_from_now
+    )
+    row = connection.execute(query.order_by(_record.event_id.desc()).limit(1)).first()
+    if row is None or not (timestamp := re.match(r"([0-9a-f]{8})-([0-9a-f]{4})-7", row.event_id)):
+        return None
+    return aware(row.applied_at), aware(row.applied_at).timestamp() - int(timestamp[1] + timestamp[2], 16) / 1000
+
+
+def scan_records(
+    connection: Connection, consumer: str, since: datetime, after: str
+) -> tuple[list[tuple[str, datetime]], str | None]:
+    """Scan the consumer's next `SCAN_SIZE` inbox records after the event ID `after`.
+
+    Returns:
+        The event ID and time of each record applied since `since`, and the `after` for the next call (None at the end).
+    """
+    remaining = (
+        with_index(select(_record.event_id), inbox_event)
+        .where(_record.consumer == consumer, _record.event_id > after)
+        .order_by(_record.event_id)
+    )
+    last_id = connection.scalar(remaining.offset(SCAN_SIZE - 1).limit(1))
+    recent = remaining.add_columns(_record.applied_at).where(_record.applied_at >= since)
+    rows = connection.execute(recent if last_id is None else recent.where(_record.event_id <= last_id)).all()
+    return [(event_id, aware(applied_at)) for event_id, applied_at in rows], last_id
+
+
+def find_effects(
+    connection: Connection, event_id: str, since: datetime, likely_times: Sequence[datetime]
+) -> tuple[list[EffectRow], bool]:
+    """Return the event's effects, and whether every effect since `since` was searched.
+
+    For each state, this scans the first `SCAN_SIZE` effects after `since`. If there are more, it also scans the last
+    `SCAN_SIZE` effects before each of `likely_times`.
+    """
+    effect_ids, complete = set[str](), True
+    for state in (*IN_DOUBT_STATES, "not_done", "done", DEAD_LETTER_STATE):
+        query = with_index(select(_effect.effect_id, _effect.event_id), inbox_effect, "inbox_effect_state")
+        query = query.where(_effect.state == state).limit(SCAN_SIZE)
+        scans = [query.where(_effect.started_at >= since).order_by(_effect.started_at).subquery()]
+        if connection.scalar(select(func.count()).select_from(scans[0])) == SCAN_SIZE:
+            complete, backward = False, query.order_by(_effect.started_at.desc())
+            scans += [backward.where(_effect.started_at <= time).subquery() for time in likely_times]
+        for scan in scans:
+            effect_ids.update(connection.scalars(select(scan.c.effect_id).where(scan.c.event_id == event_id)))
+    return _fetch_effects(connection, _select_effects().where(_effect.effect_id.in_(effect_ids))), complete
+
+
+def read_effects_page(connection: Connection, state: str, since: datetime, after: str) -> list[EffectRow]:
+    """Return the next page of effects in a state, following the effect that started at `since` and has ID `after`."""
+    # SQLite stores timestamps as text with milliseconds, but SQLAlchemy sends parameters with microseconds.
+    started_at = func.printf("%s000", _effect.started_at) if dialect_of(connection) is SQLITE else _effect.started_at
+    query = _select_effects().where(
+        _effect.state == state, started_at >= since, or_(started_at > since, _effect.effect_id > after)
+    )
+    return _fetch_effects(connection, query.order_by(_effect.started_at, _effect.effect_id).limit(SCAN_SIZE // 10))
+
+
+def _select_effects() -> Any:
+    return select(*_effect[EffectRow._fields])
+
+
+def _fetch_effects(connection: Connection, query: Any) -> list[EffectRow]:
+    return [EffectRow._make((*columns, aware(started_at))) for *columns, started_at in connection.execute(query)]
+
+
+def read_dead_letter_rows(connection: Connection, now: datetime, max_age: float | None) -> list[Any]:
+    """Return the consumers' recent dead letters that have not been applied since, oldest first.
+
+    Args:
+        max_age: Ignore dead letters older than this many seconds. None means no limit.
+    """
+    conditions = [] if max_age is None else [_effect.started_at > now - timedelta(seconds=max_age)]
+    dead = _select_newest(DEAD_LETTER_STATE, *conditions).subquery()
+    joined = dead.outerjoin(inbox_event, (_record.consumer == dead.c.consumer) & (_record.event_id == dead.c.event_id))
+    query = select(dead).select_from(joined).where(_record.event_id.is_(None)).order_by(dead.c.started_at)
+    return [*connection.execute(query)]
+
+
+def summarize_problems(
+    connection: Connection, max_age: float | None
+) -> tuple[list[ConsumerDeadLetters], list[EffectsInDoubt]]:
+    """Return each consumer's dead letters of the last `max_age` seconds, and its effects in doubt."""
+    if not has_table(connection, inbox_effect.name):  # the database has no inbox
+        return [], []
+    now = clock.read(connection)
+    dead_letters: dict[tuple[str, str], list[Any]] = defaultdict(list)
+    for row in read_dead_letter_rows(connection, now, max_age):
+        dead_letters[row.consumer, row.answer].append(row)
+    start_times: dict[str, list[datetime]] = defaultdict(list)
+    for query in (_select_newest("unknown"), _select_newest("started", _effect.started_at < now - MAX_CALL_DURATION)):
+        for row in connection.execute(query):
+            start_times[row.consumer].append(aware(row.started_at))
+    return (
+        [
+            ConsumerDeadLetters(consumer, source, len(rows), aware(rows[0].started_at), rows[-1].error)
+            for (consumer, source), rows in dead_letters.items()
+        ],
+        [EffectsInDoubt(consumer, len(times), min(times)) for consumer, times in start_times.items()],
+    )
+
+
+def _select_newest(state: str, *conditions: Any) -> Any:
+    error = func.substr(_effect.error, 1, 500).label("error")
+    query = select(_effect.consumer, _effect.event_id, _effect.answer, _effect.started_at, error)
+    return query.where(_effect.state == state, *conditions).order_by(_effect.started_at.desc()).limit(_SAMPLE_SIZE)

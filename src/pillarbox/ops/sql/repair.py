@@ -1,0 +1,262 @@
+"""Replay, discard, skip and requeue deliveries in the caller's transaction. Each change is recorded in `outbox_replay`.
+
+A replayed or requeued delivery becomes a parked row that is due now, not a ready row. A relay does not read ready rows
+below its low watermark, and it lowers the watermark when it moves a due row itself. If the delivery is the head of a
+hold, the hold is released, and the relay publishes the head before the events behind it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from sqlalchemy import Connection, bindparam, delete, insert, or_, select, text, update
+
+from pillarbox.db import clock, ranges
+from pillarbox.db.dialects import with_index
+from pillarbox.db.event_rows import group_ids
+from pillarbox.db.raw_sql import chunked
+from pillarbox.db.schema import (
+    MAX_RANGE_LENGTH,
+    outbox_event,
+    outbox_parked,
+    outbox_receipt,
+    outbox_replay,
+    sanitize_text,
+)
+from pillarbox.errors import ConfigError
+from pillarbox.events.partitions import hash_of, key_hash_of, partition_of
+from pillarbox.ops.sql import holds
+from pillarbox.ops.sql.dead_letters import PAGE_SIZE, DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, read_partition_count
+from pillarbox.ops.sql.events import get_by_row_ids, in_list
+from pillarbox.relay.store import OrderingKey
+
+# In outbox_replay, these prefixes of the reason distinguish discards and requeues from replays.
+DISCARDED_PREFIX: Final = "discarded: "
+REQUEUED_PREFIX: Final = "requeued: "
+
+_ORPHAN_ERROR: Final = "orphan: its work row is missing (deleted by hand?)"
+_PRIMARY_KEY: Final = ("partition_no", "key_hash", "id", "destination_no")
+_parked: Final = outbox_parked.c
+
+
+def check_operator_name(by: str) -> None:
+    """Raise ConfigError (PB-001) if `by` cannot be stored as the operator's name in the audit log."""
+    if not by.strip() or len(by) > 255:
+        raise ConfigError("The operator's name (`by`) must have 1 to 255 characters.", fix="Pass by='name'.")
+
+
+def _write_audit_records(connection: Connection, rows: Sequence[Mapping[str, object]], by: str, reason: str) -> None:
+    """Insert rows that have the keys `id`, `destination_no`, `attempts` and `error` into `outbox_replay`."""
+    common = {"replayed_by": sanitize_text(by), "reason": sanitize_text(reason)}
+    connection.execute(insert(outbox_replay).values(replayed_at=text(clock.now(connection)), **common), rows)
+
+
+# Dead letters
+
+
+def replay(
+    connection: Connection,
+    selection: RelayDeadLetterFilter | Sequence[str],
+    *,
+    by: str,
+    reason: str,
+    limit: int = 1_000,
+    after: int = 0,
+) -> int:
+    """Queue dead letters again under the same event IDs, and return the number of deliveries.
+
+    Deliveries that are no longer dead, or whose event was deleted, are skipped.
+
+    Args:
+        selection: A filter, or a list of event IDs, which may include orphans.
+        by: The operator's name, for the audit log.
+        reason: The reason, for the audit log.
+        limit: With a filter, replay only this many, oldest first. Repeat in new transactions until the result is 0.
+        after: Replay only events with a greater row ID.
+
+    Raises:
+        ConfigError: `by` is empty or too long (PB-001).
+    """
+    check_operator_name(by)
+    is_filter = isinstance(selection, RelayDeadLetterFilter)
+    if not isinstance(selection, RelayDeadLetterFilter):
+        _dead_letter_orphans(connection, selection)
+    rows = (row for row in iter_dead_rows(connection, selection, after=after) if row.event_id is not None)
+    return replay_rows(connection, list(islice(rows, limit if is_filter else None)), by=by, reason=reason)
+
+
+def replay_rows(connection: Connection, rows: Sequence[DeadLetterRow], *, by: str, reason: str) -> int:
+    """Replay the rows that have not changed since they were read, and return their number."""
+    rows = [row for row in rows if row.event_id is not None]
+    now = text(clock.now(connection))
+    return _update_dead_rows(connection, rows, by, reason, state="RETRY", due_at=now, attempts=0, claims=0)
+
+
+def discard(connection: Connection, names: Sequence[str], *, by: str, reason: str) -> int:
+    """Discard dead letters or orphans permanently, and return the number of deliveries.
+
+    The rows stay in the table for auditing but cannot be replayed. Events that were held behind them are released.
+
+    Raises:
+        ConfigError: `by` is empty or too long (PB-001).
+    """
+    check_operator_name(by)
+    _dead_letter_orphans(connection, names)
+    return discard_rows(connection, list(iter_dead_rows(connection, names)), by=by, reason=reason)
+
+
+def discard_rows(connection: Connection, rows: Sequence[DeadLetterRow], *, by: str, reason: str) -> int:
+    """Discard the rows that have not changed since they were read, and return their number."""
+    return _update_dead_rows(connection, rows, by, DISCARDED_PREFIX + reason, state="DISCARDED", due_at=None)
+
+
+def ordering_key_of(row: DeadLetterRow) -> OrderingKey:
+    """Return the ordering key of a dead letter."""
+    destination_hash = row.destination_hash if row.event_id is None else hash_of(row.destination.name)
+    return OrderingKey(row.partition_no, row.key_hash, destination_hash)
+
+
+def _update_dead_rows(
+    connection: Connection, rows: Sequence[DeadLetterRow], by: str, reason: str, **values: Any
+) -> int:
+    statement = (
+        update(outbox_parked)
+        .where(*(_parked[name] == bindparam(f"key_{name}") for name in _PRIMARY_KEY))
+        .values(destination_hash=bindparam("new_destination_hash"), **values)
+    )
+    updated = 0
+    for page in chunked(rows, PAGE_SIZE):
+        heads = holds.lock(connection, map(ordering_key_of, page))
+        if not (locked := _lock_unchanged(connection, page)):
+            continue
+        audit_rows = [
+            {"id": row.id, "destination_no": row.destination_no, "attempts": row.attempts, "error": row.error}
+            for row in locked
+        ]
+        _write_audit_records(connection, audit_rows, by, reason)
+        parameters = [
+            {f"key_{name}": getattr(row, name) for name in _PRIMARY_KEY}
+            | {"new_destination_hash": ordering_key_of(row).destination_hash}
+            for row in locked
+        ]
+        connection.execute(statement, parameters)
+        holds.release_blocked_by(connection, heads, [(ordering_key_of(row), row.id) for row in locked])
+        updated += len(locked)
+    return updated
+
+
+def _lock_unchanged(connection: Connection, rows: Sequence[DeadLetterRow]) -> list[DeadLetterRow]:
+    """Lock and return the rows that are still dead from the same failure, so that concurrent replays move each once."""
+    columns = [_parked[name] for name in _PRIMARY_KEY]
+    query = (
+        with_index(select(*columns, _parked.error_at), outbox_parked, "outbox_parked_state")
+        .where(_parked.state == "DEAD", in_list(_parked.id, {row.id for row in rows}))
+        .order_by(columns[0] + 0, *columns[1:])  # without "+ 0", PostgreSQL scans the primary key to avoid a sort
+        .with_for_update()
+    )
+    locked = {tuple(row) for row in connection.execute(query)}
+    return [row for row in rows if (row.partition_no, row.key_hash, row.id, row.destination_no, row.error_at) in locked]
+
+
+def _dead_letter_orphans(connection: Connection, event_ids: Sequence[str]) -> None:
+    """Turn the orphans among these events into dead letters, so that they can be replayed or discarded."""
+    if not event_ids:
+        return
+    query = text("SELECT id FROM outbox_status WHERE event_id IN :ids AND status = 'ORPHAN'")
+    row_ids = {*connection.scalars(query.bindparams(bindparam("ids", expanding=True)), {"ids": [*event_ids]})}
+    orphans = [
+        DeliveryState(event, destination_no, "ORPHAN")
+        for event in get_by_row_ids(connection, sorted(row_ids))
+        for destination_no in range(len(event.destinations))
+    ]
+    if orphans:
+        _insert_parked(connection, orphans, read_partition_count(connection), state="DEAD")
+
+
+# Held keys
+
+
+def skip_heads(connection: Connection, keys: Sequence[OrderingKey], *, by: str, reason: str) -> int:
+    """Discard the event that blocks each of these keys, release the holds, and return the number of holds.
+
+    A head that is being retried or is in flight is discarded too, and stays discarded if that attempt fails. If the
+    broker confirms the attempt, the event gets a receipt.
+
+    Raises:
+        ConfigError: `by` is empty or too long (PB-001).
+    """
+    check_operator_name(by)
+    wanted = set(keys)
+    heads = {key: head_id for key, head_id in sorted(holds.lock(connection, keys).items()) if key in wanted}
+    for key, head_id in heads.items():
+        is_head = (
+            _parked.partition_no == key.partition_no,
+            _parked.key_hash == key.key_hash,
+            _parked.id == head_id,
+            # The hash is 0 if the relay that parked the row had no need to compute it.
+            or_(_parked.destination_hash == key.destination_hash, _parked.destination_hash == 0),
+            _parked.state.in_(("DEAD", "RETRY", "HELD")),
+        )
+        query = select(_parked.id, _parked.destination_no, _parked.attempts, _parked.error).where(*is_head)
+        if rows := [dict(row) for row in connection.execute(query.with_for_update()).mappings()]:
+            _write_audit_records(connection, rows, by, DISCARDED_PREFIX + reason)
+            discarded = {"state": "DISCARDED", "due_at": None, "destination_hash": key.destination_hash}
+            connection.execute(update(outbox_parked).where(*is_head).values(discarded))
+    return holds.release(connection, heads)
+
+
+# Orphans and lost messages
+
+
+def requeue_deliveries(connection: Connection, deliveries: Sequence[DeliveryState], *, by: str, reason: str) -> int:
+    """Queue the orphaned or published deliveries that have not changed since they were read. Return their number."""
+    partitions = read_partition_count(connection)
+    heads = holds.lock(connection, [_delivery_key(delivery, partitions) for delivery in deliveries])
+    row_ids = sorted({delivery.event.id for delivery in deliveries})
+    # An orphan has no row except its event, so lock the event to block other operators and the pruner.
+    query = select(outbox_event.c.recorded_at).where(outbox_event.c.id.in_(row_ids)).order_by(outbox_event.c.id)
+    connection.execute(with_index(query, outbox_event).with_for_update()).all()
+    expected, current = set(deliveries), deliveries_of(connection, get_by_row_ids(connection, row_ids))
+    if unchanged := [delivery for delivery in current if delivery in expected]:
+        _insert_parked(connection, unchanged, partitions, state="RETRY", due_at=text(clock.now(connection)))
+        _delete_receipts(connection, unchanged)
+        _write_audit_records(connection, [*map(_failure_columns, unchanged)], by, REQUEUED_PREFIX + reason)
+        keys_and_ids = [(_delivery_key(delivery, partitions), delivery.event.id) for delivery in unchanged]
+        holds.release_blocked_by(connection, heads, keys_and_ids)
+    return len(unchanged)
+
+
+def _delivery_key(delivery: DeliveryState, partitions: int) -> OrderingKey:
+    key_hash = key_hash_of(delivery.event.key, delivery.event.event_id)
+    return OrderingKey(partition_of(key_hash, partitions), key_hash, hash_of(delivery.destination.name))
+
+
+def _insert_parked(connection: Connection, deliveries: Sequence[DeliveryState], partitions: int, **values: Any) -> None:
+    rows = [_failure_columns(delivery) | _delivery_key(delivery, partitions)._asdict() for delivery in deliveries]
+    connection.execute(insert(outbox_parked).values(error_at=text(clock.now(connection)), **values), rows)
+
+
+def _failure_columns(delivery: DeliveryState) -> dict[str, object]:
+    position = "" if delivery.offset is None else f" to {delivery.partition or 0}/{delivery.offset}"
+    lost_error = f"lost: {delivery.relay} had sent it{position} at {delivery.at}"
+    error = _ORPHAN_ERROR if delivery.state == "ORPHAN" else lost_error
+    return {"id": delivery.event.id, "destination_no": delivery.destination_no, "attempts": 0, "error": error}
+
+
+def _delete_receipts(connection: Connection, deliveries: Sequence[DeliveryState]) -> None:
+    published = [delivery for delivery in deliveries if delivery.state == "SENT"]
+    if not published:
+        return
+    # A range cannot have a gap, so first expand the affected ranges into individual receipts.
+    for first_id, last_id in group_ids(sorted(delivery.event.id for delivery in published), gap=MAX_RANGE_LENGTH):
+        after: int | None = first_id - 1
+        while after is not None and after < last_id:
+            after = ranges.expand_ranges(connection, after=after, to=last_id + MAX_RANGE_LENGTH)
+    receipt = outbox_receipt.c
+    connection.execute(
+        delete(outbox_receipt).where(receipt.id == bindparam("row_id"), receipt.destination_no == bindparam("number")),
+        [{"row_id": delivery.event.id, "number": delivery.destination_no} for delivery in published],
+    )

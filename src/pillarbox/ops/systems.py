@@ -1,0 +1,107 @@
+"""The systems that `trace` and `reconcile` query: outboxes, their brokers, and inboxes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Final
+
+from pillarbox.brokers.consuming import TopicReader
+from pillarbox.db.transactions import Transactions
+from pillarbox.errors import InvalidFileError, PillarboxError
+from pillarbox.i18n import gettext
+
+BROKER: Final = gettext("broker")
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerDeadLetter:
+    """An event in a consumer's dead-letter topic or queue."""
+
+    position: str
+    at: datetime | None
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerAccess:
+    """Read access to a broker.
+
+    Attributes:
+        open_reader: Opens a topic reader. None if the broker does not keep delivered messages, like RabbitMQ.
+        find_dead_letter: Takes a consumer, its topic or queue, and an event ID, and searches its dead letters.
+    """
+
+    open_reader: Callable[[], AbstractContextManager[TopicReader]] | None
+    find_dead_letter: Callable[[str, str, str], BrokerDeadLetter | None]
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxAccess:
+    """An outbox and its broker, if one is configured. `keep` is the retention of published events in seconds."""
+
+    name: str
+    tables: Transactions
+    broker: BrokerAccess | None = None
+    keep: float = 7 * 86_400.0
+
+
+@dataclass(frozen=True, slots=True)
+class InboxAccess:
+    """A database that holds an inbox. If `optional` is set, it is not an error that the inbox tables are missing."""
+
+    name: str
+    tables: Transactions
+    optional: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Systems:
+    """All systems to query.
+
+    Attributes:
+        consumers: The consumers to check, each with the topics or queues that it reads, if known. If this is empty,
+            all consumers found in the inboxes are checked.
+    """
+
+    outboxes: tuple[OutboxAccess, ...]
+    inboxes: tuple[InboxAccess, ...] = ()
+    consumers: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+
+    def includes_consumer(self, name: str) -> bool:
+        return name in self.consumers or not self.consumers
+
+
+@dataclass(frozen=True, slots=True)
+class Gap:
+    """A system that could not be checked.
+
+    If `failed` is set, the query failed and `reason` is its error. Otherwise `reason` explains why it was not tried.
+    """
+
+    system: str
+    reason: str
+    failed: bool = False
+
+
+NO_INBOX: Final = Gap(gettext("inbox"), gettext("no consumers found; specify their databases (--inbox URL)"))
+
+
+@contextmanager
+def record_failure(system: str, gaps: list[Gap]) -> Iterator[None]:
+    """Turn a server error in the block into a gap, so that the caller can continue with the other systems."""
+    try:
+        yield
+    except InvalidFileError:
+        raise
+    except PillarboxError as error:
+        gaps.append(Gap(system, f"[{error.code}] {error.message}", failed=True))
+
+
+def unreadable_broker(broker: BrokerAccess | None) -> Gap:
+    """Return the gap for a broker whose topics cannot be read."""
+    if broker is None:
+        return Gap(BROKER, gettext("no broker is configured (--broker URL)"))
+    return Gap(BROKER, gettext("this broker does not keep delivered messages"))

@@ -1,0 +1,255 @@
+"""Query the outbox, the broker and the inboxes about one event.
+
+The systems are queried in the order in which the event passes through them. If one system has handed the event on, the
+next one therefore has it by the time it is queried.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Final, Literal
+
+from sqlalchemy import Connection
+
+from pillarbox.brokers.consuming import TopicReader
+from pillarbox.db import clock, modes
+from pillarbox.db.inspection import check_schema
+from pillarbox.errors import SourceMissingError
+from pillarbox.i18n import gettext
+from pillarbox.ops.sql import events, inbox
+from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of
+from pillarbox.ops.sql.events import EventFilter, EventRow
+from pillarbox.ops.sql.facts import read_mode
+from pillarbox.ops.systems import (
+    BROKER,
+    NO_INBOX,
+    BrokerAccess,
+    BrokerDeadLetter,
+    Gap,
+    Systems,
+    record_failure,
+    unreadable_broker,
+)
+
+NEIGHBOR_SEARCH_ROWS: Final = 20_000
+"""Events with the same key are searched for in this many rows before and after the traced event."""
+_MAX_NEIGHBORS: Final = 3
+_CLOCK_MARGIN: Final = timedelta(seconds=5)
+
+Presence = Literal["there", "expired", "missing"]
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxRecord:
+    """The event as stored in an outbox.
+
+    Attributes:
+        name: The name of the outbox.
+        age: The time since the event was added, by the clock of the outbox's database.
+        neighbors: The deliveries of this event and of the nearest events with the same key.
+    """
+
+    name: str
+    event: EventRow
+    age: timedelta
+    content: events.EventContent | None
+    deliveries: tuple[DeliveryState, ...]
+    attempts: tuple[events.FailedAttempt, ...]
+    replays: tuple[events.ReplayRecord, ...]
+    neighbors: tuple[DeliveryState, ...]
+    by_debezium: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerRecord:
+    """The event's state in one consumer.
+
+    Attributes:
+        expected: True if the caller named this consumer, and so expects it to apply the event.
+        dead_letters: Pairs of a topic or queue and the event's entry in its dead letters.
+    """
+
+    name: str
+    expected: bool
+    applied_at: datetime | None = None
+    effects: tuple[inbox.EffectRow, ...] = ()
+    dead_letters: tuple[tuple[str, BrokerDeadLetter], ...] = ()
+
+    @property
+    def dead_letter_errors(self) -> dict[str, str]:
+        """The error for each topic or queue on which the event became a dead letter. Empty once it is applied."""
+        if self.applied_at:
+            return {}
+        rows = (effect for effect in self.effects if effect.state == inbox.DEAD_LETTER_STATE)
+        from_inbox = {row.answer or "": row.error or "" for row in rows}
+        return from_inbox | {source: letter.reason for source, letter in self.dead_letters}
+
+
+@dataclass(frozen=True, slots=True)
+class TraceFacts:
+    """Everything found about an event. `at_broker` shows whether it is at the position that each receipt names."""
+
+    event_id: str
+    outbox: OutboxRecord | None = None
+    archived_at: datetime | None = None
+    at_broker: tuple[tuple[DeliveryState, Presence], ...] = ()
+    consumers: tuple[ConsumerRecord, ...] = ()
+    gaps: tuple[Gap, ...] = ()
+
+
+def collect_facts(systems: Systems, event_id: str) -> TraceFacts:
+    """Query all systems. Those that fail or cannot be checked are listed in `gaps`."""
+    gaps: list[Gap] = []
+    facts, broker = TraceFacts(event_id), None
+    for outbox in systems.outboxes:
+        broker = outbox.broker
+        with record_failure(outbox.name, gaps):
+            facts = outbox.tables.read(partial(_read_outbox, name=outbox.name, event_id=event_id))
+        if facts.outbox or facts.archived_at:
+            break
+    if facts.outbox is None:
+        gaps.append(
+            Gap(BROKER, gettext("there is no receipt with a position to check; `reconcile` reads whole topics"))
+        )
+    at_broker, topics = _check_broker(broker, facts.outbox.deliveries if facts.outbox else (), gaps)
+    consumers = _read_inboxes(systems, facts, gaps)
+    if broker and not any(gap.failed and gap.system == BROKER for gap in gaps):
+        consumers = [_add_dead_letters(consumer, systems, broker, topics, event_id, gaps) for consumer in consumers]
+    return replace(facts, at_broker=tuple(at_broker), consumers=tuple(consumers), gaps=tuple(gaps))
+
+
+def _read_outbox(connection: Connection, name: str, event_id: str) -> TraceFacts:
+    check_schema(connection)
+    deliveries = deliveries_of(connection, events.get_by_event_ids(connection, [event_id]))
+    if not deliveries:
+        return TraceFacts(event_id, archived_at=events.read_archived_at(connection, event_id))
+    event = deliveries[0].event
+    record = OutboxRecord(
+        name,
+        event,
+        age=clock.read(connection) - event.recorded_at,
+        content=events.read_content(connection, event.id),
+        deliveries=tuple(deliveries),
+        attempts=tuple(events.read_attempts(connection, event.id)),
+        replays=tuple(events.read_replays(connection, event.id)),
+        neighbors=() if event.key is None else tuple(deliveries_of(connection, _with_neighbors(connection, event))),
+        by_debezium=read_mode(connection) == modes.CDC,
+    )
+    return TraceFacts(event_id, record)
+
+
+def _with_neighbors(connection: Connection, event: EventRow) -> list[EventRow]:
+    search = partial(events.search_window, connection, EventFilter(key=event.key), limit=_MAX_NEIGHBORS)
+    before = search(range(event.id - NEIGHBOR_SEARCH_ROWS, event.id))
+    after = search(range(event.id + 1, event.id + NEIGHBOR_SEARCH_ROWS + 1), ascending=True)
+    return [*reversed(before), event, *after]
+
+
+def _check_broker(
+    broker: BrokerAccess | None, deliveries: tuple[DeliveryState, ...], gaps: list[Gap]
+) -> tuple[list[tuple[DeliveryState, Presence]], list[str]]:
+    """Return the presence of each published delivery on the broker, and the names of their topics."""
+    published = [delivery for delivery in deliveries if delivery.state == "SENT"]
+    presences, topics = list[tuple[DeliveryState, Presence]](), list[str]()
+    if published and broker and broker.open_reader:
+        with record_failure(BROKER, gaps), broker.open_reader() as reader:
+            topics += [reader.topic_of(delivery.destination) for delivery in published]
+            for delivery in published:
+                if delivery.offset is None:
+                    reason = gettext("there is no receipt with a position to check; `reconcile` reads whole topics")
+                    gaps.append(Gap(BROKER, reason))
+                else:
+                    presences.append((delivery, _check_position(reader, delivery, delivery.offset)))
+    elif published:
+        gaps.append(unreadable_broker(broker))
+    return presences, topics
+
+
+def _check_position(reader: TopicReader, delivery: DeliveryState, offset: int) -> Presence:
+    topic, partition = reader.topic_of(delivery.destination), delivery.partition or 0
+    retained = reader.offsets(topic).get(partition, range(0))
+    if offset not in retained:
+        return "expired" if offset < retained.start else "missing"
+    batches = reader.read(topic, {partition: range(offset, offset + 1)})
+    event_ids = [record.event_id for batch in batches for record in batch]
+    if event_ids == [delivery.event.event_id]:
+        return "there"
+    return "expired" if not event_ids and reader.is_compacted(topic) else "missing"
+
+
+def _read_inboxes(systems: Systems, facts: TraceFacts, gaps: list[Gap]) -> list[ConsumerRecord]:
+    records, has_inbox = list[ConsumerRecord](), list[bool]()
+    for database in systems.inboxes:
+        with record_failure(f"inbox {database.name}", gaps):
+            read = partial(_read_inbox, optional=database.optional, systems=systems, facts=facts)
+            inbox_records, complete = database.tables.read(read)
+            records += inbox_records or ()
+            has_inbox.append(inbox_records is not None)
+            if not complete:
+                reason = f"only {inbox.SCAN_SIZE:,} effects after the commit and before each inbox record were searched"
+                gaps.append(Gap(f"inbox {database.name}", reason))
+    # A missing inbox record proves something only if every database has responded.
+    if len(has_inbox) == len(systems.inboxes):
+        if any(has_inbox):
+            without_records = systems.consumers.keys() - {record.name for record in records}
+            records += [ConsumerRecord(name, expected=True) for name in sorted(without_records)]
+        if not records:
+            gaps.append(NO_INBOX)
+    return _merge_by_consumer(records)
+
+
+def _merge_by_consumer(records: list[ConsumerRecord]) -> list[ConsumerRecord]:
+    """Merge the records of a consumer that keeps its effects and its inbox records in different databases."""
+    merged: list[ConsumerRecord] = []
+    for record in sorted(records, key=lambda record: (record.name, record.applied_at is None)):
+        if merged and merged[-1].name == record.name and not record.applied_at:
+            merged[-1] = replace(merged[-1], effects=merged[-1].effects + record.effects)
+        else:
+            merged.append(record)
+    return merged
+
+
+def _read_inbox(
+    connection: Connection, optional: bool, systems: Systems, facts: TraceFacts
+) -> tuple[list[ConsumerRecord] | None, bool]:
+    """Return the records (None if the database has no inbox), and whether all effects were searched."""
+    consumers = inbox.list_consumers(connection, optional=optional)
+    if consumers is None:
+        return None, True
+    applied_at, now = inbox.read_applied_times(connection, facts.event_id, consumers), clock.read(connection)
+    # Use the event's age instead of its timestamp, because this database's clock may differ from the outbox's.
+    since = now - (facts.outbox.age + _CLOCK_MARGIN if facts.outbox else timedelta(days=3_650))
+    effects, complete = inbox.find_effects(connection, facts.event_id, since, [*applied_at.values(), now])
+    records = [
+        ConsumerRecord(
+            name,
+            expected=name in systems.consumers,
+            applied_at=applied_at.get(name),
+            effects=tuple(effect for effect in effects if effect.consumer == name),
+        )
+        for name in sorted({*consumers, *(effect.consumer for effect in effects)})
+        if systems.includes_consumer(name)
+    ]
+    return records, complete
+
+
+def _add_dead_letters(
+    consumer: ConsumerRecord, systems: Systems, broker: BrokerAccess, topics: list[str], event_id: str, gaps: list[Gap]
+) -> ConsumerRecord:
+    if consumer.applied_at:
+        return consumer
+    named_sources = systems.consumers.get(consumer.name)
+    system, dead_letters = gettext("dead letters of {consumer}", consumer=consumer.name), []
+    # Reading a message from a queue counts as a delivery, so a queue is read only if the operator has named it.
+    if not named_sources and not broker.open_reader:
+        gaps.append(Gap(system, gettext("not read; specify its queue (--consumer {name}=QUEUE)", name=consumer.name)))
+    for source in named_sources or topics:
+        with record_failure(system, gaps):
+            try:
+                if letter := broker.find_dead_letter(consumer.name, source, event_id):
+                    dead_letters.append((source, letter))
+            except SourceMissingError as error:
+                gaps.append(Gap(system, error.message))
+    return replace(consumer, dead_letters=tuple(dead_letters))

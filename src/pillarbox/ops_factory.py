@@ -1,0 +1,93 @@
+"""Build the `Systems` that `trace` and `reconcile` query from the configuration."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime
+from functools import partial
+
+from pillarbox.brokers.registry import open_dead_letters, topic_reader_class
+from pillarbox.config import Config
+from pillarbox.db.credentials import Database
+from pillarbox.db.engines import Timeouts
+from pillarbox.db.errors import mask_database_url
+from pillarbox.db.transactions import Transactions
+from pillarbox.errors import BrokerUnavailableError
+from pillarbox.ops.systems import BrokerAccess, BrokerDeadLetter, InboxAccess, OutboxAccess, Systems
+from pillarbox.relay_factory import broker_to_read, config_for, open_engine, refuse_missing_file
+
+
+@contextmanager
+def open_systems(
+    outboxes: Mapping[str, Config],
+    inboxes: Sequence[Database] = (),
+    consumers: Mapping[str, tuple[str, ...]] | None = None,
+    *,
+    deadline: int = 5,
+) -> Iterator[Systems]:
+    """Prepare access to outboxes, brokers and inboxes. Connections are opened on first use.
+
+    Args:
+        outboxes: The configuration of each outbox, by name.
+        inboxes: Databases with inboxes, in addition to the databases of the outboxes.
+        consumers: The consumers to check, with their topics or queues. Defaults to all.
+        deadline: The timeout for each query, in seconds.
+
+    Raises:
+        ConfigError: A setting is missing or invalid (PB-001).
+        InvalidUrlError: A URL is invalid (PB-002).
+        MissingDependencyError: A driver or client is not installed (PB-003).
+        TablesMissingError: A SQLite file does not exist (PB-006).
+    """
+    timeouts = Timeouts(connect=min(deadline, 5), statement=deadline, lock=min(deadline, 5))
+    with ExitStack() as stack:
+
+        def open_database(config: Config) -> tuple[str, Transactions]:
+            engine = stack.enter_context(open_engine(config, timeouts=timeouts))
+            refuse_missing_file(engine.url)
+            return mask_database_url(engine.url), Transactions(engine, tries=2)
+
+        outbox_databases = {name: open_database(config) for name, config in outboxes.items()}
+        inbox_databases = dict(open_database(config_for(url)) for url in inboxes)
+        all_databases = dict(outbox_databases.values()) | inbox_databases
+        yield Systems(
+            tuple(
+                OutboxAccess(name, outbox_databases[name][1], _broker_access(config, deadline), config.retention.keep)
+                for name, config in outboxes.items()
+            ),
+            tuple(
+                InboxAccess(url, tables, optional=url not in inbox_databases) for url, tables in all_databases.items()
+            ),
+            consumers or {},
+        )
+
+
+def _broker_access(config: Config, timeout: int) -> BrokerAccess | None:
+    if config.broker is None:
+        return None
+    url = broker_to_read(config.broker)
+    reader_class = topic_reader_class(url)
+    open_reader = None if reader_class is None else lambda: closing(reader_class(url, deadline=timeout))
+    return BrokerAccess(open_reader, partial(_find_dead_letter, url, timeout))
+
+
+def _find_dead_letter(url: str, timeout: int, consumer: str, source: str, event_id: str) -> BrokerDeadLetter | None:
+    with open_dead_letters(url, consumer, source, deadline=timeout) as queue:
+        deadline = time.monotonic() + timeout
+        for count, message in enumerate(queue.messages(), 1):
+            if message.event_id == event_id:
+                return BrokerDeadLetter(message.location, _parse_time(message.dead_lettered_at), message.reason)
+            if time.monotonic() > deadline:
+                raise BrokerUnavailableError(
+                    f"The event is not among the first {count:,} dead letters. No more could be read in {timeout} s."
+                )
+    return None
+
+
+def _parse_time(text: str) -> datetime | None:
+    try:
+        return datetime.fromisoformat(text).astimezone(UTC)
+    except ValueError:  # the header is omitted if the message has no room for it
+        return None
