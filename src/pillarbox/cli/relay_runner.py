@@ -18,7 +18,7 @@ from pillarbox.errors import ConfigError, PillarboxError
 from pillarbox.logs import get_logger
 from pillarbox.masking import mask_whole_url
 from pillarbox.memory_limit import limit_malloc_caching, reduced_garbage_collection
-from pillarbox.ops.sql.backlog import backlog
+from pillarbox.ops.sql.facts import read_backlog
 from pillarbox.relay.health import Health
 from pillarbox.relay_factory import (
     broker_url,
@@ -183,7 +183,7 @@ class RelayRunner:
     def count_remaining(self) -> int:
         """Count the deliveries that are still waiting to be published."""
         with open_tables(self.plan.config) as tables:
-            states = tables.read(backlog).states
+            states = tables.read(read_backlog).states
         return sum(count for state, count in states.items() if state not in ("DEAD", "DISCARDED"))
 
     def _run_once(self, until_empty: bool, broker_timeout: float | None) -> None:

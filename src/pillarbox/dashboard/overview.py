@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from pillarbox.db.backlog import MinuteStats
 from pillarbox.ops.consumers import InboxFacts, MetricSample
-from pillarbox.ops.facts import Facts, Finding, Minute
+from pillarbox.ops.facts import Facts, Finding
 from pillarbox.ops.status import Status
 
 _MINUTE: Final = timedelta(minutes=1)
@@ -162,6 +163,6 @@ def consumer_rows(inboxes: Sequence[InboxFacts], samples: Sequence[MetricSample]
     ]
 
 
-def _publish_rate(facts: Facts, stats: Sequence[Minute]) -> float:
+def _publish_rate(facts: Facts, stats: Sequence[MinuteStats]) -> float:
     """Return the events published per second in the current and the previous minute."""
     return sum(row.sent for row in stats if facts.age(row.at) < 120) / (60 + facts.now.second)

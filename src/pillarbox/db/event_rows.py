@@ -12,6 +12,7 @@ from pillarbox.db.dialects import dialect_of
 from pillarbox.db.dialects.base import KeyIndex, Keys
 from pillarbox.db.inspection import detect_capabilities
 from pillarbox.db.raw_sql import chunked, fetch
+from pillarbox.events.destination import Destination
 
 IDS_PER_STATEMENT: Final = 1_000
 """Longer lists of IDs are slow to parse, and make MySQL scan the table (see ``range_optimizer_max_mem_size``)."""
@@ -177,3 +178,13 @@ def as_keys(ids: Iterable[int]) -> list[tuple[int]]:
 def quote_states(states: Sequence[str]) -> str:
     """Format state names as a list of SQL literals."""
     return ",".join(f"'{state}'" for state in states)
+
+
+def destination_of(destination_no: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
+    """Return one destination from an event's destination columns. Its name is empty if it does not exist."""
+    if destination_no == 0:
+        return Destination(first or "", routing_key)
+    try:
+        return Destination(*json.loads(more or "[]")[destination_no - 1])
+    except (ValueError, IndexError, TypeError):
+        return Destination("")

@@ -11,11 +11,9 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from pillarbox.cdc.sources import LogFacts
+from pillarbox.db.backlog import DestinationBacklog, MinuteStats
 from pillarbox.db.incidents import Incident
-
-MOST_DESTINATIONS: Final = 50
-OTHER: Final = "(other)"
-"""Stands for all destinations beyond MOST_DESTINATIONS, so that generated names cannot fill tables or metrics."""
+from pillarbox.db.orphans import Orphans
 
 LATE_SECONDS: Final = 5.0
 """An event that has waited this long is late, and needs a finding to explain it."""
@@ -88,15 +86,6 @@ class PartitionFacts(NamedTuple):
     in_flight: bool = False
 
 
-class DestinationInfo(NamedTuple):
-    """A destination's backlog: its waiting deliveries, the age of the oldest in seconds, and the keys in a sample."""
-
-    name: str
-    waiting: int
-    oldest_age: float
-    keys: int
-
-
 class HoldFacts(NamedTuple):
     """The holds with the same mode and destination. `reason` and `key` are examples from the group."""
 
@@ -124,15 +113,6 @@ class FailureGroup(NamedTuple):
     keys: int
     since: datetime
     event_id: str | None
-
-
-class Orphans(NamedTuple):
-    """Events that are neither queued nor published: their number, row ID range, and the time of the first."""
-
-    events: int
-    first_id: int
-    last_id: int
-    since: datetime
 
 
 class BlockingSession(NamedTuple):
@@ -163,17 +143,6 @@ class EffectsInDoubt(NamedTuple):
     since: datetime
 
 
-class Minute(NamedTuple):
-    """A row of `outbox_stats`: the statistics of one destination for one minute. `oldest_age` is in seconds."""
-
-    at: datetime
-    destination: str
-    waiting: int
-    oldest_age: float
-    sent: int
-    dead: int
-
-
 class Backlog(NamedTuple):
     """The size of an outbox's backlog, as exported to the metrics.
 
@@ -191,7 +160,7 @@ class Backlog(NamedTuple):
     oldest_age: float | None
     relays: int
     unowned: int
-    destinations: Sequence[DestinationInfo] = ()
+    destinations: Sequence[DestinationBacklog] = ()
     estimated: frozenset[str] = frozenset()
     findings: Sequence[Finding] = ()
     log: LogFacts | None = None
@@ -219,7 +188,7 @@ class Facts:
     log: LogFacts | None = None
     locks: Sequence[BlockingSession] = ()
     incidents: Sequence[Incident] = ()
-    stats: Sequence[Minute] = ()
+    stats: Sequence[MinuteStats] = ()
     write_rate: float = 0.0
     consumer_dead_letters: Sequence[ConsumerDeadLetters] = ()
     effects_in_doubt: Sequence[EffectsInDoubt] = ()

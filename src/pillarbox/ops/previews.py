@@ -10,13 +10,13 @@ from typing import Final
 
 from sqlalchemy import Connection
 
+from pillarbox.db.orphans import known_orphans
 from pillarbox.db.transactions import Transactions
 from pillarbox.ops.dead_letters import DeadLetterSnapshot, reason_id, snapshot_of
 from pillarbox.ops.sql import events, holds
 from pillarbox.ops.sql.dead_letters import DeadLetterRow, RelayDeadLetterFilter, iter_dead_rows
 from pillarbox.ops.sql.deliveries import DeliveryState, deliveries_of, orphans_in, row_ids_due_next
 from pillarbox.ops.sql.holds import HeldKey
-from pillarbox.ops.sql.orphan_watch import known_orphans
 from pillarbox.ops.sql.repair import ordering_key_of
 
 MAX_DELIVERIES: Final = 2_000

@@ -14,20 +14,19 @@ from sqlalchemy import Connection, Engine
 
 from pillarbox.cdc import sources as log_facts
 from pillarbox.db import clock, incidents
+from pillarbox.db.backlog import read_stats
 from pillarbox.db.engines import Timeouts
 from pillarbox.db.errors import mask_database_url
 from pillarbox.db.incidents import Incident
 from pillarbox.db.inspection import check_schema
+from pillarbox.db.orphans import known_orphans
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseBusyError, DatabaseUnavailableError
 from pillarbox.ops.diagnose import CAUSES, MANUALLY_CLOSED_CAUSES, diagnose
 from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.sql import facts as queries
-from pillarbox.ops.sql import history
-from pillarbox.ops.sql.backlog import backlog
 from pillarbox.ops.sql.inbox import summarize_problems
 from pillarbox.ops.sql.locks import MIN_LOCK_SECONDS, find_blocking_sessions
-from pillarbox.ops.sql.orphan_watch import known_orphans
 
 T = TypeVar("T")
 
@@ -129,9 +128,9 @@ class Monitor:
             mode=reader.read("mode", queries.read_mode, "polling"),
             relays=reader.read("relays", queries.read_relays, []),
             incidents=reader.read("incidents", _read_incidents, []),
-            stats=reader.read("history", partial(history.minutes, since=now - timedelta(hours=1)), []),
+            stats=reader.read("history", partial(read_stats, since=now - timedelta(hours=1)), []),
             partitions=reader.read("partitions", partial(queries.read_partitions, now=now), []),
-            backlog=reader.read("backlog", backlog, None),
+            backlog=reader.read("backlog", queries.read_backlog, None),
             holds=reader.read("holds", queries.read_hold_groups, []),
             failures=reader.read("dead letters", queries.read_failure_groups, []),
             orphans=reader.read("orphans", known_orphans, None),

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
+from pillarbox.db.backlog import MAX_DESTINATIONS, OTHER_DESTINATIONS
 from pillarbox.logs import get_logger
-from pillarbox.ops.facts import MOST_DESTINATIONS, OTHER
 from pillarbox.relay.batch import Batch, messages_of
 from pillarbox.relay.journal import Attempt, Journal, RelayState
 from pillarbox.relay.retries import Decided
@@ -76,9 +76,9 @@ class Reporter:
 
     def _add(self, counts: Counter[str], destinations: Iterable[str]) -> None:
         for name, count in Counter(destinations).items():
-            if len(self._named) < MOST_DESTINATIONS:
+            if len(self._named) < MAX_DESTINATIONS:
                 self._named.add(name)
-            counts[name if name in self._named else OTHER] += count
+            counts[name if name in self._named else OTHER_DESTINATIONS] += count
 
     def _write_attempts(self, journal: Journal) -> bool:
         now, some = time.monotonic(), self._attempts[:_ATTEMPTS_AT_ONCE]

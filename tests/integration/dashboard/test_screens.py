@@ -14,7 +14,8 @@ from sqlalchemy import Engine, event
 from pillarbox.dashboard import Dashboard, User, overview
 from pillarbox.dashboard.cache import QueryCache
 from pillarbox.dashboard.translation import Translator
-from pillarbox.ops.facts import Backlog, Facts, Finding, Minute
+from pillarbox.db.backlog import MinuteStats
+from pillarbox.ops.facts import Backlog, Facts, Finding
 from pillarbox.ops.status import Status
 from tests.acceptance.incidents import APPLICATION, until
 from tests.acceptance.processes import Cli
@@ -84,7 +85,7 @@ def test_what_does_not_answer_is_named_and_the_rest_stands(office: Office) -> No
 
 def test_the_graphs_mark_where_it_began() -> None:
     now = datetime(2026, 3, 1, 3, tzinfo=UTC)
-    minutes = [Minute(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
+    minutes = [MinuteStats(now - timedelta(minutes=n), "orders", 0, 0.0, 600, 6 * (n == 30)) for n in range(11, 60)]
     finding = Finding("no-relay", "critical", "", "", [], since=now - timedelta(minutes=10))
     hour = overview.build_history(
         Status([finding], {}, frozenset(), Facts(now, backlog=Backlog({}, {}, 600.0, 0, 0), stats=minutes))

@@ -8,13 +8,15 @@ from contextlib import suppress
 import pytest
 from sqlalchemy import NullPool, create_engine, exc
 
+from pillarbox.db import backlog, orphans
 from pillarbox.db import incidents as notes
+from pillarbox.db.backlog import OTHER_DESTINATIONS
 from pillarbox.db.engines import relay_engine
 from pillarbox.db.event_rows import delete_events
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import ConfigError, DatabaseUnavailableError
-from pillarbox.ops.facts import OTHER, Finding
-from pillarbox.ops.sql import backlog, history, locks, orphan_watch
+from pillarbox.ops.facts import Finding
+from pillarbox.ops.sql import locks
 from pillarbox.ops.status import MONITOR_TIMEOUTS, Monitor, acknowledge
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import journal
@@ -83,17 +85,17 @@ def test_a_long_backlog_is_estimated_and_its_destinations_are_capped(
 ) -> None:
     outbox.add([event(key="one", destination=f"to-{n}") for n in range(80)])
     for edge, estimated in ((50, set()), (10, {"PENDING"})):
-        monkeypatch.setattr(backlog, "EDGE", edge)
+        monkeypatch.setattr(backlog, "ROWS_READ_PER_END", edge)
         now = monitor.status()
         assert (now.counts["PENDING"], now.estimated) == (80, estimated)
-    assert [one[:2] for one in now.facts.backlog.destinations[50:]] == [(OTHER, 30)]
+    assert [one[:2] for one in now.facts.backlog.destinations[50:]] == [(OTHER_DESTINATIONS, 30)]
 
 
 def test_minutes_add_up_and_go_when_they_are_old(outbox: SqlOutbox, monitor: Monitor) -> None:
     outbox.add([event()])
     writes, tables = outbox.relay().store.journal, Transactions(outbox.engine)
     assert writes.counts({"things": 3}, {})
-    tables.write(lambda connection: history.add_waiting(connection, backlog.by_destination(connection)))
+    tables.write(backlog.record_backlog)
     assert writes.counts({"things": 4}, {"things": 1})
     outbox.run("INSERT INTO outbox_stats VALUES ('2020-01-01 00:00:00', 'old', 0, 0, 0, 0)")
     tables.write(journal._remove_old)
@@ -117,18 +119,18 @@ def test_attempts_go_with_their_event(outbox: SqlOutbox) -> None:
 def test_orphans_are_not_forgotten_when_newer_events_come(
     outbox: SqlOutbox, monitor: Monitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(orphan_watch, "WINDOW", 10)
+    monkeypatch.setattr(orphans, "WINDOW_SIZE", 10)
     outbox.add([event(), event()])
     outbox.run("DELETE FROM outbox_ready")
     assert found(monitor)["orphans"].events == 2
     outbox.add([event() for _ in range(30)])
     relay, tables = outbox.relay(), Transactions(outbox.engine)
     relay.settle(sent=relay.read())
-    while tables.write(lambda connection: orphan_watch.sweep(connection, "a")):
+    while tables.write(lambda connection: orphans.scan_next_window(connection, "a")):
         pass
     assert found(monitor)["orphans"].events == 2
     outbox.run("DELETE FROM outbox_event WHERE id NOT IN (SELECT id FROM outbox_receipt)")
-    tables.write(orphan_watch.forget_mended)
+    tables.write(orphans.remove_resolved_incidents)
     assert (found(monitor), tables.read(lambda connection: notes.newest(connection, notes.ORPHANS))) == ({}, [])
 
 

@@ -20,7 +20,7 @@ from pillarbox.db.engines import relay_engine
 from pillarbox.db.listen_notify import Listener
 from pillarbox.db.transactions import Transactions
 from pillarbox.errors import UsedAfterForkError
-from pillarbox.ops.sql.backlog import backlog
+from pillarbox.ops.sql.facts import read_backlog
 from pillarbox_lab.ports import free_port
 from tests.docs.test_documentation import ROOT, blocks
 from tests.waiting import wait_until
@@ -76,8 +76,8 @@ def test_a_relay_that_runs_is_refused_in_the_child_and_goes_on_in_the_parent(url
 def test_a_store_is_refused_in_the_child(urls: tuple[str, str]) -> None:
     engine = relay_engine(urls[0])
     tables = Transactions(engine)
-    tables.read(backlog)
-    assert in_child(lambda: tables.read(backlog)) == REFUSED
+    tables.read(read_backlog)
+    assert in_child(lambda: tables.read(read_backlog)) == REFUSED
     engine.dispose()
 
 

@@ -5,10 +5,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from pillarbox.db.backlog import MinuteStats
 from pillarbox.db.incidents import Incident
 from pillarbox.masking import printable
 from pillarbox.ops.diagnose import diagnose
-from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, Minute, PartitionFacts, RelayFacts
+from pillarbox.ops.facts import Backlog, BlockingSession, Facts, HoldFacts, PartitionFacts, RelayFacts
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -31,7 +32,7 @@ def refusing(reason: str, name: str = "orders") -> Facts:
     return facts(relay(), waits=None, holds=[HoldFacts("outage", name, 1, ago(9), reason, None)])
 
 
-SENT = [Minute(ago(60), "orders", 0, 0, 6000, 0)]
+SENT = [MinuteStats(ago(60), "orders", 0, 0, 6000, 0)]
 CASES = {
     "an idle relay is silent between renewals": (facts(relay(heard=19), waits=None), []),
     "and has a moment for a new event": (facts(relay(heard=19), waits=1), []),

@@ -15,13 +15,13 @@ import msgspec
 
 from pillarbox.brokers.url import open_url
 from pillarbox.db import modes
+from pillarbox.db.backlog import oldest_age
 from pillarbox.doctor.checks import check, passed, unknown, warned
 from pillarbox.doctor.context import REQUEST_TIMEOUT, CannotCheckError, CheckContext
 from pillarbox.doctor.report import Evidence
 from pillarbox.doctor.sql import tables
 from pillarbox.errors import ConfigError, PrometheusUnavailableError
 from pillarbox.i18n import gettext
-from pillarbox.ops.sql.backlog import oldest_age
 from pillarbox.wording import age, counted
 
 T = TypeVar("T")

@@ -11,11 +11,12 @@ from typing import Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, and_, func, or_, select
 
 from pillarbox.db.dialects import with_index
+from pillarbox.db.event_rows import destination_of
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_attempt, outbox_event, outbox_parked, outbox_replay
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import UNORDERED, hash_of
-from pillarbox.ops.sql.events import destination_of, in_list
+from pillarbox.ops.sql.events import in_list
 
 PAGE_SIZE: Final = 500
 _MAX_ROWS_SCANNED: Final = 8_000  # per statement, when a filter matches few dead letters

@@ -14,13 +14,14 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, func, literal_column, null, or_, select, type_coerce, union_all
 
 from pillarbox.db import clock, ranges
+from pillarbox.db.backlog import PARKED_STATES
 from pillarbox.db.dialects import with_index
 from pillarbox.db.raw_sql import chunked, fetch
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_parked, outbox_range, outbox_ready, outbox_receipt
 from pillarbox.db.status_view import STATUS_WITHOUT_ROWS, range_column
 from pillarbox.events.destination import Destination
 from pillarbox.events.partitions import PARTITIONS
-from pillarbox.ops.sql.events import PARKED_STATES, EventRow, first_event_from, get_by_row_ids, in_range
+from pillarbox.ops.sql.events import EventRow, first_event_from, get_by_row_ids, in_range
 
 _IDS_PER_STATEMENT: Final = 200  # times 16 partitions, this stays below the size at which MySQL scans the table
 _MAX_SPAN_PER_ID: Final = 8  # IDs that are at least this dense are read as one range instead of a list

@@ -6,7 +6,6 @@ that the cost of a statement does not grow with the table.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -18,7 +17,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 from sqlalchemy import ColumnElement, Connection, Select, Table, func, or_, select, union_all
 
 from pillarbox.db import clock
+from pillarbox.db.backlog import PARKED_STATES
 from pillarbox.db.dialects import with_index
+from pillarbox.db.event_rows import destination_of
 from pillarbox.db.inspection import has_table
 from pillarbox.db.raw_sql import chunked
 from pillarbox.db.schema import outbox_archive, outbox_attempt, outbox_event, outbox_parked, outbox_replay
@@ -26,9 +27,6 @@ from pillarbox.db.transactions import Transactions
 from pillarbox.events.destination import Destination
 
 T = TypeVar("T")
-
-PARKED_STATES: Final = ("RETRY", "HELD", "SCHEDULED", "DEAD", "DISCARDED")
-"""All states of parked rows. Listing them in a query lets the server use the index (state, id) to find an ID."""
 
 FIRST_WINDOW_SIZE: Final = 5_000
 _MIN_WINDOW_SIZE: Final = 1_000
@@ -145,16 +143,6 @@ def _parse_destinations(first: str, routing_key: str | None, more: str | None) -
     while more and any(destination := destination_of(len(destinations), first, routing_key, more)):
         destinations.append(destination)
     return tuple(destinations)
-
-
-def destination_of(destination_no: int, first: str | None, routing_key: str | None, more: str | None) -> Destination:
-    """Return one destination from an event's destination columns. Its name is empty if it does not exist."""
-    if destination_no == 0:
-        return Destination(first or "", routing_key)
-    try:
-        return Destination(*json.loads(more or "[]")[destination_no - 1])
-    except (ValueError, IndexError, TypeError):
-        return Destination("")
 
 
 def in_range(column: ColumnElement[int], window: range) -> ColumnElement[bool]:

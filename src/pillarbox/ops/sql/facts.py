@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import Connection, DateTime, func, select, text
 
 from pillarbox.db import clock, modes
+from pillarbox.db.backlog import (
+    index_ranges,
+    measure_ranges,
+    oldest_age,
+    read_destination_backlogs,
+    select_first_ready_ids,
+    union_of,
+)
 from pillarbox.db.clock import aware
 from pillarbox.db.dialects import POSTGRES, dialect_of
+from pillarbox.db.event_rows import destination_of
 from pillarbox.db.naming import naming_of
 from pillarbox.db.ranges import estimate_log_backlog, sent_in_ranges
 from pillarbox.db.schema import outbox_event, outbox_meta, outbox_partition, outbox_relay
-from pillarbox.ops.facts import FailureGroup, HoldFacts, PartitionFacts, RelayFacts
-from pillarbox.ops.sql.backlog import first_ready, oldest_age, ranges, union
+from pillarbox.ops.facts import Backlog, FailureGroup, HoldFacts, PartitionFacts, RelayFacts
 from pillarbox.ops.sql.deliveries import read_partition_count
-from pillarbox.ops.sql.events import destination_of
 
 SAMPLE_SIZE: Final = 1_000
 """The number of rows of each kind that a query examines, which bounds its cost on a large outbox."""
@@ -46,6 +53,28 @@ class DeliveryCounts(NamedTuple):
 
     counts: dict[str, int]
     oldest_age: float | None
+
+
+def read_backlog(connection: Connection) -> Backlog:
+    """Measure the backlog by state and destination, and count the active relays and the unowned partitions."""
+    sizes, estimated = measure_ranges(connection, index_ranges(connection))
+    states = Counter({"READY": 0})
+    for index_range, size in sizes.items():
+        states[index_range.state] += size
+    destinations, now = read_destination_backlogs(connection, sizes), clock.now(connection)
+
+    def count(from_clause: str) -> int:
+        return int(connection.execute(text(f"SELECT COUNT(*) FROM {from_clause}")).scalar_one())
+
+    return Backlog(
+        states=dict(states),
+        holds={},
+        oldest_age=max((destination.oldest_age for destination in destinations), default=None),
+        relays=count(f"outbox_relay WHERE alive_until > {now}"),
+        unowned=count(f"outbox_partition WHERE owner = '' OR leased_until <= {now}"),
+        destinations=destinations,
+        estimated=estimated,
+    )
 
 
 def count_deliveries(connection: Connection, max_receipts: int = 1_000_000) -> DeliveryCounts:
@@ -109,7 +138,7 @@ def read_relays(connection: Connection) -> list[RelayFacts]:
 
 def read_partitions(connection: Connection, now: datetime) -> list[PartitionFacts]:
     """Return each partition with its first pending event, whether that is a ready row or in the transaction log."""
-    first_ids = first_ready(connection)
+    first_ids = select_first_ready_ids(connection)
     if (pending_in_log := estimate_log_backlog(connection)).ids:
         both = f"{first_ids} UNION ALL SELECT partition_no, id FROM {pending_in_log.first(SAMPLE_SIZE)}"
         first_ids = f"SELECT partition_no, MIN(id) AS id FROM ({both}) b GROUP BY partition_no"
@@ -155,7 +184,7 @@ def _read_overdue(connection: Connection) -> dict[int, datetime]:
 def read_hold_groups(connection: Connection) -> list[HoldFacts]:
     """Return a sample of the holds, grouped by mode and destination, oldest first."""
     # Holds on whole destinations have the lowest key hash, so they are always in the sample.
-    sample = union(
+    sample = union_of(
         "SELECT mode, destination, since, head_id, SUBSTR(reason, 1, 500) AS reason FROM outbox_hold"
         f" WHERE partition_no = {partition_no} ORDER BY key_hash LIMIT {SAMPLE_SIZE // 2}"
         for partition_no in range(connection.scalar(select(outbox_meta.c.partitions)) or 1)
@@ -172,10 +201,10 @@ def read_hold_groups(connection: Connection) -> list[HoldFacts]:
 
 def read_failure_groups(connection: Connection) -> list[FailureGroup]:
     """Group the newest dead letters and retries by error, ignoring numbers. The largest group comes first."""
-    sample = union(
+    sample = union_of(
         "SELECT state, id, destination_no, key_hash, attempts, SUBSTR(error, 1, 500) AS error, error_at"
-        f" FROM {index_range.rows} ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
-        for index_range in ranges(connection)
+        f" FROM {index_range.from_clause} ORDER BY id DESC LIMIT {SAMPLE_SIZE}"
+        for index_range in index_ranges(connection)
         if index_range.state in ("DEAD", "RETRY")
     )
     query = text(

@@ -9,14 +9,12 @@ from typing import Final
 
 from sqlalchemy import Connection, exc, insert, text
 
-from pillarbox.db import clock
+from pillarbox.db import backlog, clock, orphans
 from pillarbox.db.errors import translate_error
 from pillarbox.db.outages import OutageTracker
 from pillarbox.db.schema import outbox_attempt, sanitize_error
 from pillarbox.errors import DatabaseUnavailableError
 from pillarbox.logs import get_logger
-from pillarbox.ops.sql import history, orphan_watch
-from pillarbox.ops.sql.backlog import by_destination
 from pillarbox.relay.journal import Attempt, RelayState
 from pillarbox.relay.polling import lost_commits
 from pillarbox.relay.polling.connection import Database
@@ -101,12 +99,12 @@ class DatabaseJournal:
 
     def counts(self, sent: Mapping[str, int], dead: Mapping[str, int]) -> bool:
         """See Journal.counts."""
-        return self._try("counts", lambda connection: history.add_counts(connection, sent, dead))
+        return self._try("counts", lambda connection: backlog.record_counts(connection, sent, dead))
 
     def survey(self) -> bool:
         """See Journal.survey. One duty a call."""
         if self._is_due("waiting", 58):  # so that no minute is left out
-            return self._try("waiting", lambda c: history.add_waiting(c, by_destination(c)))
+            return self._try("waiting", backlog.record_backlog)
         if self._is_due("old", 900):
             return self._try("old", _remove_old)
         if self._newest.newest != self._swept or self._is_due("orphans in a quiet partition", 900):
@@ -116,7 +114,7 @@ class DatabaseJournal:
 
     def _sweep(self, connection: Connection) -> None:
         newest = self._newest.newest
-        if orphan_watch.sweep(connection, self._relay_id):
+        if orphans.scan_next_window(connection, self._relay_id):
             del self._due["orphans"]
         else:
             self._swept = newest
@@ -164,8 +162,8 @@ class DatabaseJournal:
 
 def _remove_old(connection: Connection) -> None:
     """Also attempts whose events went without them: with a dropped partition, or before they were written."""
-    history.remove_old(connection)
-    orphan_watch.forget_mended(connection)
+    backlog.delete_old_stats(connection)
+    orphans.remove_resolved_incidents(connection)
     oldest = "SELECT id FROM outbox_attempt ORDER BY id LIMIT 5000"
     sql = f"SELECT DISTINCT a.id FROM ({oldest}) a LEFT JOIN outbox_event e ON e.id = a.id WHERE e.id IS NULL"
     if gone := connection.scalars(text(sql)).all():

@@ -1,0 +1,94 @@
+"""Detect orphans (events that are neither queued nor published) without scanning the whole table each time.
+
+A status query checks the newest events. In addition, one relay scans the older events, one window at a time. It records
+each window with orphans as an incident, so that those are still reported after newer events have been added.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from sqlalchemy import Connection, func, select, text
+
+from pillarbox.db import clock, incidents, modes
+from pillarbox.db.backlog import index_ranges, select_first_ready_ids
+from pillarbox.db.ranges import find_covered_ids
+from pillarbox.db.schema import outbox_event, outbox_meta
+from pillarbox.db.status_view import IS_PENDING_IN_LOG
+
+WINDOW_SIZE: Final = 5_000
+"""The number of row IDs that one statement checks."""
+
+_MAX_RECORDED_WINDOWS: Final = 4  # the number of recorded windows that one call checks again
+
+
+class Orphans(NamedTuple):
+    """The number of orphans, their row ID range, and the time at which the first was added."""
+
+    events: int
+    first_id: int
+    last_id: int
+    since: datetime
+
+
+def known_orphans(connection: Connection) -> Orphans | None:
+    """Return the orphans among the newest events and in the most recently recorded windows. There may be more."""
+    if not _is_read_by_relays(connection):
+        return None
+    last_id = _last_row_id(connection)
+    recorded = incidents.newest(connection, incidents.ORPHANS, _MAX_RECORDED_WINDOWS)
+    windows = [*((incident.first_id, incident.last_id) for incident in recorded), (last_id - WINDOW_SIZE + 1, last_id)]
+    row_ids = {row_id for window in windows for row_id in _find_orphan_ids(connection, *window)}
+    if not row_ids:
+        return None
+    since = connection.scalar(select(outbox_event.c.recorded_at).where(outbox_event.c.id == min(row_ids)))
+    return None if since is None else Orphans(len(row_ids), min(row_ids), max(row_ids), clock.aware(since))
+
+
+def scan_next_window(connection: Connection, relay_id: str) -> bool:
+    """Check the next window below the oldest ready row. Return True if more windows remain."""
+    if not _is_read_by_relays(connection):
+        return False
+    last_id = _last_row_id(connection)
+    first_ready_id = connection.scalar(text(f"SELECT MIN(id) FROM ({select_first_ready_ids(connection)}) f"))
+    scan_end = (first_ready_id or last_id + 1) - 1
+    scanned_to = next((progress.last_id for progress in incidents.newest(connection, incidents.SWEPT, 1)), 0)
+    start = connection.scalar(text(f"SELECT MIN(id) FROM outbox_event WHERE id > {scanned_to:d}"))
+    if start is None or start > min(scan_end, last_id - WINDOW_SIZE // 2):  # status queries cover the newest events
+        return False
+    end = min(scan_end, start + WINDOW_SIZE - 1)
+    if row_ids := _find_orphan_ids(connection, start, end):
+        id_range = (min(row_ids), max(row_ids))
+        incidents.write(connection, incidents.ORPHANS, by=relay_id, ids=id_range, incident_id=f"orphans-{start}")
+    incidents.write(connection, incidents.SWEPT, by=relay_id, ids=(0, end), incident_id=incidents.SWEPT)
+    return bool(end < scan_end)
+
+
+def remove_resolved_incidents(connection: Connection) -> None:
+    """Remove the incidents of windows whose orphans have been requeued."""
+    for incident in incidents.newest(connection, incidents.ORPHANS, _MAX_RECORDED_WINDOWS):
+        if not _find_orphan_ids(connection, incident.first_id, incident.last_id):
+            incidents.remove(connection, incident.incident_id)
+
+
+def _is_read_by_relays(connection: Connection) -> bool:
+    return bool(connection.scalar(select(outbox_meta.c.mode)) in (modes.POLLING, *modes.RELAY_READS_LOG))
+
+
+def _last_row_id(connection: Connection) -> int:
+    return connection.scalar(select(func.max(outbox_event.c.id))) or 0
+
+
+def _find_orphan_ids(connection: Connection, first_id: int, last_id: int) -> list[int]:
+    """Compare the events with the queue and the receipts in one statement, so that they come from one snapshot."""
+    in_window = f"id BETWEEN {first_id:d} AND {last_id:d}"
+    selects = [
+        f"SELECT id, CASE WHEN {IS_PENDING_IN_LOG} THEN 1 ELSE 0 END AS known FROM outbox_event e WHERE {in_window}",
+        f"SELECT id, 1 FROM outbox_receipt WHERE {in_window}",
+        *(f"SELECT id, 1 FROM {index_range.from_clause} AND {in_window}" for index_range in index_ranges(connection)),
+    ]
+    # Read the published ranges first, because a pruner can turn a range into receipts at any time.
+    published = find_covered_ids(connection, first_id, last_id)
+    query = text(f"SELECT id FROM ({' UNION ALL '.join(selects)}) a GROUP BY id HAVING MAX(known) = 0")
+    return [row_id for row_id in connection.scalars(query) if row_id not in published]
