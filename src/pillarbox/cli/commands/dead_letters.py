@@ -90,9 +90,9 @@ def list_dead_letters(
     if consumer is not None:
         outbox_only = {"--destination": destination, "--key": key, "--group-by": group_by, "--after": after}
         reject_options(outbox_only, "cannot be used with --consumer")
-        return _list_for_consumer(
-            from pillarbox.brokers.dead_letters import DeadLetterFilter
+        from pillarbox.brokers.dead_letters import DeadLetterFilter
 
+        return _list_for_consumer(
             context, consumer, source, DeadLetterFilter(event_type=event_type, reason=error, limit=limit)
         )
     reject_options({"--source": source}, "requires --consumer")
