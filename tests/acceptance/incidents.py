@@ -147,7 +147,7 @@ def no_relay(scene: Scene) -> Incident:
     scene.open()
     scene.at_work().process.kill()
     scene.add(50)
-    return Incident("no-relay", "silent")
+    return Incident("no-relay", "unresponsive")
 
 
 def dead_letters_of_one_type(scene: Scene) -> Incident:

@@ -63,7 +63,7 @@ def drain(inline: Inline, shop: Shop) -> int:
 def test_what_is_held_shows_in_the_status_and_in_the_list_with_its_reason(inline: Inline, held: HeldShop) -> None:
     counts = inline.run("status", "--json", env=held.env).json
     assert (counts["counts"]["HELD"], counts["counts"]["DEAD"], counts["waiting"]) == (2, 1, 2)
-    assert "wait behind another event of their key or destination" in inline.run("status", env=held.env).out
+    assert "blocked by another event of their key or destination" in inline.run("status", env=held.env).out
     found = inline.run("holds", "list", "--json", env=held.env).json
     (one,) = found["holds"]
     assert found["total"] == 1

@@ -39,7 +39,7 @@ def test_an_event_is_followed_to_its_consumer_and_each_printed_command_takes_it_
         wait_until(lambda: world.run(*command).code == 0, 60)  # RabbitMQ may still be putting it back
         world.wait_for_marks(1)
     done = world.run(*trace)
-    assert (done.code, done.out.splitlines()[0]) == (0, "Sent, and applied by stock.")
+    assert (done.code, done.out.splitlines()[0]) == (0, "Published, and applied by stock.")
     at_broker = "keeps nothing" if world.shop.broker.startswith("amqp") else "read back at"
     order = [done.out.index(words) for words in ("committed", "requeued for", "replayed for", "sent to", at_broker)]
     assert order == sorted(order)
@@ -67,9 +67,9 @@ def test_servers_that_say_nothing_are_named_and_the_others_still_answer(inline: 
         done = inline.run("trace", one, *places, "--consumer", "stock", "--timeout", "2", env=shop.env)
     assert done.code == 4
     assert done.out.startswith("Not known: no answer from broker, inbox mysql")
-    assert "sent to orders" in done.out
+    assert "published to orders" in done.out
     assert "secret" not in done.out
-    assert "no mark" not in done.out
+    assert "no inbox record" not in done.out
 
 
 def test_all_outboxes_are_searched_and_one_that_is_away_is_named(inline: Inline, shop: Shop) -> None:
