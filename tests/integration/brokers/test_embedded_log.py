@@ -242,7 +242,7 @@ def test_a_bad_path_is_named_with_its_fix(tmp_path: Path) -> None:
         (tmp_path, "directory"),
         (tmp_path / "no" / "such" / "folder.log", "mkdir -p"),
         (garbage, "not a Pillarbox log"),
-        (foreign, "a file of its own"),
+        (foreign, "a separate file"),
     ):
         with pytest.raises(InvalidUrlError) as caught:
             open_publisher(f"embedded://{where}")
@@ -301,7 +301,10 @@ def test_a_file_that_another_process_keeps_locked_is_unavailable(path: Path) -> 
 
 
 def test_processes_that_create_the_file_together_all_succeed(path: Path) -> None:
-    code = "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog; EmbeddedLog(sys.argv[1], busy_timeout=30).open()"
+    code = (
+        "import sys; from pillarbox.brokers.embedded.log import EmbeddedLog\n"
+        "EmbeddedLog(sys.argv[1], busy_timeout=30).open()"
+    )
     starters = [subprocess.Popen([sys.executable, "-c", code, str(path)]) for _ in range(6)]
     assert [starter.wait(60) for starter in starters] == [0] * 6
     assert os.path.exists(path)

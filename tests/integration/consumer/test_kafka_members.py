@@ -172,7 +172,7 @@ def test_a_static_member_that_restarts_moves_no_partition(group: Group, caplog: 
         got = fetch([first, second], lambda got: all(got) and len(places(got[0]) | places(got[1])) == 12)
         fetch(
             [first, second],
-            lambda _: len(first._partitions.assignment) + len(second._partitions.held) == PARTITIONS + 1,
+            lambda _: len(first._partitions.assignment) + len(second._partitions.assignment) == PARTITIONS + 1,
         )
         first.poll(0.5, 0)
         mine = set(first._partitions.assignment)

@@ -28,9 +28,9 @@ def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
     first = member()
     world.send(*[world.message(n, key=f"k{n}") for n in range(30)])
     wait_until(lambda: (first.poll(0.1, 0), first._buffered.full and first._paused)[1])
-    everything = set(first._partitions.held)
+    everything = set(first._partitions.assignment)
     second = member()
-    wait_until(lambda: (first.poll(0.05, 0), second.poll(0.05, 0), second._partitions.held)[2])
+    wait_until(lambda: (first.poll(0.05, 0), second.poll(0.05, 0), second._partitions.assignment)[2])
     found = set[str | None]()
 
     def first_reads() -> None:
@@ -39,7 +39,7 @@ def test_a_partition_that_left_while_it_was_paused_and_came_back_is_read_again(
     wait_until(lambda: (first_reads(), not first._paused)[1])
     leaving = threading.Thread(target=second.close)
     leaving.start()
-    wait_until(lambda: (first_reads(), set(first._partitions.held) == everything)[1])
+    wait_until(lambda: (first_reads(), set(first._partitions.assignment) == everything)[1])
     leaving.join(10)
     wait_until(lambda: (first_reads(), len(found) == 30)[1])
     first.close()

@@ -120,9 +120,7 @@ class EpochSender:
         bulk: list[int] = []
         isolated: list[int] = []
         deferred: set[OrderingKey] = set()  # the remaining messages of these keys wait for a later round
-        pipelined: set[OrderingKey] = (
-            set()
-        )  # the remaining messages of these keys can follow, unless they are oversized
+        pipelined: set[OrderingKey] = set()  # later messages of these keys can follow, unless they are oversized
         for index in pending:
             key = batch.ordering_key(index)
             if key in deferred or key in self._blocked:

@@ -423,10 +423,9 @@ class Topology:
                 channel.close()
 
         def on_close(_channel: Any, reason: Exception) -> None:
+            # Any other close was intentional, or is a lost connection, which the session handles.
             if isinstance(reason, ChannelClosedByBroker):
-                on_refused(
-                    reason
-                )  # any other close was intentional, or is a lost connection, which the session handles
+                on_refused(reason)
 
         def on_open(channel: Any) -> None:
             channel.add_on_close_callback(on_close)
